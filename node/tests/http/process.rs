@@ -153,6 +153,15 @@ fn metric(url: &str, name: &str) -> f64 {
         .unwrap_or_else(|| panic!("{name} in {text}"))
 }
 
+/// What the node says first on a connection, which stays open.
+fn first_answer(mut stream: &TcpStream) -> String {
+    // A refused connection may be closed already; its answer can still be read.
+    let _ = stream.write_all(b"GET /ready HTTP/1.1\r\nhost: x\r\n\r\n");
+    let mut said = [0; 2_048];
+    let read = stream.read(&mut said).expect("answered");
+    String::from_utf8_lossy(&said[..read]).into_owned()
+}
+
 #[test]
 fn five_thousand_idle_connections_cost_little_and_the_node_goes_on() {
     const IDLE: usize = 5_000;
@@ -186,12 +195,14 @@ fn five_thousand_idle_connections_cost_little_and_the_node_goes_on() {
     let each = (metric(&node.url, "process_resident_memory_bytes") - before) / IDLE as f64;
     println!("{each:.0} bytes of memory for each idle connection");
     assert!(each < 48_000.0, "{each} bytes for each idle connection");
-    // A few connections are reserved for this client; beyond them it gets an error.
+    // Eight more fit, or fewer while the node has not closed those that read its metrics. So it is
+    // certain that one of nine is refused, but not which.
     let more: Vec<TcpStream> =
         (0..9).map(|_| TcpStream::connect(address).expect("connected")).collect();
-    let mut refused = String::new();
-    let _ = (&more[8]).read_to_string(&mut refused);
-    assert!(refused.starts_with("HTTP/1.1 429 ") && refused.contains("rate_limited"), "{refused}");
+    let answers: Vec<String> = more.iter().map(first_answer).collect();
+    let is_refusal = |said: &String| said.starts_with("HTTP/1.1 429 ");
+    let refused = answers.iter().find(|said| is_refusal(said));
+    assert!(refused.is_some_and(|said| said.contains("rate_limited")), "{answers:?}");
     drop(idle);
 }
 
