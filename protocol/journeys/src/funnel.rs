@@ -8,7 +8,6 @@ mod any;
 mod entries;
 mod ordered;
 mod quick;
-mod short;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -21,7 +20,6 @@ use any::Matching;
 use entries::Entries;
 use ordered::Cells;
 use quick::Quick;
-use short::SHORT_STEPS;
 pub use tally::{Counts, Series, tally};
 pub use why::Why;
 
@@ -131,8 +129,18 @@ impl Funnel {
             && self.step_windows_ms.is_empty()
     }
 
+    /// Whether the [quick algorithm](quick) can follow a person over all rows at once.
+    fn is_quick(&self) -> bool {
+        self.is_plain() && self.visit_gap_ms.is_none()
+    }
+
     fn step_window_ms(&self, way: usize) -> Option<i64> {
         self.step_windows_ms.get(way).copied()
+    }
+
+    /// The entries whose time is over, given [`Self::over_before_ms`].
+    fn settled_entries(&self, over_before_ms: i64) -> Range<i64> {
+        self.entries.start..self.entries.end.min(over_before_ms)
     }
 
     /// The time for all steps is over if the person entered before this. `rows` are all of the
@@ -184,29 +192,16 @@ impl<'f> Walker<'f> {
     /// `None` if the person never entered.
     pub fn walk(&mut self, rows: &[Row]) -> Option<Found> {
         let funnel = self.funnel;
-        if !funnel.is_plain() || funnel.visit_gap_ms.is_some() {
+        if !funnel.is_quick() {
             self.look_at(rows);
             return self.walk_from(rows, funnel.entries.clone());
         }
-        if let Some(found) = self.walk_quickly(rows, &funnel.entries, funnel.settled_ms) {
+        let Self { quick, way, .. } = self;
+        if let Ok(found) = quick.find(funnel, rows, &funnel.entries, funnel.settled_ms, way) {
             return found;
         }
         self.look_at(rows);
         self.walk_slowly(rows, funnel.entries.clone(), funnel.settled_ms)
-    }
-
-    /// See [`Quick::find`].
-    fn walk_quickly(
-        &mut self,
-        rows: &[Row],
-        entries: &Range<i64>,
-        settled_ms: i64,
-    ) -> Option<Option<Found>> {
-        if self.funnel.steps <= SHORT_STEPS {
-            short::find(self.funnel, rows, entries, settled_ms, &mut self.way)
-        } else {
-            self.quick.find(self.funnel, rows, entries, settled_ms, &mut self.way)
-        }
     }
 
     /// Passes everything that counts for a person to `see`, each with the places of its rows.
@@ -278,7 +273,7 @@ impl<'f> Walker<'f> {
         }
         if !self.is_repeated
             && funnel.is_plain()
-            && let Some(found) = self.walk_quickly(rows, &entries, settled_ms)
+            && let Ok(found) = self.quick.find(funnel, rows, &entries, settled_ms, &mut self.way)
         {
             return found;
         }

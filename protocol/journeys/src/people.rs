@@ -5,6 +5,7 @@
 //! the processor's cache. Cores take one part after the other.
 
 mod joined;
+mod person;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,8 @@ use crate::run::{
 };
 use crate::{Row, Stop};
 use joined::Joined;
+pub(crate) use person::Events;
+pub use person::Packed;
 
 /// Maximum number of rows of one person; further ones are left out. Nobody does so much: it is a
 /// script, or an id that many people share.
@@ -115,6 +118,11 @@ pub trait Tally: Send {
     fn wants(&self, _fits: u32) -> bool {
         true
     }
+    /// Adds one person without unpacking all rows, if it can. Otherwise it changes nothing and
+    /// returns false, and [`Self::add`] is called.
+    fn add_packed(&mut self, _events: Packed<'_>) -> bool {
+        false
+    }
     /// Adds the rows of one person, in order.
     fn add(&mut self, rows: &[Row]);
     /// Adds the result for other people.
@@ -139,15 +147,6 @@ struct Seen {
 /// A row while it is being sorted: its time since the first relevant event, then its kind.
 type Key = u64;
 
-/// The rows of one person so far.
-#[derive(Clone, Copy, Debug, Default)]
-struct Added {
-    last: Key,
-    /// All parts of the query that they fit.
-    fits: u32,
-    is_unsorted: bool,
-}
-
 /// Buffers in which one core sorts a part.
 #[derive(Debug, Default)]
 struct Desk {
@@ -156,7 +155,6 @@ struct Desk {
     ends: Vec<u32>,
     lanes: Vec<Lane>,
     keys: Vec<Key>,
-    rows: Vec<Row>,
     seen: Seen,
 }
 
@@ -224,20 +222,21 @@ impl People {
 
     /// Passes everybody to a [`Tally`]. `None` if the query was cancelled.
     pub fn count<T: Tally>(&self, new: impl Fn() -> T + Sync, should_stop: Stop<'_>) -> Option<T> {
-        let counted = self.on_all_cores(&|| (new(), Desk::default()), &|(tally, desk), part| {
-            let mut see = |fits: u32, rows: &[Row]| {
-                if rows.len() >= PERSON_ROWS_LONG && should_stop() {
+        let worker = || (new(), Vec::new(), Desk::default());
+        let counted = self.on_all_cores(&worker, &|(tally, rows, desk), part| {
+            let see = |events: Packed<'_>| {
+                if events.count() >= PERSON_ROWS_LONG && should_stop() {
                     return false;
                 }
-                if tally.wants(fits) {
+                if !tally.add_packed(events) && tally.wants(events.unpack(rows)) {
                     tally.add(rows);
                 }
                 true
             };
-            !should_stop() && self.part(part, desk, &mut see)
+            !should_stop() && self.part(part, desk, see)
         })?;
         let (mut all, mut seen) = (None::<T>, Seen::default());
-        for (tally, Desk { seen: own, .. }) in counted {
+        for (tally, _, Desk { seen: own, .. }) in counted {
             seen = Seen {
                 rows: seen.rows + own.rows,
                 cut: seen.cut + own.cut,
@@ -257,10 +256,10 @@ impl People {
     /// The rows of one person.
     pub fn of(&self, person: u64) -> Vec<Row> {
         let mut found = Vec::new();
-        self.part(part_of(person), &mut Desk::default(), &mut |_, rows| {
-            let is_it = rows.first().is_some_and(|row| row.person == person);
+        self.part(part_of(person), &mut Desk::default(), |events| {
+            let is_it = events.person == person;
             if is_it {
-                found = rows.to_vec();
+                events.unpack(&mut found);
             }
             !is_it
         });
@@ -322,62 +321,56 @@ impl People {
         })
     }
 
-    /// Passes the rows of each person of a part to `see`, with all parts of the query that they
-    /// fit. Returns false if `see` did.
-    fn part(&self, part: usize, desk: &mut Desk, see: &mut dyn FnMut(u32, &[Row]) -> bool) -> bool {
+    /// Passes the events of each person of a part to `see`. Returns false if `see` did.
+    fn part(&self, part: usize, desk: &mut Desk, mut see: impl FnMut(Packed<'_>) -> bool) -> bool {
         self.gather(part, desk);
-        let Desk { staged, placed, lanes, keys, rows, seen, .. } = desk;
-        let placed = &placed[..staged.len()];
+        let Desk { staged, placed, lanes, keys, seen, .. } = desk;
+        let mut placed = &placed[..staged.len()];
         lanes.resize_with(self.large, Lane::default);
         for (lane, Chosen { run, kinds, .. }) in lanes.iter_mut().zip(&self.sources) {
             lane.read(run, part, self.keys_of(kinds));
         }
-        let joined = self.joined.ids_of(part);
-        let mut next = 0;
+        let (joined, from_ms) = (self.joined.ids_of(part), from_begin(self.from));
+        let mut upcoming = lanes.iter().map(Lane::person).fold(NOBODY, u64::min);
         loop {
-            let first = placed.get(next).map_or(NOBODY, |(person, _)| *person);
-            let person = lanes.iter().map(Lane::person).fold(first, u64::min);
+            let person = placed.first().map_or(upcoming, |(person, _)| upcoming.min(*person));
             if person == NOBODY {
                 return true;
             }
             keys.clear();
-            rows.clear();
-            while let Some((_, key)) = placed.get(next).filter(|(placed, _)| *placed == person) {
-                keys.push(*key);
-                next += 1;
-            }
-            let mut added = Added::default();
+            upcoming = NOBODY;
+            let is_linked = !joined.is_empty() && joined.binary_search(&person).is_ok();
             for lane in lanes.iter_mut() {
                 while lane.person() == person {
-                    let is_elsewhere = !joined.is_empty()
-                        && lane.is_unnamed()
-                        && joined.binary_search(&person).is_ok();
-                    let own = lane.take();
-                    if is_elsewhere {
-                        continue;
+                    if is_linked && lane.is_unnamed() {
+                        lane.skip();
+                    } else {
+                        lane.take(keys);
                     }
-                    self.add(rows, &mut added, person, own);
                 }
+                upcoming = upcoming.min(lane.person());
             }
-            if !keys.is_empty() {
-                self.merge(rows, &mut added, person, keys);
+            while let [(next, key), rest @ ..] = placed
+                && *next == person
+            {
+                keys.push(*key);
+                placed = rest;
             }
             if person == 0 {
-                seen.nameless += rows.iter().filter(|row| row.fits != 0).count() as u64;
+                let fits = |key: &&Key| self.kinds[**key as usize & KINDS_MAX].0 != 0;
+                seen.nameless += keys.iter().filter(fits).count() as u64;
                 continue;
             }
-            if rows.is_empty() {
+            if keys.is_empty() {
                 continue;
             }
-            seen.rows += rows.len() as u64;
-            if added.is_unsorted {
-                rows.sort_unstable_by_key(order);
-            }
-            if rows.len() > PERSON_ROWS_MAX {
+            seen.rows += keys.len() as u64;
+            person::sort(keys);
+            if keys.len() > PERSON_ROWS_MAX {
                 seen.cut += 1;
-                rows.truncate(PERSON_ROWS_MAX);
+                keys.truncate(PERSON_ROWS_MAX);
             }
-            if !see(added.fits, rows) {
+            if !see(Packed { person, keys, from_ms, kinds: &self.kinds }) {
                 return false;
             }
         }
@@ -393,48 +386,6 @@ impl People {
                 (kinds.get(kind as usize).copied().unwrap_or(NO_KIND), time.wrapping_sub(from));
             (time << KIND_BITS | u64::from(kind), (kind != NO_KIND) & (time <= length))
         }
-    }
-
-    /// Adds the rows of these keys.
-    #[inline(always)]
-    fn add(&self, rows: &mut Vec<Row>, added: &mut Added, person: u64, keys: &[Key]) {
-        let Added { mut last, mut fits, mut is_unsorted } = *added;
-        rows.extend(keys.iter().map(|key| {
-            is_unsorted |= *key < last;
-            last = *key;
-            let row = self.row(person, *key);
-            fits |= row.fits;
-            row
-        }));
-        *added = Added { last, fits, is_unsorted };
-    }
-
-    #[inline(always)]
-    fn row(&self, person: u64, key: Key) -> Row {
-        let (fits, context) = self.kinds[key as usize & KINDS_MAX];
-        Row { person, time_ms: from_begin(self.from + (key >> KIND_BITS)), fits, context }
-    }
-
-    /// Adds the rows of small runs. These are usually the person's newest, so few others have to
-    /// move.
-    fn merge(&self, rows: &mut Vec<Row>, added: &mut Added, person: u64, keys: &mut [Key]) {
-        keys.sort_unstable();
-        let (before, was_unsorted) = (rows.len(), added.is_unsorted);
-        self.add(rows, added, person, keys);
-        if was_unsorted || !added.is_unsorted {
-            return;
-        }
-        let (mut from, mut to) = (before, rows.len());
-        for key in keys.iter().rev() {
-            let row = self.row(person, *key);
-            while from > 0 && order(&rows[from - 1]) > order(&row) {
-                (from, to) = (from - 1, to - 1);
-                rows[to] = rows[from];
-            }
-            to -= 1;
-            rows[to] = row;
-        }
-        added.is_unsorted = false;
     }
 
     /// Sorts the rows of the small runs by person.
@@ -492,11 +443,6 @@ impl People {
             }
         }
     }
-}
-
-/// The order of a person's rows, which is also that of their keys.
-fn order(row: &Row) -> (i64, u32, u32, u32) {
-    (row.time_ms, row.fits.trailing_zeros(), row.fits, row.context)
 }
 
 /// Numbers the meanings of the kinds of all runs.

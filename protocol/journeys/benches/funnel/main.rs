@@ -30,21 +30,25 @@ fn random(seed: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// What arrives in each shard one after the other.
+/// What arrives in each shard one after the other. Runs of different shards end at different times,
+/// so the blocks that are made of them overlap.
 fn runs(of_step: u64) -> impl Iterator<Item = impl Iterator<Item = Row>> {
-    let runs = 3 * of_step / SHARDS / OF_RUN;
-    let step_ms = WEEK_MS / runs as i64;
-    let row = move |run: u64, n: u64| {
-        let seed = random(run * OF_RUN + n);
-        let time_ms = T0 + (run % runs) as i64 * step_ms + (random(seed) % step_ms as u64) as i64;
+    let of_shard = 3 * of_step / SHARDS;
+    let row = move |shard: u64, n: u64| {
+        let seed = random(shard * of_shard + n);
         Row {
             person: person_of(random((seed >> 8) % PEOPLE + 1)),
-            time_ms,
+            time_ms: T0 + ((n * WEEK_MS as u64 + random(seed) % WEEK_MS as u64) / of_shard) as i64,
             fits: 1 << (seed % 3),
             context: 0,
         }
     };
-    (0..SHARDS * runs).map(move |run| (0..OF_RUN).map(move |n| row(run, n)))
+    (0..SHARDS).flat_map(move |shard| {
+        let early = shard * OF_RUN / SHARDS;
+        let border = move |run: u64| (run * OF_RUN).saturating_sub(early).min(of_shard);
+        (0..(of_shard + early).div_ceil(OF_RUN))
+            .map(move |run| (border(run)..border(run + 1)).map(move |n| row(shard, n)))
+    })
 }
 
 fn source(rows: impl Iterator<Item = Row>, is_settled: bool) -> Source {

@@ -1,87 +1,127 @@
-//! Reads each row once. This is enough for most people: those whose events have a clear order.
+//! Follows a person from the newest event back, and stops at the first entry that led to the last
+//! step: no earlier one can be better. This is enough for most people, whose events have a clear
+//! order.
 
 use std::ops::Range;
 
-use super::{End, Found, Funnel, STEP_BITS, STEPS_MAX};
-use crate::Row;
+use super::{End, Found, Funnel};
+use crate::people::Events;
 
-/// No event.
-const NONE: i64 = i64::MIN;
+/// Longer than the time between any two events, and far from an overflow. In milliseconds.
+const SPAN_MS: i64 = 1 << 60;
 
-/// A way to one step: when it was entered, and its rows.
-#[derive(Clone, Copy, Debug)]
-struct Way {
-    entry_ms: i64,
-    rows: [u32; STEPS_MAX],
-}
+/// The order of a person's events is in doubt, so the [general algorithm](super::ordered) is
+/// needed: an event matches two steps, or a step came so shortly before the preceding step that
+/// clocks may have swapped them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct InDoubt;
 
-const NOWHERE: Way = Way { entry_ms: NONE, rows: [0; STEPS_MAX] };
+/// A row and its time.
+type Next = (u32, i64);
 
-/// By step.
+/// No row: it is too late for any window.
+const NOTHING: Next = (u32::MAX, i64::MAX);
+
 #[derive(Debug, Default)]
 pub(super) struct Quick {
-    /// The last way with the latest entry, which later rows extend.
-    last: Vec<Way>,
-    /// The first such way, which is the result if nothing led further.
-    first: Vec<Way>,
-    /// Time of the last event of the step, whether a way led there or not.
-    seen_ms: Vec<i64>,
+    /// For each row that was read, the nearest later row of the following step.
+    next: Vec<Next>,
+    /// The nearest later row of each step, from index 1 on, between two that stay empty.
+    nearest: Vec<Next>,
+}
+
+/// A way, by its first and last row.
+#[derive(Clone, Copy)]
+struct Best {
+    reached: usize,
+    entry_ms: i64,
+    last: u32,
 }
 
 impl Quick {
-    /// Finds the same as the [general algorithm](super::ordered). The outer `None` means that the
-    /// general one is needed: an event matches two steps, or the events of two steps are so close
-    /// to each other that clocks may have confused their order.
-    pub fn find(
+    /// Finds the same as the [general algorithm](super::ordered), and writes the rows of the way.
+    pub fn find<E: Events + ?Sized>(
         &mut self,
         funnel: &Funnel,
-        rows: &[Row],
+        events: &E,
         entries: &Range<i64>,
         settled_ms: i64,
         way: &mut Vec<u32>,
-    ) -> Option<Option<Found>> {
-        let Self { last, first, seen_ms } = self;
-        for ways in [&mut *last, &mut *first] {
-            ways.clear();
-            ways.resize(funnel.steps, NOWHERE);
+    ) -> Result<Option<Found>, InDoubt> {
+        if self.next.len() < events.count() {
+            self.next.resize(events.count(), NOTHING);
         }
-        seen_ms.clear();
-        seen_ms.resize(funnel.steps + 1, NONE);
-        for (at, row) in rows.iter().enumerate().filter(|(_, row)| row.fits & STEP_BITS != 0) {
-            let step = (row.fits & STEP_BITS).trailing_zeros() as usize;
-            if (row.fits & STEP_BITS).count_ones() > 1
-                || row.time_ms.saturating_sub(seen_ms[step + 1]) <= funnel.grace_ms
-            {
-                return None;
+        let next = &mut self.next[..events.count()];
+        self.nearest.clear();
+        self.nearest.resize(funnel.steps + 2, NOTHING);
+        let nearest = &mut self.nearest[..];
+        let (grace_ms, window_ms) = (funnel.grace_ms.min(SPAN_MS), funnel.window_ms.min(SPAN_MS));
+        let step_bits = (1 << funnel.steps) - 1;
+        let (mut best, mut latest_ms) = (Best { reached: 0, entry_ms: 0, last: 0 }, i64::MIN);
+        let (mut is_in_doubt, mut until_ms) = (false, i64::MIN);
+        for at in (0..events.count()).rev() {
+            let row = events.row(at);
+            if row.time_ms < until_ms {
+                break;
             }
-            seen_ms[step] = row.time_ms;
-            let mut next = match step.checked_sub(1) {
-                None if entries.contains(&row.time_ms) => Way { entry_ms: row.time_ms, ..NOWHERE },
-                None => continue,
-                Some(before) => last[before],
-            };
-            if next.entry_ms == NONE || row.time_ms - next.entry_ms > funnel.window_ms {
+            let fits = row.fits & step_bits;
+            if fits == 0 {
                 continue;
             }
-            next.rows[step] = at as u32;
-            if next.entry_ms > last[step].entry_ms {
-                first[step] = next;
+            let step = fits.trailing_zeros() as usize;
+            is_in_doubt |= (fits & (fits - 1) != 0) | (nearest[step].1 <= row.time_ms + grace_ms);
+            next[at] = nearest[step + 2];
+            nearest[step + 1] = (at as u32, row.time_ms);
+            if step != 0 || !entries.contains(&row.time_ms) {
+                continue;
             }
-            last[step] = next;
+            latest_ms = latest_ms.max(row.time_ms);
+            let (mut reached, mut last) = (1, at as u32);
+            let end_ms = row.time_ms + window_ms;
+            while let (following, time_ms) = next[last as usize]
+                && time_ms <= end_ms
+            {
+                (reached, last) = (reached + 1, following);
+            }
+            // Of entries at the same time, the first counts.
+            if reached > best.reached || (reached == best.reached && row.time_ms == best.entry_ms) {
+                best = Best { reached, entry_ms: row.time_ms, last };
+                if reached == funnel.steps {
+                    // Rows shortly before the entry can still cast doubt.
+                    until_ms = row.time_ms - grace_ms;
+                }
+            }
         }
-        let reached = first.iter().take_while(|way| way.entry_ms != NONE).count();
-        let Some(furthest) = reached.checked_sub(1).map(|step| &first[step]) else {
-            return Some(None);
-        };
-        way.clear();
-        way.extend_from_slice(&furthest.rows[..reached]);
+        if is_in_doubt {
+            return Err(InDoubt);
+        }
+        let Best { reached, entry_ms, .. } = best;
+        if reached == 0 {
+            return Ok(None);
+        }
+        trace(events, best, way);
         let end = if reached == funnel.steps {
             End::Converted
-        } else if last[0].entry_ms.saturating_add(funnel.window_ms) >= settled_ms {
+        } else if latest_ms.saturating_add(funnel.window_ms) >= settled_ms {
             End::Open
         } else {
             End::Dropped
         };
-        Some(Some(Found { reached, entry_ms: furthest.entry_ms, end }))
+        Ok(Some(Found { reached, entry_ms, end }))
+    }
+}
+
+/// Writes the rows of a way: for each step, the last one before the next step.
+#[inline(always)]
+fn trace<E: Events + ?Sized>(events: &E, best: Best, way: &mut Vec<u32>) {
+    way.clear();
+    way.resize(best.reached, best.last);
+    let (mut step, mut at) = (best.reached - 1, best.last as usize);
+    while step > 0 {
+        at -= 1;
+        way[step - 1] = at as u32;
+        let row = events.row(at);
+        // A later event of the first step is no entry: it is outside their time range.
+        step -= usize::from(row.has(step - 1) & ((step > 1) | (row.time_ms == best.entry_ms)));
     }
 }

@@ -3,8 +3,10 @@
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
+use super::quick::InDoubt;
 use super::{Count, End, Found, Funnel, Touch, Walker};
-use crate::{People, Row, Stop, Tally};
+use crate::people::Events;
+use crate::{Packed, People, Row, Stop, Tally};
 
 /// People by the steps that they reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +42,14 @@ impl Counts {
             End::Open => self.open[found.reached - 1] += 1,
             End::Excluded => self.excluded[found.reached - 1] += 1,
             End::Converted | End::Dropped => {}
+        }
+    }
+
+    /// Records how long each step of a way took.
+    fn time<E: Events + ?Sized>(&mut self, events: &E, way: &[u32]) {
+        for (step, pair) in way.windows(2).enumerate() {
+            let [from, to] = [pair[0], pair[1]].map(|row| events.row(row as usize).time_ms);
+            self.took_ms[step + 1].push((to - from).max(0));
         }
     }
 
@@ -92,6 +102,8 @@ struct ByGroup<'f> {
     walker: Walker<'f>,
     touch: Touch,
     groups: HashMap<u32, Counts>,
+    /// The rows of a way that only counts as settled.
+    earlier_way: Vec<u32>,
 }
 
 impl Tally for ByGroup<'_> {
@@ -99,8 +111,37 @@ impl Tally for ByGroup<'_> {
         self.walker.funnel.may_enter(fits)
     }
 
+    #[inline(always)]
+    fn add_packed(&mut self, events: Packed<'_>) -> bool {
+        let Self { walker: Walker { funnel, quick, way, .. }, touch, groups, earlier_way } = self;
+        if !funnel.is_quick() || funnel.count != Count::People || *touch != Touch::Entry {
+            return false;
+        }
+        let mut find = |entries, way| quick.find(funnel, &events, entries, funnel.settled_ms, way);
+        let found = match find(&funnel.entries, way) {
+            Ok(Some(found)) => found,
+            Ok(None) => return true,
+            Err(InDoubt) => return false,
+        };
+        let earlier = funnel.settled_entries(funnel.over_before_ms(&[]));
+        let settled = if earlier.contains(&found.entry_ms) {
+            Some(found)
+        } else if earlier.is_empty() {
+            None
+        } else {
+            let Ok(settled) = find(&earlier, earlier_way) else { return false };
+            settled
+        };
+        let group = events.row(way[0] as usize).context;
+        let counts = groups.entry(group).or_insert_with(|| Counts::new(funnel.steps));
+        counts.add(found);
+        counts.time(&events, way);
+        settled.into_iter().for_each(|found| counts.settle(found));
+        true
+    }
+
     fn add(&mut self, rows: &[Row]) {
-        let Self { walker, touch, groups } = self;
+        let Self { walker, touch, groups, .. } = self;
         let funnel = walker.funnel;
         let over_before_ms = funnel.over_before_ms(rows);
         let mut late = None;
@@ -113,13 +154,10 @@ impl Tally for ByGroup<'_> {
             } else {
                 late = Some(group);
             }
-            for (step, pair) in way.windows(2).enumerate() {
-                let [from, to] = [pair[0], pair[1]].map(|row| rows[row as usize].time_ms);
-                counts.took_ms[step + 1].push((to - from).max(0));
-            }
+            counts.time(rows, way);
         });
         // This person entered again lately. What came of the entries before that is certain.
-        let earlier = funnel.entries.start..funnel.entries.end.min(over_before_ms);
+        let earlier = funnel.settled_entries(over_before_ms);
         if let Some(group) = late
             && funnel.count == Count::People
             && !earlier.is_empty()
@@ -153,7 +191,12 @@ pub fn tally(
     should_stop: Stop<'_>,
 ) -> Option<HashMap<u32, Counts>> {
     let counted = people.count(
-        || ByGroup { walker: Walker::new(funnel), touch, groups: HashMap::new() },
+        || ByGroup {
+            walker: Walker::new(funnel),
+            touch,
+            groups: HashMap::new(),
+            earlier_way: Vec::new(),
+        },
         should_stop,
     )?;
     Some(counted.groups)

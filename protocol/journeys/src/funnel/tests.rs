@@ -367,3 +367,30 @@ proptest! {
         }
     }
 }
+
+/// Counts as [`tally`] does, but by the general algorithm alone: a limit between steps that nobody
+/// exceeds rules out the quick one.
+fn tally_slowly(people: &People, funnel: &Funnel) -> Option<hashbrown::HashMap<u32, Counts>> {
+    let step_windows_ms = vec![i64::MAX; funnel.steps - 1];
+    tally(people, &Funnel { step_windows_ms, ..funnel.clone() }, Touch::Entry, &|| false)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(3_000))]
+
+    #[test]
+    fn the_quick_algorithm_finds_the_same_groups_and_times_as_the_general_one(
+        events in proptest::collection::vec((0..150i64, 0..40u32, 0..3u32), 1..40),
+        (steps, window_ms, grace_ms) in (2..6usize, 0..80i64, 0..3i64),
+        (from_ms, settled_ms) in (0..60i64, 60..240i64),
+    ) {
+        let entries = from_ms..from_ms + 100;
+        let funnel = Funnel { steps, window_ms, grace_ms, entries, settled_ms, ..Funnel::default() };
+        let row = |(time_ms, kind, context): (i64, u32, u32)| {
+            let fits = if kind == 0 { 0b11 } else { 1 << (kind % steps as u32) };
+            Row { person: 1, time_ms, fits, context }
+        };
+        let people = of_all(&events.into_iter().map(row).collect::<Vec<Row>>());
+        prop_assert_eq!(tally(&people, &funnel, Touch::Entry, &|| false), tally_slowly(&people, &funnel));
+    }
+}

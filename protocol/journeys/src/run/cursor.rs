@@ -5,6 +5,9 @@ use super::{PERSON_BYTES, REST_BITS, Run, load, mask};
 /// Sentinel after the last person.
 pub(crate) const NOBODY: u64 = u64::MAX >> 1;
 
+/// Number of keys that are copied in one piece. Few people have more in one run.
+const KEYS_AT_ONCE: usize = 8;
+
 /// A position in a part of a run.
 #[derive(Debug)]
 pub(crate) struct Cursor<'r> {
@@ -34,11 +37,39 @@ pub(crate) struct Lane {
     who: u64,
 }
 
+/// Decodes as many rows as `keys` has room for, keeps the keys of those that match, and notes where
+/// each person's end. The loop has no branch that depends on a row, which would be mispredicted,
+/// and is not inlined, so that its variables fit into registers.
+#[inline(never)]
+fn decode(
+    run: &Run,
+    mut bytes: &[u8],
+    keys: &mut [u64],
+    ends: &mut [u32],
+    key: impl Fn(u64, u32) -> (u64, bool),
+) {
+    let (kind_bits, kind_mask, time_mask) =
+        (run.kind_bits, mask(run.kind_bits), mask(run.time_bits));
+    let (base, first_bit, row_bytes) =
+        (run.base, kind_bits + run.time_bits, run.row_bytes().min(8));
+    let (mut person, mut kept) = (0, 0);
+    for _ in 0..keys.len() {
+        let Some(word) = bytes.first_chunk().copied().map(u64::from_le_bytes) else { return };
+        bytes = &bytes[row_bytes..];
+        person += (word >> first_bit & 1) as usize;
+        let (key, is_wanted) =
+            key(base + (word >> kind_bits & time_mask), (word & kind_mask) as u32);
+        keys[kept] = key;
+        kept += usize::from(is_wanted);
+        // The number of people comes from a peer, and may be wrong.
+        let Some(end) = ends.get_mut(person) else { return };
+        *end = kept as u32;
+    }
+}
+
 impl Lane {
     /// Decodes a part. `key` maps the time since the year 1 and the kind of a row to its key, and
-    /// says whether the row matches. The loop has no branch that depends on a row: it would be
-    /// mispredicted.
-    #[inline(always)]
+    /// says whether the row matches.
     pub fn read(&mut self, run: &Run, part: usize, key: impl Fn(u64, u32) -> (u64, bool)) {
         let Self { people, keys, ends, next, who } = self;
         let ([first_person, first_row, _], [end_person, end_row, _]) = run.bounds(part);
@@ -49,29 +80,13 @@ impl Lane {
         }));
         people.push(NOBODY << 1);
         let rows = end_row.saturating_sub(first_row) as usize;
-        if keys.len() < rows {
-            keys.resize(rows, 0);
+        if keys.len() < rows + KEYS_AT_ONCE {
+            keys.resize(rows + KEYS_AT_ONCE, 0);
         }
         ends.clear();
         ends.resize(people.len() + 1, 0);
-        let (kind_bits, kind_mask, time_mask) =
-            (run.kind_bits, mask(run.kind_bits), mask(run.time_bits));
-        let (bytes, base) =
-            (run.rows.get(first_row as usize * row_bytes..).unwrap_or_default(), run.base);
-        let (mut person, mut kept, mut at) = (0, 0, 0);
-        for _ in 0..rows {
-            let word = load(bytes, at);
-            at += row_bytes;
-            person += (word >> (kind_bits + run.time_bits) & 1) as usize;
-            let (key, is_wanted) =
-                key(base + (word >> kind_bits & time_mask), (word & kind_mask) as u32);
-            keys[kept] = key;
-            kept += usize::from(is_wanted);
-            // The number of people comes from a peer, and may be wrong.
-            if let Some(end) = ends.get_mut(person) {
-                *end = kept as u32;
-            }
-        }
+        let bytes = run.rows.get(first_row as usize * row_bytes..).unwrap_or_default();
+        decode(run, bytes, &mut keys[..rows], ends, key);
         (*next, *who) = (0, people.first().copied().unwrap_or(NOBODY << 1));
     }
 
@@ -86,13 +101,28 @@ impl Lane {
         self.who & 1 == 1
     }
 
-    /// The keys of the next person. Advances.
+    /// Advances to the next person.
     #[inline(always)]
-    pub fn take(&mut self) -> &[u64] {
+    pub fn skip(&mut self) {
         self.next += 1;
         self.who = self.people.get(self.next).copied().unwrap_or(NOBODY << 1);
+    }
+
+    /// Appends the keys of the next person to `keys`. Advances.
+    #[inline(always)]
+    pub fn take(&mut self, keys: &mut Vec<u64>) {
+        self.skip();
         let (begin, end) = (self.ends[self.next - 1] as usize, self.ends[self.next] as usize);
-        self.keys.get(begin..end).unwrap_or_default()
+        let (own, count) = (self.keys.get(begin..).unwrap_or_default(), end.saturating_sub(begin));
+        match own.first_chunk::<KEYS_AT_ONCE>() {
+            // Copying too many is quicker than a branch on their number, which is mispredicted.
+            Some(some) if count <= KEYS_AT_ONCE => {
+                let before = keys.len();
+                keys.extend_from_slice(some);
+                keys.truncate(before + count);
+            }
+            _ => keys.extend_from_slice(&own[..count]),
+        }
     }
 }
 
