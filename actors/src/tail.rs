@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
-use tallymesh_protocol::question::filter::Filter;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_protocol::weight::{Weight, events_of};

@@ -8,11 +8,11 @@
 
 pub mod campaign;
 pub mod clickhouse;
+pub mod duckdb;
 pub mod growth;
 pub mod load;
 pub mod nemesis;
 pub mod node;
-pub mod pace;
 pub mod proxy;
 pub mod report;
 pub mod store;
@@ -31,10 +31,10 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::patience::Patience;
 use node::credentials::Credentials;
 use node::http::Http;
 use node::{Life, Node, Program};
-use pace::Patience;
 use proxy::Proxy;
 
 /// Interval at which conditions are checked.
@@ -48,6 +48,10 @@ const COOKIE: &str = "only-for-tests-0123456789abcdef";
 const CONFIG: &str = "cluster.toml";
 /// Findings that are kept. The first ones are the most useful.
 const FINDINGS_MAX: usize = 50;
+
+/// Covers the times of all events that a run sends.
+pub const ALL_TIME: [(&str, &str); 2] =
+    [("from", "2020-01-01T00:00:00Z"), ("to", "2100-01-01T00:00:00Z")];
 
 /// Where a node listens, and where others connect to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

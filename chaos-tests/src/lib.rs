@@ -4,6 +4,7 @@
 
 pub mod fleet;
 pub mod oracle;
+pub mod patience;
 pub mod process;
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use reqwest::Client;
 use serde_json::Value;
 
-use crate::fleet::pace::Patience;
+use crate::patience::Patience;
 
 /// Longest time for a node to become ready, on an idle machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);

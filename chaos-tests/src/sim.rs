@@ -10,10 +10,8 @@ mod client;
 mod clock;
 mod events;
 mod faults;
-mod fetch;
 mod invariants;
-mod net;
-mod node;
+pub mod liveness;
 mod operator;
 mod plan;
 mod random;
@@ -33,11 +31,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use invariants::Stats;
-use invariants::liveness::{HEALED_WITHIN, describe, is_level};
-use node::End;
+use liveness::{HEALED_WITHIN, describe, is_level};
 use operator::Fleet;
 pub use plan::{Plan, Weights};
 use random::Random;
+use world::node::End;
 use world::{OUTSIDE, World};
 
 /// Options of a run.
@@ -191,7 +189,7 @@ fn plant(bug: Option<Bug>) {
     assert!(bug.is_none(), "bugs are planted with the feature `planted-bugs`");
 }
 
-async fn play(world: &Arc<World>, orders: mpsc::UnboundedReceiver<faults::Order>) {
+async fn play(world: &Arc<World>, orders: mpsc::UnboundedReceiver<world::Order>) {
     let founded = timeout(HEALED_WITHIN, Fleet::found(world)).await;
     let Ok(fleet) = founded else {
         return world

@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use rkyv::util::AlignedVec;
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget};
-use tallymesh_protocol::event::batch::{self, ArchivedShardBatch, ShardBatch};
-use tallymesh_protocol::event::command::{
-    CommandBody, CommandView, ShardSettings, encode_batches, encode_configure, encode_tick,
+use tallymesh_protocol::command::{
+    CommandBody, CommandView, encode_batches, encode_configure, encode_tick,
 };
+use tallymesh_protocol::event::batch::{self, ArchivedShardBatch, ShardBatch};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::profile::ProfileChanges;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::files::ShardFiles;

@@ -11,14 +11,13 @@ use serde_json::{Map, Value};
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{
     AGGREGATES_MAX, FILTERS_MAX, GROUP_BY_MAX, QUERY_TIMEOUT_MS_MAX, ROWS_MAX,
 };
-use tallymesh_protocol::question::filter::Filter;
-use tallymesh_protocol::question::plan::Retention;
-use tallymesh_protocol::question::query::{
-    MetricQuery, PARAMETERS, PreparedQuery, QueryParams, ResponseFormat,
-};
+use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::question::query::{MetricQuery, PARAMETERS, QueryParams, ResponseFormat};
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::DAY_MS;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -15,15 +15,14 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use rkyv::util::AlignedVec;
 use tallymesh_cli::traffic::bench::stream::{Shape, Stream};
+use tallymesh_protocol::command::{encode_batches, encode_configure, encode_tick};
 use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::body::{BodyFormat, BodyLimits, BodyParser, EventSink};
-use tallymesh_protocol::event::command::{
-    ShardSettings, encode_batches, encode_configure, encode_tick,
-};
-use tallymesh_protocol::event::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::{Event, Rejection, batch};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::limits::JSON_DEPTH_MAX;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 use tallymesh_storage::clock::SystemClock;

@@ -8,7 +8,6 @@
 mod cause;
 mod condition;
 mod fleet;
-mod funnel;
 mod group_state;
 mod message;
 mod rule;
@@ -23,18 +22,20 @@ mod watched;
 
 use std::collections::BTreeMap;
 
+use crate::error::{ErrorCode, Problem};
+use crate::question::query::MetricQuery;
 pub use cause::{Cause, Outlier, SearchSpan, Shares, Side, Suspect};
 pub use condition::unusual::unusual_from;
 pub use condition::{Condition, Finding, Look, Part, Seen, Verdict};
 pub use fleet::{Fact, FleetTerms};
-pub use funnel::{Followed, QUARTER_MS};
 pub use group_state::{GroupState, Transition};
-pub use message::{Kind, Message};
-pub use rule::{Rule, Severity, Terms, Unknown};
+pub use message::Message;
+pub use rule::{Rule, Severity, Unknown};
 pub use silence::{Silence, Weekly};
 pub use span::Span;
-pub use standing::{Affected, Incident, Standing, Told, Unjudged};
+pub use standing::{Affected, Incident, Kind, Standing, Told, Unjudged};
 pub use watch::{Batch, Series, Watch};
+pub use watched::funnel::{Followed, QUARTER_MS};
 pub use watched::{Watched, one_or_several};
 
 /// Values of the dimensions that a rule is grouped by. Empty for a rule without groups.
@@ -46,4 +47,38 @@ pub fn named(group: &Group) -> String {
         format!("{name} = {}", value.as_deref().unwrap_or("(none)"))
     };
     group.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+/// A parsed rule: what has to be read, and how it is judged.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Terms {
+    /// The query. For a formula it has all its operands.
+    pub query: MetricQuery,
+    /// The query for the denominator of a share.
+    pub per: Option<MetricQuery>,
+    /// The PromQL expression, if the rule has one instead of queries.
+    pub expression: Option<String>,
+    /// The funnel, if the rule has one instead of queries.
+    pub followed: Option<Followed>,
+    /// The name of the value in messages, if it is not the name of the metric.
+    called: Option<String>,
+    /// Whether messages show the value as a percentage.
+    is_percentage: bool,
+    pub group_by: Vec<String>,
+    condition: Condition,
+    clear: Option<f64>,
+    over_ms: i64,
+    min_events: f64,
+    /// Whether the value is a total, so that chance influences it.
+    is_total: bool,
+    /// Whether it counts events or users.
+    is_count: bool,
+    /// Number of consecutive minutes in which the condition must hold, or not hold any more; at
+    /// least one.
+    lasts_minutes: u32,
+    keep_minutes: u32,
+}
+
+fn bad(field: &str, detail: impl Into<String>) -> Problem {
+    Problem::new(ErrorCode::BadParameter, detail).field(field)
 }

@@ -5,8 +5,6 @@
 
 pub mod batch;
 pub mod body;
-pub mod command;
-pub mod encode;
 pub mod parse;
 pub mod raw;
 pub mod visitor;

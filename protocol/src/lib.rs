@@ -16,8 +16,10 @@
 pub mod alert;
 mod caller;
 pub mod dashboard;
+pub mod encode;
 pub mod error;
 pub mod event;
+pub mod filter;
 pub mod hash;
 pub mod limits;
 mod log;
@@ -28,7 +30,7 @@ mod settings;
 pub mod time;
 
 pub use caller::{access, tenant};
-pub use log::{history, replay};
+pub use log::{command, history, log_format, replay};
 pub use metric::{aggregate, cardinality, definition, key, weight};
 pub use question::sql;
-pub use settings::{completeness, hot, retention, sampling, schema};
+pub use settings::{completeness, hot, retention, sampling, schema, shard_settings};

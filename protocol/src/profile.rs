@@ -19,8 +19,6 @@ pub use client::{ClientChange, items};
 use crate::limits::{PROFILE_BYTES_MAX, PROFILE_PROPERTIES_MAX};
 use crate::time::DAY_MS;
 
-/// Prefix of a dimension that is read from profiles.
-pub const PREFIX: &str = "user.";
 /// Stands for the time of the log entry that contains the change, so that clocks do not influence
 /// which value is newer.
 pub const WHEN_APPLIED: i64 = i64::MAX;

@@ -6,12 +6,14 @@ pub mod ad_hoc;
 pub mod answer;
 pub mod audit;
 pub mod events;
-pub mod filter;
-pub mod formula;
 pub mod journeys;
 pub mod merge;
 pub mod plan;
+pub mod prepared;
 pub mod query;
 pub mod sql;
 pub mod token;
 pub mod wire;
+
+/// Values of the `group_by` dimensions, in the order of the query.
+pub type GroupKey = Vec<Option<String>>;

@@ -5,3 +5,4 @@ pub mod hot;
 pub mod retention;
 pub mod sampling;
 pub mod schema;
+pub mod shard_settings;

@@ -84,3 +84,10 @@ pub trait ImmutableFiles {
         Ok(ranges.map(|range| whole.slice(range)).collect())
     }
 }
+
+/// Name prefix of incomplete files. A start deletes them.
+const TEMPORARY: &str = "arriving.";
+
+fn is_arriving(name: &str) -> bool {
+    name.starts_with(TEMPORARY)
+}

@@ -17,11 +17,11 @@ use hashbrown::HashMap;
 use tallymesh_journeys::{Link, Row, person_of};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::event::Event;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::encode_dimension;
-use tallymesh_protocol::question::answer::GroupKey;
+use tallymesh_protocol::question::GroupKey;
 use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, TextsRead};
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::journeys::{FoundRows, Kind, Named, Others, RowsAsked};
 
 use crate::raw::{OpenRaw, PinnedRaw};

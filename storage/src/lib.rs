@@ -22,6 +22,7 @@
 //! - **Raw events**: the events as they were sent, kept beside the counts.
 //! - **Pinned** data stays readable as it was at one log index, while the shard goes on.
 
+mod checksum;
 pub mod clock;
 pub mod dead_letters;
 pub mod dedup;

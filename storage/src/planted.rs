@@ -1,7 +1,7 @@
 //! Bugs on purpose. Each test of the simulation in `chaos-tests` switches one of them on and must
 //! then fail, which proves that the simulation would catch such a bug. They exist only with the
-//! feature `planted-bugs`, which nothing but those tests enables; otherwise every check is a
-//! constant `false`.
+//! feature `planted-bugs`, which nothing but those tests enables; otherwise every
+//! [`fail_point!`](crate::fail_point) compiles to nothing.
 
 /// The planted bugs, each named after what the code then does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +46,17 @@ pub enum Bug {
     OutcomesMixedUp,
     /// A retry is sent to another shard.
     RetryToAnotherShard,
+}
+
+/// A place where a planted bug strikes: `fail_point!(VoteNotPersisted => return Ok(()))`. Without
+/// this line, the code around it is complete and right.
+#[macro_export]
+macro_rules! fail_point {
+    ($bug:ident => $action:expr) => {
+        if $crate::planted::has($crate::planted::Bug::$bug) {
+            $action;
+        }
+    };
 }
 
 /// Whether this build contains the planted bugs.

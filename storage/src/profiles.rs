@@ -15,8 +15,8 @@ use tallymesh_protocol::tenant::Tenant;
 
 pub use save::{ProfilesManifest, ProfilesSave, SavedProfiles};
 
+use crate::checksum;
 use crate::files::FileRef;
-use crate::shard::checksum;
 
 /// Estimated memory of a profile beside its bytes: table entries and allocator overhead.
 const OVERHEAD_BYTES: u64 = 64;

@@ -25,19 +25,21 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use tallymesh_protocol::event::Event;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
 pub(crate) use find::Done;
-pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawEvent, RawOpener};
+pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
 pub use held::HeldRaw;
 pub use leaving::{Each, LeavingRaw};
 pub use part::Kept;
 pub(crate) use part::RawPart;
-pub use save::{NowInFiles, RawFileRef, RawManifest, RawSave, SavedRaw};
+pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
 pub use since::RawSince;
 
-use crate::shard::checksum;
+use crate::checksum;
+pub use file_format::RawFileRef;
 use own_retention::OwnRaw;
 use pool::BatchPool;
 use save::RawFile;
@@ -306,4 +308,15 @@ impl RawStore {
 fn checksum_of(next: u64, first: u64, times: [Option<i64>; 3]) -> u64 {
     let times = times.map(|time| time.unwrap_or(i64::MIN) as u64);
     checksum::of([next, first].into_iter().chain(times))
+}
+
+/// A stored event.
+pub struct RawEvent<'a> {
+    /// The event, with its time filled in.
+    pub event: Event<'a>,
+    /// Number of the event within its shard, in order of arrival.
+    pub number: u64,
+    pub received_ms: i64,
+    /// Whether the properties were left out because they were too long.
+    pub is_cut: bool,
 }

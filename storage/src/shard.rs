@@ -12,7 +12,6 @@
 mod apply;
 pub mod audit;
 pub mod changes;
-pub(crate) mod checksum;
 pub mod held;
 pub mod history;
 pub mod keys;
@@ -30,9 +29,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::completeness::WholeSince;
-use tallymesh_protocol::event::command::ShardSettings;
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::profile::Profile;
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 pub use apply::requests;
 pub use apply::running_checksum::Mark;

@@ -35,6 +35,7 @@
 //! reason the next start rewrites the last segment, unless a checkpoint covers it.
 
 mod format;
+mod on_disk;
 mod recover;
 mod segment;
 mod shared;
@@ -44,7 +45,7 @@ mod tests;
 mod writer;
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ use crate::disk::Disk;
 use shared::Shared;
 use shared::request::Op;
 
-pub use recover::{Damage, Recovered, TornTail};
+pub use recover::{Recovered, TornTail};
 pub use stats::{GroupStats, Pin, WalStats};
 pub use writer::WalWriter;
 pub use writer::runner::WalThread;
@@ -309,5 +310,24 @@ impl Wal {
     /// call [`WalWriter::step`].
     pub fn on_work(&self, hook: Box<dyn Fn() + Send + Sync>) {
         self.shared.on_work(hook);
+    }
+}
+
+/// Data that had been synced and differs from what was written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    pub path: PathBuf,
+    pub offset: u64,
+    pub detail: String,
+    /// The groups that were stopped because of it.
+    pub groups: Vec<u16>,
+    /// Whether unknown groups are stopped too, because all their records may have been here.
+    pub stops_unknown_groups: bool,
+    segment: u64,
+}
+
+impl Damage {
+    pub fn error(&self) -> StorageError {
+        StorageError::damaged(&self.path, self.offset, self.detail.clone())
     }
 }

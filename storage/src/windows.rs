@@ -23,14 +23,12 @@ mod block;
 mod history;
 mod maintenance;
 mod make;
-mod merged;
 mod partition;
 mod replace;
 mod rewrite;
 mod save;
 mod scan;
 mod sums;
-mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,16 +41,17 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 
 pub use history::{
     Departed, FileKeys, HistoryView, KeptFile, KeyUse, Leaving, LeavingFile, LeavingFiles,
-    NotCounted, OpenHistory, Opener, OwnGone, Piece, Superseded, order_of,
+    NotCounted, OpenHistory, Opener, OwnGone, Superseded, order_of,
 };
 pub use save::{BlockEntry, PartitionEntry, Replaced, SavedWindows, WindowsManifest, WindowsSave};
 pub use scan::{CellMap, KeyGroups, ScanStopped, WindowRow, WindowRows, WindowView};
 pub use sums::{Content, Contents, Sums, Tally};
-pub use totals::{KeyClass, TOTALS_BYTES_MAX};
 
 pub(crate) use scan::{ALL, slice_at};
 
 use block::Block;
+pub use block::totals::{KeyClass, TOTALS_BYTES_MAX};
+pub use held::Piece;
 use history::History;
 use partition::{Partition, Stored};
 
@@ -295,13 +294,13 @@ pub struct WindowStore {
     /// state.
     next_block_id: u64,
     /// Memory for cached totals of blocks. Not part of the state.
-    totals_budget: Arc<totals::Budget>,
-    unions: Arc<totals::Unions>,
+    totals_budget: Arc<block::totals::Budget>,
+    unions: Arc<block::totals::Unions>,
 }
 
 impl WindowStore {
     pub fn new(settings: WindowSettings) -> Self {
-        let totals_budget = Arc::new(totals::Budget::new(TOTALS_BYTES_MAX));
+        let totals_budget = Arc::new(block::totals::Budget::new(TOTALS_BYTES_MAX));
         Self {
             settings,
             stamp_ms: i64::MIN,
@@ -318,7 +317,7 @@ impl WindowStore {
             compaction_queue: BTreeSet::new(),
             history: History::default(),
             next_block_id: 0,
-            unions: Arc::new(totals::Unions::new(totals_budget.clone())),
+            unions: Arc::new(block::totals::Unions::new(totals_budget.clone())),
             totals_budget,
         }
     }
@@ -503,5 +502,6 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
+mod held;
 #[cfg(test)]
 mod tests;

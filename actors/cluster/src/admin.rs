@@ -7,19 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tallymesh_protocol::event::command::FORMAT_SETTINGS;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::log_format::FORMAT_SETTINGS;
 use tallymesh_replica::ShardStatus;
 use tallymesh_replica::raft::RaftReplica;
 
 use super::Cluster;
-use super::detector::failovers::{self, Failover, Takeover};
+use super::detector::failovers::{self, Takeover};
 use super::messages::{Ask, NodeStatus};
 use super::meta::audit::{Author, with_audit_entry};
 use super::meta::settings::{Copies, SettingsChange};
 use super::meta::{MemberState, MetaCommand, MetaState};
 use super::placement::plan::{self, NodeAvailability, Step};
 use super::replicas::files::SnapshotProgress;
+use crate::messages::Failover;
 
 /// How long to wait for a decision of the metadata group.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);

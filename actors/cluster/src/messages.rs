@@ -6,8 +6,6 @@
 //! `u64` (0 from older builds), the batch, and zeros to the next multiple of 16. The padding lets
 //! the receiver read batches in place.
 
-mod handler;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -22,7 +20,6 @@ use tallymesh_protocol::question::journeys::RowsAsked;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 
-use super::detector::failovers::Failover;
 use super::meta::MetaCommand;
 use super::services::audits::AuditOrder;
 use super::services::usage::IngestCounts;
@@ -384,6 +381,22 @@ pub fn decode_query(bytes: &Bytes) -> Result<(Vec<ShardId>, Bytes), Refusal> {
         .collect();
     let at = (4 + 2 * count).next_multiple_of(ALIGN);
     Ok((shards, bytes.get(at..).map(|_| bytes.slice(at..)).ok_or_else(invalid)?))
+}
+
+/// A change of a shard's leader, whether the old one failed or transferred its leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    pub shard: u16,
+    /// Term of the new leader.
+    pub term: u64,
+    pub from: u64,
+    pub to: u64,
+    /// Whether the old leader failed.
+    pub lost: bool,
+    /// When this node learned of the new leader, in UTC milliseconds.
+    pub at_ms: i64,
+    /// Time since the last sign of life from the old leader.
+    pub gap_ms: u64,
 }
 
 #[cfg(test)]

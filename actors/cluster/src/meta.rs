@@ -25,10 +25,10 @@ use tallymesh_peer::NodeId;
 use tallymesh_peer::names::NodeName;
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
-use tallymesh_protocol::event::command::ShardSettings;
 use tallymesh_protocol::hot::HotEvents;
 use tallymesh_protocol::retention::OwnWhole;
 use tallymesh_protocol::schema::{Schema, Version};
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 

@@ -5,15 +5,16 @@ pub mod profiles;
 pub mod queries;
 pub mod usage;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::local::SHARDS;
 use tallymesh_storage::clock::Clock;
 use tallymesh_supervision::{ActorState, ActorStatus, QueueDepth, Supervisor, Unit};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::meta::group::MetaGroup;
 use audits::AuditQueue;
@@ -21,12 +22,14 @@ use profiles::ProfileCache;
 use queries::Queries;
 use usage::Usage;
 
-/// Answers requests of other nodes about SQL tables. Whoever builds the tables defines the
-/// requests.
-pub trait TableService: Send + Sync {
-    /// # Errors
-    /// Why there is no answer.
-    fn answer(&self, asked: String) -> BoxFuture<'_, Result<Bytes, String>>;
+/// Requests about tables that wait for their turn; further ones wait to get in.
+const TABLE_REQUESTS_MAX: usize = 64;
+
+/// A request of another node about SQL tables. Whoever builds the tables defines its text.
+pub struct TableRequest {
+    pub asked: String,
+    /// For the answer, or why there is none.
+    pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 
 /// The services of one node.
@@ -36,8 +39,8 @@ pub struct NodeServices {
     pub audits: AuditQueue,
     pub profiles: ProfileCache,
     pub usage: Usage,
-    /// Set after the start, and weak, because the service holds the router, which holds this.
-    tables: OnceLock<Weak<dyn TableService>>,
+    /// The mailbox of the actor that answers requests about tables, while it runs.
+    tables: Mutex<Option<mpsc::Sender<TableRequest>>>,
     /// True while the disk is nearly full.
     read_only: AtomicBool,
 }
@@ -51,7 +54,7 @@ impl NodeServices {
             audits: AuditQueue::default(),
             profiles: ProfileCache::default(),
             usage: Usage::default(),
-            tables: OnceLock::new(),
+            tables: Mutex::default(),
             read_only: AtomicBool::new(false),
         })
     }
@@ -66,20 +69,21 @@ impl NodeServices {
         self.read_only.load(Ordering::Relaxed)
     }
 
-    /// Sets the service that answers requests about tables. Only the first call has an effect.
-    pub fn set_table_service(&self, service: Weak<dyn TableService>) {
-        let _ = self.tables.set(service);
+    /// Opens the mailbox for requests about tables. They are refused again once it is dropped.
+    pub fn table_requests(&self) -> mpsc::Receiver<TableRequest> {
+        let (mailbox, requests) = mpsc::channel(TABLE_REQUESTS_MAX);
+        *self.tables.lock() = Some(mailbox);
+        requests
     }
 
     /// # Errors
     /// Why there is no answer.
     pub async fn tables(&self, asked: String) -> Result<Bytes, String> {
-        let service = self
-            .tables
-            .get()
-            .and_then(Weak::upgrade)
-            .ok_or("this node is starting or shutting down")?;
-        service.answer(asked).await
+        const NOBODY: &str = "this node is starting or shutting down";
+        let mailbox = self.tables.lock().clone().ok_or(NOBODY)?;
+        let (reply, answer) = oneshot::channel();
+        mailbox.send(TableRequest { asked, reply }).await.map_err(|_| NOBODY)?;
+        answer.await.map_err(|_| NOBODY)?
     }
 
     /// All actors of this node, including shards and the supervisor of queries.

@@ -13,7 +13,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_peer::bulk::BulkServer;
 use tallymesh_peer::{BootId, Hello, PeerOptions, Peers, load_or_make};
-use tallymesh_protocol::event::command::FORMAT;
+use tallymesh_protocol::log_format::FORMAT;
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::raft::peers::PeerNetworks;
 use tallymesh_replica::raft::{Blocking, Peer};

@@ -9,7 +9,6 @@ pub mod runtime;
 mod single_node;
 mod state_machine;
 mod stop;
-pub mod tombstone;
 
 use std::fmt;
 
@@ -22,14 +21,15 @@ pub use log::store::{DurableIndex, LogStore};
 pub use replica::{Group, Leadership, OpenReplica, RaftReplica, config, lead_alone};
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
-pub use single_node::network::Alone;
 pub use state_machine::{
-    Blocking, OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots, StateMachine,
+    OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots, StateMachine,
 };
 pub use stop::StopReason;
-pub use tombstone::{Remains, VoteThreshold};
 
 use crate::replicator::PartOutcome;
+pub use alone::Alone;
+pub use blocking::Blocking;
+pub use log::tombstone::{Remains, VoteThreshold};
 
 /// Type configuration for `openraft`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,5 +86,7 @@ impl fmt::Display for Peer {
     }
 }
 
+mod alone;
+mod blocking;
 #[cfg(test)]
 mod tests;

@@ -21,8 +21,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tallymesh_protocol::event::command::{ShardSettings, encode_configure};
+use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::{LateChanges, MetricInfo, ShardState, ShardStats};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};

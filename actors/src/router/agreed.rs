@@ -17,11 +17,10 @@ use tallymesh_cluster::meta::tenants::{TenantLimits, TenantRecord};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_cluster::placement::plan::Step;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
-use tallymesh_protocol::event::command::ShardSettings;
 use tallymesh_protocol::hash::{DEFAULT_TENANT, IdentityKeys};
-use tallymesh_protocol::question::plan::Retention;
-use tallymesh_protocol::retention::{OwnRetention, retention_of};
+use tallymesh_protocol::retention::{OwnRetention, Retention, retention_of};
 use tallymesh_protocol::schema::check::CompiledSchemas;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::sync::watch;
 

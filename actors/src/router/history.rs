@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::event::command::{
-    FORMAT_COLUMNS, FORMAT_HISTORY, FORMAT_RAW, FORMAT_REPLAY,
-};
+use tallymesh_protocol::log_format::{FORMAT_COLUMNS, FORMAT_HISTORY, FORMAT_RAW, FORMAT_REPLAY};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::pinned::PinnedWindows;
 use tallymesh_storage::windows::KeptFile;

@@ -14,14 +14,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::clickhouse::ClickHouse;
+use super::duckdb::DuckDb;
 use super::growth::{self, Mishap};
 use super::load::ledger::Ledger;
+use super::load::pace::Pace;
 use super::load::writers::WriterOptions;
 use super::load::{Load, SEND_TIME_MAX, What, probes, readers, stream, writers};
 use super::nemesis::plan::{Kind, Outlines, Step, plan};
 use super::nemesis::{self, Fault};
 use super::node::http::{Asked, Http};
-use super::pace::Pace;
 use super::report::gaps::rounded;
 use super::report::{Material, Report, StoreReport};
 use super::store::Store;
@@ -117,6 +118,8 @@ impl CampaignOptions {
     /// See [`Store::open`].
     pub async fn add_store(&mut self, url: Option<&str>) -> Result<()> {
         let store = Store::open(url).await?;
+        // If DuckDB is missing, say so before the campaign begins.
+        DuckDb::of(&store)?;
         // Settings given explicitly come last and take precedence.
         self.fleet.settings.splice(0..0, store.settings());
         self.fleet.environment.extend(store.environment());
@@ -252,8 +255,8 @@ pub async fn during(
         );
     }
     if let Some(store) = &options.store {
-        let (store, load) = (store.clone(), load.clone());
-        clients.spawn(async move { store.duckdb.read(&load).await });
+        let (duckdb, load) = (DuckDb::of(store)?, load.clone());
+        clients.spawn(async move { duckdb.read(&load).await });
     }
     let mut faults = Vec::new();
     load.pause(QUIET).await;
@@ -354,7 +357,7 @@ async fn at_end(
         progress.send_modify(|progress| {
             "comparing what DuckDB reads in the store".clone_into(&mut progress.doing)
         });
-        match store.duckdb.verify(fleet, &truth).await {
+        match DuckDb::of(store)?.verify(fleet, &truth).await {
             Ok(values) => verdict.values_by_duckdb = values,
             Err(error) => load.findings.add(format!("{error:#}")),
         }

@@ -2,6 +2,7 @@
 //! whether each shard accepts writes. Each request leaves a [`Record`].
 
 pub mod ledger;
+pub mod pace;
 pub mod probes;
 pub mod readers;
 pub mod stream;
@@ -18,11 +19,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::node::http::Sent;
-use super::pace::Pace;
 use super::store::Store;
 use super::watch::Watch;
 use super::{Findings, Fleet};
 use ledger::{Ledger, Place};
+use pace::Pace;
 use stream::{Batch, Request, request};
 
 /// How long a writer waits for an ack. It is longer than a node tries (`ingest.append_timeout`).

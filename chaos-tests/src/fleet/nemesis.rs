@@ -15,8 +15,8 @@ use super::Fleet;
 use super::load::Load;
 use super::node::http::{Asked, Http};
 use super::node::{Life, Node};
-use super::pace::Patience;
 use super::proxy::links::{LinkState, Way, between};
+use crate::patience::Patience;
 use plan::{Kind, Step};
 
 /// A fleet that has not recovered within this time after a fault is a finding.

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
-use super::pace::Patience;
+use crate::patience::Patience;
 
 /// How much of the end of a log is shown after a failure, in bytes.
 const LOG_TAIL_BYTES: u64 = 6 << 10;

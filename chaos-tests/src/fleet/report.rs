@@ -8,10 +8,10 @@ use std::fmt;
 use serde::Serialize;
 
 use super::growth::Mishap;
+use super::load::pace::{Pace, SLOW};
 use super::load::{Outcome, Record, What};
 use super::nemesis::Fault;
 use super::nemesis::plan::{Kind, Step};
-use super::pace::{Pace, SLOW};
 use super::store::fault_proxy::Trouble;
 use super::verify::Verdict;
 use gaps::{Acks, Times, longest};

@@ -1,7 +1,6 @@
 //! An S3 server for the history of a fleet, behind a proxy ([`fault_proxy`]) that injects faults.
-//! [`duckdb`] reads there what the nodes have written.
+//! [`super::duckdb`] reads there what the nodes have written.
 
-pub mod duckdb;
 pub mod fault_proxy;
 
 use std::process::{Child, Command, Stdio};
@@ -13,7 +12,6 @@ use tokio::time::Instant;
 
 use super::{Fleet, LOOK_EVERY};
 use crate::process::{Node, tool};
-use duckdb::DuckDb;
 use fault_proxy::FaultProxy;
 
 /// The server usually starts within one or two seconds.
@@ -39,7 +37,8 @@ impl Drop for Server {
 #[derive(Debug)]
 pub struct Store {
     pub proxy: FaultProxy,
-    pub duckdb: DuckDb,
+    /// The keys of the bucket, as a statement for DuckDB.
+    pub duckdb_secret: String,
     /// Bucket and prefix.
     place: String,
     region: String,
@@ -100,7 +99,7 @@ impl Store {
         let secret = format!(
             "CREATE SECRET (TYPE s3, KEY_ID '{id}', SECRET '{secret}', REGION '{region}', ENDPOINT '{address}', URL_STYLE 'path', USE_SSL false)"
         );
-        Ok(Arc::new(Self { proxy, duckdb: DuckDb::find(secret)?, place, region, server }))
+        Ok(Arc::new(Self { proxy, duckdb_secret: secret, place, region, server }))
     }
 
     /// Settings for nodes that use this store. They keep little in memory, so that the store is

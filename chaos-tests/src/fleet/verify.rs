@@ -7,15 +7,12 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::Fleet;
 use super::load::stream::{Event, NAMES, PROBE, REVENUE};
 use super::wall_clock::{step_time, wall_ms};
+use super::{ALL_TIME, Fleet};
 use people::Expected;
 use truth::{Group, Tallies, Truth, compare};
 
-/// Covers the times of all events that a run sends.
-pub const ALL_TIME: [(&str, &str); 2] =
-    [("from", "2020-01-01T00:00:00Z"), ("to", "2100-01-01T00:00:00Z")];
 const ROWS_MAX: &str = "100000";
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * 60 * MINUTE_MS;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tallymesh_protocol::hash::ShardId;
@@ -18,20 +17,10 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::clock::BEGAN_MS;
-use super::events::{Event, NAMES, query};
-use super::node::Running;
+use super::events::{NAMES, Write, query};
 use super::random::Random;
+use super::world::node::Running;
 use super::world::{OUTSIDE, World};
-
-/// A batch part that a client sends until it is acked.
-#[derive(Clone)]
-pub struct Write {
-    pub shard: ShardId,
-    /// One number for all attempts until the write is acked or abandoned.
-    pub request: u64,
-    pub events: Arc<Vec<Event>>,
-    pub bytes: Bytes,
-}
 
 /// Sends a request to a node. Returns `None` if the request or the answer is lost or late.
 async fn ask<T: Send + 'static>(
@@ -71,7 +60,7 @@ fn guess(world: &World, shard: ShardId, random: &mut Random) -> Option<u64> {
     if random.per_mille(200) {
         return random.pick(&ids).copied();
     }
-    let leads = |node: &Arc<super::node::Node>| {
+    let leads = |node: &Arc<super::world::node::Node>| {
         let running = node.running()?;
         running.replicas.get(&shard)?.raft.status().is_leader.then_some(node.id)
     };

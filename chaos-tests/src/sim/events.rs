@@ -1,18 +1,20 @@
 //! The events that clients send: known ids and content, split into the parts that a node sends to
 //! each shard.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget};
 use tallymesh_protocol::event::Event as Said;
 use tallymesh_protocol::event::batch::{NO_IDENTITY, NO_VALUE, ShardBatch};
-use tallymesh_protocol::event::command::ShardSettings;
 use tallymesh_protocol::event::raw::RawColumns;
 use tallymesh_protocol::hash::{
     DEFAULT_TENANT, ShardId, event_hash, key_hash, shard_of, text_hash,
 };
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::question::query::{MetricSelector, ScanPlan, ShardQuery, Slice};
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
@@ -190,4 +192,14 @@ pub fn query(name: usize, random: &mut Random) -> ShardQuery {
         cells_max: 1_000,
         apart: None,
     }
+}
+
+/// A batch part that a client sends until it is acked.
+#[derive(Clone)]
+pub struct Write {
+    pub shard: ShardId,
+    /// One number for all attempts until the write is acked or abandoned.
+    pub request: u64,
+    pub events: Arc<Vec<Event>>,
+    pub bytes: Bytes,
 }

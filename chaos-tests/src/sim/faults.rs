@@ -11,22 +11,16 @@ use tallymesh_storage::disk::{Disk, SimDisk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::invariants::liveness::is_level;
-use super::net::NetConditions;
-use super::node::{End, LOG_DIR, Node};
+use super::liveness::is_level;
 use super::operator::{Fleet, any_cut};
 use super::random::Random;
-use super::world::{OUTSIDE, World};
+use super::world::net::NetConditions;
+use super::world::node::{End, LOG_DIR, Node};
+use super::world::{OUTSIDE, Order, World};
 
 /// If the replicas are not equal again within this time after a fault, the next fault that requires
 /// this is skipped.
 const QUIET_WITHIN: Duration = Duration::from_secs(20);
-
-/// Faults that other parts of the simulation request, to happen immediately.
-#[derive(Clone, Copy, Debug)]
-pub enum Order {
-    PowerCut(u64),
-}
 
 struct Faults {
     world: Arc<World>,

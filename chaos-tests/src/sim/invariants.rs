@@ -6,7 +6,6 @@ mod answers;
 mod disks;
 mod history;
 mod leaders;
-pub mod liveness;
 mod once;
 mod reads;
 mod replicas;
@@ -19,8 +18,7 @@ use tallymesh_protocol::question::query::ShardQuery;
 use tallymesh_replica::AppendOutcome;
 use tallymesh_replica::raft::runtime::{ChangedBy, StateChange};
 
-use super::client::Write;
-use super::events::{Catalogue, Event};
+use super::events::{Catalogue, Event, Write};
 use super::random::Random;
 use history::History;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tallymesh_cluster::detector::{LeaderStatus, SHORT_LOG_PAUSE};
-use tallymesh_protocol::event::command::encode_configure;
+use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::runtime::scoped;
 use tallymesh_replica::raft::{Peer, RaftReplica};
@@ -18,8 +18,8 @@ use tallymesh_storage::disk::{PowerCut, Unsynced};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::events::settings;
-use super::node::{End, Node, Running};
 use super::random::Random;
+use super::world::node::{End, Node, Running};
 use super::world::{OUTSIDE, World};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -1,5 +1,8 @@
 //! What all parts of a simulation share: virtual time, the trace, the nodes and the judge.
 
+pub(super) mod net;
+pub(super) mod node;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
@@ -15,12 +18,11 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::faults::Order;
 use super::invariants::Judge;
-use super::net::Net;
-use super::node::Node;
 use super::plan::Plan;
 use super::random::Random;
+use net::Net;
+use node::Node;
 
 /// The scope of clients, faults and the network.
 pub const OUTSIDE: Scope = 0;
@@ -189,4 +191,10 @@ impl World {
         let late = self.tasks.lock().remove(&scope).unwrap_or_default();
         late.iter().for_each(AbortHandle::abort);
     }
+}
+
+/// Faults that other parts of the simulation request, to happen immediately.
+#[derive(Clone, Copy, Debug)]
+pub enum Order {
+    PowerCut(u64),
 }

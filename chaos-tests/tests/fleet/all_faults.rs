@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tallymesh_chaos_tests::fleet::campaign::{CampaignOptions, Progress, run};
+use tallymesh_chaos_tests::fleet::load::pace::SLOW;
 use tallymesh_chaos_tests::fleet::nemesis::plan::Kind;
-use tallymesh_chaos_tests::fleet::pace::SLOW;
 use tallymesh_chaos_tests::fleet::report::Report;
 use tallymesh_chaos_tests::process::binary;
 use tokio::sync::watch;

@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
 use tallymesh_chaos_tests::fleet::node::http::{Asked, Body, Sent};
-use tallymesh_chaos_tests::fleet::pace::Patience;
 use tallymesh_chaos_tests::fleet::wall_clock::{rfc3339, wall_ms};
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
+use tallymesh_chaos_tests::patience::Patience;
 use tallymesh_chaos_tests::process::binary;
 
 use super::test_cluster::PATIENCE;

@@ -9,12 +9,12 @@ use tallymesh_chaos_tests::fleet::load::ledger::{Ledger, Place};
 use tallymesh_chaos_tests::fleet::load::stream::{Batch, DEFINITIONS, Request, Shape};
 use tallymesh_chaos_tests::fleet::load::{Load, What, writers};
 use tallymesh_chaos_tests::fleet::node::http::Asked;
-use tallymesh_chaos_tests::fleet::pace::Patience;
 use tallymesh_chaos_tests::fleet::verify::truth::Truth;
-use tallymesh_chaos_tests::fleet::verify::{ALL_TIME, verify};
+use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::watch::Watch;
-use tallymesh_chaos_tests::fleet::{Findings, Fleet, FleetOptions};
+use tallymesh_chaos_tests::fleet::{ALL_TIME, Findings, Fleet, FleetOptions};
+use tallymesh_chaos_tests::patience::Patience;
 use tallymesh_chaos_tests::process::binary;
 use tokio::time::Instant;
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, LazyLock};
 use serde_json::Value;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::batch::{NO_IDENTITY, NO_VALUE, check as check_batch};
 use tallymesh_protocol::event::body::{BodyFormat, BodyLimits, BodyParser, EventSink};
-use tallymesh_protocol::event::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::{Event, Rejection};
 use tallymesh_protocol::hash::{
     DEFAULT_TENANT, IdentityKeys, ShardId, event_hash, key_hash, shard_of,
@@ -17,6 +17,7 @@ use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
+use super::odd::number_in_text;
 use super::oracle::{self, Facts, members};
 
 const NOW_MS: i64 = 1_767_268_800_000;
@@ -162,7 +163,7 @@ fn rows(index: u32, facts: &Facts) -> Vec<Row> {
         text.map(|text| if text.len() > DIMENSION_BYTES_MAX { OTHER.to_owned() } else { text });
     let number = v.and_then(|raw| match serde_json::from_str(&raw) {
         Ok(Value::Number(_)) => raw.parse().ok(),
-        Ok(Value::String(text)) => oracle::number_in_text(&text),
+        Ok(Value::String(text)) => number_in_text(&text),
         _ => None,
     });
     let mut key = Vec::new();

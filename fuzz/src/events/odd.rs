@@ -4,8 +4,6 @@
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::oracle::number_in_text;
-
 /// Replaces unpaired surrogates by U+FFFD, and numbers that JSON or a double cannot represent by
 /// `number(length)`.
 pub(super) fn replaced(text: &str, number: impl Fn(usize) -> String) -> String {
@@ -157,4 +155,11 @@ pub(super) fn without_misfit(text: &str, field: &str) -> String {
         (Some(instead), Some(members)) => format!("{members},\"{field}\":{instead}}}"),
         _ => text.to_owned(),
     }
+}
+
+/// A number in quotes.
+pub(super) fn number_in_text(text: &str) -> Option<f64> {
+    let number = text.trim_ascii();
+    let is_plain = number.chars().all(|c| "0123456789+-.eE".contains(c));
+    number.parse::<f64>().ok().filter(|n| is_plain && n.is_finite())
 }

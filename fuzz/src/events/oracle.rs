@@ -14,6 +14,7 @@ use tallymesh_protocol::limits::{
     JSON_DEPTH_MAX, REJECTED_BYTES_KEPT,
 };
 
+use super::odd::number_in_text;
 use super::{odd, times};
 
 /// The fields of an event, as owned values.
@@ -294,13 +295,6 @@ fn time_of(sent: &RawValue) -> Result<Option<i64>, Code> {
         _ => return Err(Code::WrongType),
     };
     time.map(Some).ok_or(Code::BadTimestamp)
-}
-
-/// A number in quotes.
-pub(super) fn number_in_text(text: &str) -> Option<f64> {
-    let number = text.trim_ascii();
-    let is_plain = number.chars().all(|c| "0123456789+-.eE".contains(c));
-    number.parse::<f64>().ok().filter(|n| is_plain && n.is_finite())
 }
 
 /// An object with the text of its members.

@@ -7,9 +7,8 @@ use tallymesh_protocol::aggregate::{Accumulator, Wants};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::question::answer::{Answer, Cell, PartialAnswer, Row};
-use tallymesh_protocol::question::query::{
-    MetricQuery, PreparedQuery, QueryParams, QueryRange, TimeRange,
-};
+use tallymesh_protocol::question::prepared::{PreparedQuery, QueryRange};
+use tallymesh_protocol::question::query::{MetricQuery, QueryParams, TimeRange};
 
 use super::{DEFINITIONS, Setting};
 use crate::mutate::Random;

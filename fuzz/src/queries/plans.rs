@@ -3,7 +3,8 @@
 
 use tallymesh_protocol::limits::POINTS_PER_GROUP_MAX;
 use tallymesh_protocol::question::plan::QueryPlan;
-use tallymesh_protocol::question::query::{PreparedQuery, StepWidth};
+use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::question::query::StepWidth;
 use tallymesh_protocol::time::DAY_MS;
 
 /// A step consists of days, and of hours and minutes at both of its edges.

@@ -35,7 +35,7 @@ use body::{discard, json_body, small_body};
 use caller::Scope;
 use problem::HttpProblem;
 
-pub use openapi::document::document;
+pub use pages::openapi::document;
 pub use read::live::keep_live;
 pub use server::Server;
 pub use server::context::RequestId;
@@ -78,7 +78,7 @@ fn routes_with(origins: &[String]) -> OpenApiRouter<AppState> {
         .merge(admin::keys::router())
         .merge(admin::tenants::router())
         .merge(admin::audit_log::router())
-        .merge(openapi::document::router())
+        .merge(pages::openapi::router())
         .merge(pages::docs::router())
         .merge(pages::dashboard::router(origins))
 }

@@ -2,7 +2,6 @@
 //! [`document`] assembles it.
 
 pub mod bodies;
-pub mod document;
 mod parameters;
 pub mod problems;
 

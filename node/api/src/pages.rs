@@ -2,3 +2,4 @@
 
 pub(super) mod dashboard;
 pub(super) mod docs;
+pub mod openapi;

@@ -9,6 +9,7 @@ mod connection;
 mod input;
 mod refusal;
 mod rows;
+mod session;
 mod settings;
 mod startup;
 mod statement;

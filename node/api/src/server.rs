@@ -3,6 +3,7 @@
 
 pub(super) mod context;
 mod cors;
+mod refusal;
 mod stream;
 pub(super) mod tls;
 pub(super) mod waiting;
@@ -187,7 +188,7 @@ impl Connections {
         // are ignored, because the client may be gone.
         let _ = stream
             .into_std()
-            .and_then(|mut stream| stream.write_all(&stream::answer(problem, &self.app.ids)));
+            .and_then(|mut stream| stream.write_all(&refusal::answer(problem, &self.app.ids)));
     }
 }
 

@@ -10,7 +10,6 @@ mod nodes;
 mod plan;
 mod screen;
 mod traffic;
-mod watch;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -11,12 +11,9 @@ use tallymesh_protocol::limits::{ENTRY_BYTES_MAX, HOT_EVENTS_MAX, SHARDS_MAX};
 use super::sections::retention;
 use super::units::{ByteSize, OrAuto, Period};
 use super::{Config, ConfigError};
+use crate::faults::{Warning, at_least, between, invalid};
 use crate::network::blocks;
 use crate::tables::TableName;
-
-/// Something about the configuration that works, but that the operator should know.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning(pub String);
 
 /// With less, history would be written to files that are too small to be efficient.
 const LAKE_MEMORY_MIN: ByteSize = ByteSize::mib(1);
@@ -456,24 +453,3 @@ const NEVER_SAMPLED: [&str; 6] =
 
 /// Metrics with a budget of their own; each shard keeps the list in its settings.
 const OWN_BUDGETS_MAX: usize = 1_000;
-
-pub(super) fn invalid<T>(key: &'static str, problem: impl Into<String>) -> Result<T, ConfigError> {
-    Err(ConfigError::Invalid { key, problem: problem.into() })
-}
-
-pub(super) fn at_least(key: &'static str, value: u64, min: u64) -> Result<(), ConfigError> {
-    if value < min { invalid(key, format!("is {value}; choose at least {min}")) } else { Ok(()) }
-}
-
-pub(super) fn between(
-    key: &'static str,
-    value: Period,
-    min: Period,
-    max: Period,
-) -> Result<(), ConfigError> {
-    if value < min || value > max {
-        invalid(key, format!("is {value}; choose {min} to {max}"))
-    } else {
-        Ok(())
-    }
-}

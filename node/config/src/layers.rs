@@ -13,8 +13,6 @@ use toml::{Table, Value};
 use self::path::put;
 use super::{Config, ConfigError};
 
-pub use self::nodes::NodeEntry;
-
 /// Prefix of environment variables that are settings: `TALLYMESH_HTTP__ADDR` is `http.addr`.
 pub const ENV_PREFIX: &str = "TALLYMESH_";
 

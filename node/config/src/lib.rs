@@ -25,17 +25,17 @@ use std::sync::Arc;
 use tallymesh_cluster::ClusterOptions;
 use tallymesh_cluster::meta::settings::IntakeSettings;
 use tallymesh_protocol::cardinality::CardinalityBudget;
-use tallymesh_protocol::event::command::ShardSettings;
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 use sections::retention;
 
-pub use check::Warning;
-pub use layers::{ENV_PREFIX, NodeEntry, Sources};
+pub use faults::Warning;
+pub use layers::{ENV_PREFIX, Sources};
 pub use sections::{
     Alerts, Audit, Auth, Backup, Bots, Cache, Cardinality, ClickHouse, Clients, Cluster, Config,
     DeadLetters, Dedup, Disk, HotEvents, Http, Ingest, Kafka, Lake, Live, Log, LogFormat, Logs,
-    Node, Peer, PeerCredentials, Profiles, Query, Retention, RetentionException, Sampling, Secret,
-    Sql, Tail, Visitors, Windows, backup, kafka,
+    Node, NodeEntry, Peer, PeerCredentials, Profiles, Query, Retention, RetentionException,
+    Sampling, Secret, Sql, Tail, Visitors, Windows, backup, kafka,
 };
 
 /// Why a configuration was refused. Each message names the setting and says what to do.
@@ -173,5 +173,6 @@ impl Config {
     }
 }
 
+mod faults;
 #[cfg(test)]
 mod tests;

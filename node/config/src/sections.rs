@@ -20,7 +20,6 @@ use tallymesh_protocol::limits::SHARDS_DEFAULT;
 use tallymesh_protocol::sampling::{self, WHOLE};
 use tallymesh_storage::space::SpaceThresholds;
 
-use super::layers::NodeEntry;
 use super::units::{ByteSize, OrAuto, Period, Share};
 
 pub use self::alerts::Alerts;
@@ -628,4 +627,17 @@ impl Default for Logs {
     fn default() -> Self {
         Self { format: LogFormat::Text, level: "info".to_owned() }
     }
+}
+
+/// One node of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NodeEntry {
+    pub name: String,
+    /// Address for clients; [`http.addr`](crate::Http::addr) if empty.
+    pub http: String,
+    /// Address for other nodes. Without one, this is a single node that no other can join.
+    pub peer: String,
+    /// Data directory; [`node.data_dir`](crate::Node::data_dir) if empty.
+    pub data_dir: String,
 }

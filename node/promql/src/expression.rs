@@ -15,11 +15,12 @@ pub use self::durations::{check_duration, format_duration, whole_minutes};
 pub use self::leaf::{Leaf, LeafMatcher};
 use self::lowering::Lowering;
 pub use self::tree::{
-    Aggregation, Arithmetic, Comparison, Function, Labels, Many, Matching, Node, Operator,
-    OverTime, Plan, Relabel, Root, SetOperation, Span,
+    Arithmetic, Comparison, Function, Many, Matching, Node, Operator, OverTime, Plan, Relabel,
+    Root, SetOperation, Span,
 };
 use crate::Failure;
 use crate::limits::{PROMQL_BYTES_MAX, PROMQL_REGEXES_MAX, PROMQL_TOKENS_MAX};
+pub use grouping::{Aggregation, Labels};
 
 /// Longest part of an expression that is quoted in an error, in characters.
 const SHOWN_CHARS: usize = 120;
@@ -201,5 +202,6 @@ fn without_parens(mut expr: &Expr) -> &Expr {
     expr
 }
 
+mod grouping;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,6 @@ mod ack;
 mod collect;
 pub mod dead_letters;
 pub mod decode;
-mod deferred;
 pub mod profiles;
 mod read;
 mod reencoder;
@@ -29,9 +28,9 @@ use tallymesh_actors::admission::{Admission, AdmissionLimits, AdmissionStats, Pe
 use tallymesh_actors::tail::TailHub;
 use tallymesh_actors::{RequestNumber, ShardRouter};
 use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::encode::{Encoded, GeneratedIds};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::body::{BodyFormat, BodyLimits};
-use tallymesh_protocol::event::encode::{Encoded, GeneratedIds};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::JSON_DEPTH_MAX;
 use tallymesh_protocol::question::token::{WriteToken, cluster_mark};
@@ -45,7 +44,6 @@ use ack::EventCounts;
 pub use ack::{Ack, AckStatus, Refusal};
 use collect::ReceivedBody;
 use decode::Encoding;
-use deferred::DecodeOutcome;
 pub use read::Envelope;
 use read::{Batch, DecodeContext};
 use reencoder::Reencoder;
@@ -59,6 +57,7 @@ use crate::node::ids::IdGenerator;
 use crate::node::metrics::Metrics;
 use crate::request::caller::quota::Gates;
 use crate::request::caller::{Caller, Scope};
+use read::deferred::DecodeOutcome;
 
 /// The ingest service of a node. Cheap to clone.
 #[derive(Clone)]

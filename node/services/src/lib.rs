@@ -2,6 +2,7 @@
 //! backups and alerts. [`App`] holds them all. `node/api` calls them on behalf of clients;
 //! `node/src/boot.rs` starts and stops them.
 
+mod alert_documents;
 pub mod alerts;
 mod app;
 pub mod audit;
@@ -13,6 +14,7 @@ pub mod node;
 pub mod panel_metrics;
 pub mod query;
 pub mod replay;
+pub mod replay_documents;
 pub mod request;
 
 use tallymesh_config::{self as config, limits};

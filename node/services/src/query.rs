@@ -33,8 +33,9 @@ use tallymesh_cluster::services::queries::{Query, QueryInfo, QueryKind};
 use tallymesh_protocol::definition::DEFAULT_URL;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::plan::Retention;
-use tallymesh_protocol::question::query::{MetricQuery, PreparedQuery};
+use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::question::query::MetricQuery;
+use tallymesh_protocol::retention::Retention;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::MetricMark;
 

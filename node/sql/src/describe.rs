@@ -6,7 +6,8 @@ use datafusion::logical_expr::Documentation;
 use serde_json::{Value, json};
 use tallymesh_protocol::sql::Table;
 
-use crate::table::columns::{Columns, EVENTS, type_name};
+use crate::table::columns::{Columns, EVENTS};
+use crate::types::type_name;
 
 /// Longest description of a function, in characters.
 const ABOUT_CHARS_MAX: usize = 200;

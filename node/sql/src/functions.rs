@@ -8,3 +8,4 @@ pub mod objects;
 pub mod properties;
 pub mod sketches;
 pub mod times;
+pub mod value;

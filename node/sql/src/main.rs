@@ -18,6 +18,7 @@ mod postgres;
 mod problem;
 mod serve;
 mod table;
+mod types;
 
 use std::error::Error;
 use std::num::NonZeroUsize;

@@ -5,7 +5,7 @@ use datafusion::common::{DataFusionError, SchemaError, Span};
 use datafusion::sql::sqlparser::parser::ParserError;
 use tallymesh_protocol::error::{ErrorCode, Position, Problem, nearest};
 
-use crate::table::columns::{IDENTITIES, VALUES};
+use crate::types::{IDENTITIES, VALUES};
 
 /// Names that an error lists.
 const NAMES_MAX: usize = 30;

@@ -19,7 +19,7 @@ use crate::{Meaning, Source};
 
 const DAY_MS: i64 = 86_400_000;
 /// Minimum number of rows of a block.
-pub(crate) const ROWS_MIN: usize = 1 << 17;
+const ROWS_MIN: usize = crate::people::LARGE_ROWS;
 /// Maximum number of rows of a block. Merging takes 16 bytes of memory for each.
 const ROWS_MAX: usize = 1 << 22;
 

@@ -15,8 +15,8 @@ mod run;
 pub mod sessions;
 
 pub use blocks::{Blocks, ToJoin};
-pub use people::{Link, Meaning, PERSON_ROWS_MAX, Packed, People, Source, Tally, users_of};
-pub use run::{RUN_KINDS_MAX, Run, RunBuilder, person_of};
+pub use people::{Meaning, PERSON_ROWS_MAX, Packed, People, Source, Tally, users_of};
+pub use run::{Link, RUN_KINDS_MAX, Run, RunBuilder, person_of};
 
 /// Returns whether the query was cancelled. Called on all cores.
 pub type Stop<'s> = &'s (dyn Fn() -> bool + Sync);

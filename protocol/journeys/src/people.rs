@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use hashbrown::HashMap;
 
 use crate::run::{
-    Lane, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, part_of, since_begin,
+    Lane, Link, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, part_of, since_begin,
 };
 use crate::{Row, Stop};
 use joined::Joined;
@@ -35,7 +35,7 @@ const PERSON_ROWS_LONG: usize = 1 << 12;
 const ROWS_ALONE_MAX: usize = 1 << 15;
 /// Runs with at least this many rows are merged while they are read; at most `LARGE_MAX`, the
 /// largest first.
-const LARGE_ROWS: usize = crate::blocks::ROWS_MIN;
+pub(crate) const LARGE_ROWS: usize = 1 << 17;
 const LARGE_MAX: usize = 32;
 /// Bits for the kinds of rows in one query. If there are more kinds, groups are not distinguished.
 const KIND_BITS: u32 = 22;
@@ -43,15 +43,6 @@ const KINDS_MAX: usize = (1 << KIND_BITS) - 1;
 /// The other bits are for the time since the first relevant event: 139 years.
 const SPAN_MAX: u64 = (1 << (u64::BITS - KIND_BITS)) - 1;
 const NO_KIND: u32 = u32::MAX;
-
-/// An event had both a user and another id, of a device or a session. What was done under that id
-/// without a login then belongs to the user.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Link {
-    pub id: u64,
-    pub user: u64,
-    pub time_ms: i64,
-}
 
 /// What a kind of rows means for a query: the parts that it matches, and its group. `None` if it is
 /// not relevant.

@@ -216,5 +216,14 @@ impl Run {
     }
 }
 
+/// An event had both a user and another id, of a device or a session. What was done under that id
+/// without a login then belongs to the user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub id: u64,
+    pub user: u64,
+    pub time_ms: i64,
+}
+
 #[cfg(test)]
 mod tests;

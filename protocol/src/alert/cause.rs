@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::Terms;
 use super::condition::{Comparison, Condition, Way};
-use super::rule::Terms;
 
 /// Minimum deviation of a share, in standard errors. Chance does not reach it even among thousands
 /// of values and moments.

@@ -7,8 +7,8 @@ pub(super) mod unusual;
 
 use std::fmt;
 
-use super::rule::Terms;
-use crate::question::formula::Figure;
+use super::Terms;
+use crate::question::query::formula::Figure;
 use crate::question::query::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, HOUR_MS};
 

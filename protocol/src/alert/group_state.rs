@@ -1,8 +1,8 @@
 //! The state of a group over consecutive minutes: for how long the condition has held, or has not
 //! held any more.
 
+use super::Terms;
 use super::condition::Verdict;
-use super::rule::Terms;
 use crate::time::MINUTE_MS;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

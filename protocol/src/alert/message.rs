@@ -3,25 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::condition::{Condition, Finding};
-use super::named;
-use super::rule::{Rule, Severity, Terms};
-use super::standing::{Affected, Incident};
+use super::rule::{Rule, Severity};
+use super::standing::{Affected, Incident, Kind};
+use super::{Terms, named};
 
 /// Number of groups that a message names. Of the others it gives the number.
 const NAMED_MAX: usize = 10;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    Begun,
-    /// More groups have joined the incident.
-    More,
-    /// Reminder that the incident continues.
-    Again,
-    Over,
-    /// A test message for a channel.
-    Test,
-}
 
 /// A message for any channel. It contains everything that is needed to send it later.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

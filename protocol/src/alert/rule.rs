@@ -4,10 +4,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::condition::{Condition, number, unusual};
-use super::funnel::Followed;
 use super::span::Span;
+use super::watched::funnel::Followed;
 use super::watched::{Asked, Watched, five_minutes, one_or_several};
-use crate::error::{ErrorCode, Problem};
+use super::{Terms, bad};
+use crate::error::Problem;
 use crate::question::query::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, MINUTE_MS};
 
@@ -136,42 +137,8 @@ fn is_kept(unknown: &Unknown) -> bool {
     *unknown == Unknown::Keep
 }
 
-/// A parsed rule: what has to be read, and how it is judged.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Terms {
-    /// The query. For a formula it has all its operands.
-    pub query: MetricQuery,
-    /// The query for the denominator of a share.
-    pub per: Option<MetricQuery>,
-    /// The PromQL expression, if the rule has one instead of queries.
-    pub expression: Option<String>,
-    /// The funnel, if the rule has one instead of queries.
-    pub followed: Option<Followed>,
-    /// The name of the value in messages, if it is not the name of the metric.
-    pub(super) called: Option<String>,
-    /// Whether messages show the value as a percentage.
-    pub(super) is_percentage: bool,
-    pub group_by: Vec<String>,
-    pub(super) condition: Condition,
-    pub(super) clear: Option<f64>,
-    pub(super) over_ms: i64,
-    pub(super) min_events: f64,
-    /// Whether the value is a total, so that chance influences it.
-    pub(super) is_total: bool,
-    /// Whether it counts events or users.
-    pub(super) is_count: bool,
-    /// Number of consecutive minutes in which the condition must hold, or not hold any more; at
-    /// least one.
-    pub(super) lasts_minutes: u32,
-    pub(super) keep_minutes: u32,
-}
-
 /// Longest name of a formula or expression, in characters.
 const CALLED_CHARS_MAX: usize = 80;
-
-pub(super) fn bad(field: &str, detail: impl Into<String>) -> Problem {
-    Problem::new(ErrorCode::BadParameter, detail).field(field)
-}
 
 impl Rule {
     /// Parses the rule.

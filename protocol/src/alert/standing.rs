@@ -4,11 +4,10 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::Group;
 use super::cause::Cause;
 use super::condition::Finding;
-use super::message::Kind;
-use super::rule::{Rule, Terms, Unknown};
+use super::rule::{Rule, Unknown};
+use super::{Group, Terms};
 use crate::time::MINUTE_MS;
 
 /// Limits for the groups of an incident that are stored individually, in number and in bytes.
@@ -387,4 +386,17 @@ impl Standing {
             incident.more += cut as u32;
         }
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Begun,
+    /// More groups have joined the incident.
+    More,
+    /// Reminder that the incident continues.
+    Again,
+    Over,
+    /// A test message for a channel.
+    Test,
 }

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Group;
 use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
-use super::rule::Terms;
 use super::standing::Standing;
+use super::{Group, Terms};
 use crate::time::MINUTE_MS;
 
 /// The data of one group: for each minute, the result of each look.

@@ -1,15 +1,17 @@
 //! What a rule observes: a metric, a formula of several metrics, or a PromQL expression.
 
+pub(super) mod funnel;
+
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
 
+use super::bad;
 use super::condition::Condition;
-use super::funnel::Followed;
-use super::rule::bad;
 use super::span::Span;
 use crate::error::Problem;
 use crate::question::query::{Aggregate, MetricQuery, Period, QueryParams};
+use funnel::Followed;
 
 /// Longest expression of a rule, in bytes. Messages contain it.
 const EXPRESSION_BYTES_MAX: usize = 4 << 10;

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::error::{ErrorCode, Problem};
+use crate::filter::Filter;
 use crate::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX};
-use crate::question::filter::Filter;
 
 /// Limit for the names in one list of a [`Narrowing`].
 pub const NARROWING_NAMES_MAX: usize = 100;

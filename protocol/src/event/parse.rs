@@ -5,7 +5,6 @@
 //! accepts it after all (escaped keys) or explains the error. Both only locate the fields; `fields`
 //! then builds the event according to `rules`.
 
-mod cloud;
 mod fallback;
 mod fields;
 mod guess;
@@ -13,24 +12,23 @@ mod number;
 mod plain_run;
 mod property;
 mod repair;
-mod rules;
 mod sanitize;
 mod scan;
 mod timestamp;
 mod token;
 
+mod field;
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 
 pub(crate) use fallback::check_grammar;
-pub(crate) use fields::KeyOrder;
-use fields::{Field, Fields};
+use fields::Fields;
 pub use guess::{GUESS_BYTES, guess};
 pub(crate) use property::write_properties;
 pub use property::{
-    Member, PropertyNames, PropertyReader, each_member, is_field, likely_time, members,
+    Member, PropertyNames, PropertyReader, Type, each_member, is_field, likely_time, members,
 };
 pub use repair::{Repaired, readable, repair};
 pub(crate) use sanitize::mask;
@@ -41,6 +39,8 @@ use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
 use crate::event::{Event, Rejection};
 use crate::limits::{DIMENSION_BYTES_MAX, JSON_DEPTH_MAX};
+use field::Field;
+pub(crate) use field::KeyOrder;
 
 /// Parses one event: a JSON object, with nothing around it but white space.
 ///

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::command::{FORMAT_HISTORY, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW};
+use super::log_format::{FORMAT_HISTORY, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW};
 use crate::retention::OwnRetention;
 use crate::time::Grain;
 

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::command::{FORMAT_ANEW, FORMAT_REPLAY, FORMAT_TAKEN};
+use super::log_format::{FORMAT_ANEW, FORMAT_REPLAY, FORMAT_TAKEN};
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
 

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::filter::Filter;
 use crate::key::DEFAULT_DIMENSIONS;
 use crate::limits::{DEFINITIONS_MAX, DIMENSIONS_MAX, EVENT_NAME_BYTES_MAX};
-use crate::profile;
-use crate::question::filter::Filter;
+
+/// Prefix of a dimension that is read from profiles.
+pub const PREFIX: &str = "user.";
 
 /// A `[[metrics]]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,9 +103,7 @@ impl FieldRef {
             "anonymous_id" => Self::AnonymousId,
             "value" => Self::Value,
             "schema_version" => Self::SchemaVersion,
-            of_user
-                if of_user.strip_prefix(profile::PREFIX).is_some_and(|name| !name.is_empty()) =>
-            {
+            of_user if of_user.strip_prefix(PREFIX).is_some_and(|name| !name.is_empty()) => {
                 Self::Profile(of_user.to_owned())
             }
             other => Self::Property(other.strip_prefix("properties.").unwrap_or(other).to_owned()),
@@ -136,7 +136,7 @@ impl CompiledDefinition {
         })
     }
 
-    /// Names of the profile properties that it reads, with [`profile::PREFIX`], possibly with
+    /// Names of the profile properties that it reads, with [`PREFIX`], possibly with
     /// duplicates.
     fn of_profiles(&self) -> impl Iterator<Item = &str> {
         let fields = self.dimensions.iter().chain(self.filters.iter().map(|(f, _)| f));

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::filter::Filter;
 use crate::definition::DefinitionSet;
+use crate::filter::Filter;
 use crate::limits::{FILTERS_MAX, GROUP_BY_MAX};
 
 /// How raw events are aggregated.

@@ -9,16 +9,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use super::GroupKey;
 use crate::aggregate::{Accumulator, Extra};
+use crate::error::{ErrorCode, Problem};
+use crate::hash::ShardId;
 use crate::question::query::{ShardQuery, TimeRange};
 use crate::time::rfc3339;
 
 /// Headers with the receipt and the cursor of an answer that is no JSON object.
 pub const RECEIPT_HEADER: &str = "tallymesh-receipt";
 pub const CURSOR_HEADER: &str = "tallymesh-cursor";
-
-/// Values of the `group_by` dimensions, in the order of the query.
-pub type GroupKey = Vec<Option<String>>;
 
 /// One cell of a shard's answer.
 #[derive(Clone, Debug, PartialEq)]
@@ -441,6 +441,19 @@ pub struct Answer {
     #[schema(required)]
     pub cursor: Option<String>,
     pub receipt: Receipt,
+}
+
+pub(crate) fn incomplete(asked: u32, answered: u32, failed: &[(ShardId, Problem)]) -> Problem {
+    let timed_out = failed.iter().any(|(_, p)| p.code == ErrorCode::QueryTimeout);
+    let code = if timed_out { ErrorCode::QueryTimeout } else { ErrorCode::ShardUnavailable };
+    let why = failed
+        .first()
+        .map(|(shard, problem)| format!("; shard {shard}: {}", problem.detail))
+        .unwrap_or_default();
+    let advice = if answered == 0 { "" } else { "; `partial=allow` answers from the others" };
+    let retry_after_ms = failed.iter().filter_map(|(_, p)| p.retry_after_ms).max().unwrap_or(1_000);
+    Problem::new(code, format!("{answered} of {asked} shards answered{why}{advice}"))
+        .retry_after_ms(retry_after_ms)
 }
 
 #[cfg(test)]

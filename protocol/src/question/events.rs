@@ -15,14 +15,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use super::answer::incomplete;
 use crate::definition::DefinitionSet;
 use crate::error::{ErrorCode, Problem, nearest};
 use crate::event::Event;
+use crate::filter::Filter;
 use crate::hash::ShardId;
 use crate::question::ad_hoc::events_behind;
 use crate::question::answer::ShardsAnswered;
-use crate::question::filter::Filter;
-use crate::question::query::{MetricQuery, Partial, QueryParams, TimeRange, incomplete, put};
+use crate::question::query::{MetricQuery, Partial, QueryParams, TimeRange, put};
 use crate::time::rfc3339;
 use crate::weight::{Weight, events_of};
 pub use matcher::{EventMatcher, TextsRead};

@@ -30,12 +30,12 @@ pub use explain::{
     ids_of,
 };
 pub use funnel::{FUNNEL_PARAMETERS, FunnelAnswer, FunnelQuery, PreparedFunnel};
-pub use gather::{FoundRows, Gathering, Kind, Named, Others, Pattern, RowsAsked};
+pub use gather::{FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, RowsAsked};
 pub use kinds::{KindSaid, Meant};
 pub use paths::{PATH_PARAMETERS, PathsAnswer, PathsQuery};
 pub use receipt::{Gathered, JourneyReceipt};
 pub use retention::{RETENTION_PARAMETERS, RetentionAnswer, RetentionQuery};
-pub use runs::{KnownRuns, TheirRuns};
+pub use runs::TheirRuns;
 pub use sessions::{SESSION_PARAMETERS, SessionsAnswer, SessionsQuery};
 pub use steps::Step;
 pub use wire::{ROW_BYTES, decode_rows, encode_rows};

@@ -11,12 +11,13 @@ use std::collections::BinaryHeap;
 
 use hashbrown::HashMap;
 
-pub use running::{Figures, Running};
+pub use running::Figures;
 
+use super::GroupKey;
 use crate::aggregate::{Accumulator, Distinct};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::POINTS_PER_GROUP_MAX;
-use crate::question::answer::{Cell, GroupKey, OtherEvents, PartialAnswer};
+use crate::question::answer::{Cell, OtherEvents, PartialAnswer};
 
 /// Receives the answers one by one.
 #[derive(Debug)]

@@ -15,38 +15,13 @@ pub use earlier::plan_earlier;
 use jiff::Timestamp;
 pub(crate) use steps::starts as step_starts;
 
-use crate::completeness::WholeSince;
 use crate::error::{ErrorCode, Problem};
-use crate::event::command::ShardSettings;
 use crate::limits::{AUTO_POINTS_MAX, POINTS_PER_GROUP_MAX};
 use crate::question::query::{ScanPlan, Slice, Step, StepWidth, TimeRange, Zone};
+use crate::settings::retention::Retention;
 use crate::time::{Grain, MINUTE_MS, rfc3339};
 
 static UTC: LazyLock<Zone> = LazyLock::new(Zone::utc);
-
-/// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Retention {
-    pub minute_ms: Option<u64>,
-    pub hour_ms: Option<u64>,
-    pub day_ms: Option<u64>,
-    /// Times from which windows are complete, after an earlier, shorter retention.
-    pub whole_since: WholeSince,
-    /// Whether raw events are stored too, for queries that windows cannot answer.
-    pub events: bool,
-}
-
-impl Retention {
-    pub fn of(settings: &ShardSettings, whole_since: WholeSince) -> Self {
-        Self {
-            minute_ms: settings.retention_minute_ms,
-            hour_ms: settings.retention_hour_ms,
-            day_ms: settings.retention_day_ms,
-            whole_since,
-            events: settings.keeps_raw(),
-        }
-    }
-}
 
 /// What is read for a query, and how it is distributed over the steps.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,40 +3,28 @@
 //!
 //! Time ranges, steps and time zones are planned in [`super::plan`].
 
-mod calendar;
-mod compare;
-mod csv;
-mod cursor;
-mod exact;
+pub mod formula;
 mod metric_query;
 mod moment;
 mod params;
-mod people;
-mod prepared;
-mod resolve;
 mod split;
 mod text;
 
-pub use calendar::{CalendarRange, CalendarUnit};
-pub use compare::Compare;
-pub use exact::PARTS;
+use std::fmt;
+
 pub use metric_query::{Fill, MetricQuery, Order, Partial, ResponseFormat};
 pub use moment::{Period, TimeRange, Zone, moment};
 pub use params::{PARAMETERS, QueryParams};
-pub(crate) use prepared::incomplete;
-pub use prepared::{
-    Counted, Gathered, PreparedQuery, QueryRange, in_formula, too_many_rows, unknown_metric,
-};
-pub use resolve::{Resolved, metric_for};
 pub(crate) use split::split_list;
 pub(crate) use text::put;
 
+use super::GroupKey;
 use crate::aggregate::Wants;
+use crate::filter::{Pattern, passes};
 use crate::question::ad_hoc::AdHocQuery;
-use crate::question::answer::GroupKey;
-use crate::question::filter::{Pattern, passes};
-pub use crate::question::merge::Running;
 use crate::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
+pub use moment::calendar::{CalendarRange, CalendarUnit};
+pub use moment::compare::Compare;
 
 /// One aggregate of `agg=`.
 #[derive(Clone, Debug, PartialEq)]
@@ -275,4 +263,23 @@ pub struct ShardQuery {
     /// If set, only these groups are returned separately, in this order, and then one group for all
     /// others.
     pub apart: Option<Vec<GroupKey>>,
+}
+
+/// The parameter `running=`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Running {
+    /// The total of the step and all before it. A user who appears in several steps counts once.
+    Total,
+    /// The average over this many steps, ending with the current one.
+    Average { steps: u16 },
+}
+
+/// Prints the parameter.
+impl fmt::Display for Running {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Total => f.write_str("total"),
+            Self::Average { steps } => write!(f, "{steps}"),
+        }
+    }
 }

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::command::ShardSettings;
+use super::shard_settings::ShardSettings;
 use crate::time::Grain;
 
 /// Times in UTC milliseconds. `None` means that data is complete for as long as the settings say.

@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::shard_settings::ShardSettings;
 use crate::completeness::WholeSince;
-use crate::event::command::ShardSettings;
-use crate::question::plan::Retention;
 use crate::time::Grain;
 
 /// A retention in milliseconds that stands for ever.
@@ -235,6 +234,30 @@ pub fn retention_of(
         day_ms: ms(Grain::Day),
         whole_since: since,
         events: times.raw > 0,
+    }
+}
+
+/// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    pub minute_ms: Option<u64>,
+    pub hour_ms: Option<u64>,
+    pub day_ms: Option<u64>,
+    /// Times from which windows are complete, after an earlier, shorter retention.
+    pub whole_since: WholeSince,
+    /// Whether raw events are stored too, for queries that windows cannot answer.
+    pub events: bool,
+}
+
+impl Retention {
+    pub fn of(settings: &ShardSettings, whole_since: WholeSince) -> Self {
+        Self {
+            minute_ms: settings.retention_minute_ms,
+            hour_ms: settings.retention_hour_ms,
+            day_ms: settings.retention_day_ms,
+            whole_since,
+            events: settings.keeps_raw(),
+        }
     }
 }
 

@@ -17,6 +17,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Number, Value};
 
+use crate::event::parse::property::Type;
+
 /// A version such as `1.2.0`. A new major version may break compatibility, a new minor version only
 /// adds to the schema. 0.0.0 stands for no version yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,37 +132,11 @@ pub struct Rule {
     pub description: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Type {
-    String,
-    Number,
-    Integer,
-    Boolean,
-    Array,
-    Object,
-    Null,
-}
-
-impl Type {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::String => "string",
-            Self::Number => "number",
-            Self::Integer => "integer",
-            Self::Boolean => "boolean",
-            Self::Array => "array",
-            Self::Object => "object",
-            Self::Null => "null",
-        }
-    }
-}
-
 /// Accepts a single type instead of a list: `"number"` means `["number"]`.
 mod one_or_many {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::Type;
+    use crate::event::parse::property::Type;
 
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -13,14 +13,13 @@ use parquet::file::serialized_reader::SerializedFileReader;
 use tallymesh_lake::events::columns::Typing;
 use tallymesh_lake::events::{ParquetEvents, write_events};
 use tallymesh_lake::write::{Written, write_leaving};
+use tallymesh_protocol::command::{encode_batches, encode_configure, encode_history, encode_tick};
 use tallymesh_protocol::definition::DefinitionSet;
-use tallymesh_protocol::event::command::{
-    ShardSettings, encode_batches, encode_configure, encode_history, encode_tick,
-};
-use tallymesh_protocol::event::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::parse::parse_event;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::question::events::TextsRead;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::HOUR_MS;
 use tallymesh_storage::disk::SimDisk;

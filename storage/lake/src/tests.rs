@@ -15,12 +15,13 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestRunner};
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::command::{encode_batches, encode_history, encode_tick};
 use tallymesh_protocol::event::batch::ShardBatch;
-use tallymesh_protocol::event::command::{encode_batches, encode_history, encode_tick};
 use tallymesh_protocol::hash::{ShardId, event_hash, key_hash, text_hash};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::answer::{GroupKey, PartialAnswer};
+use tallymesh_protocol::question::GroupKey;
+use tallymesh_protocol::question::answer::PartialAnswer;
 use tallymesh_protocol::question::query::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };

@@ -7,16 +7,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::{FileRef, ImmutableFiles, ShardFiles};
+use super::{FileRef, ImmutableFiles, ShardFiles, TEMPORARY};
 use crate::StorageError;
 use crate::disk::DiskFile;
-
-/// Name prefix of incomplete files. A start deletes them.
-const TEMPORARY: &str = "arriving.";
-
-pub(super) fn is_arriving(name: &str) -> bool {
-    name.starts_with(TEMPORARY)
-}
 
 impl ShardFiles {
     /// Announces that a snapshot with these files will be installed, in place of one announced

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{FileRef, ImmutableFiles};
-use crate::StorageError;
 use crate::disk::{Disk, DiskFile, MAPPED_BYTES_ABOVE, ReadAt};
-use crate::planted::{self, Bug};
+use crate::{StorageError, fail_point};
 
 const MANIFEST: &str = "snapshot";
 const MANIFEST_TEMPORARY: &str = "snapshot.tmp";
@@ -166,7 +165,7 @@ impl ShardFiles {
         for name in
             self.disk.list(&self.dir).map_err(|e| StorageError::io("list", &*self.dir, e))?
         {
-            let is_partial = name == MANIFEST_TEMPORARY || super::incoming::is_arriving(&name);
+            let is_partial = name == MANIFEST_TEMPORARY || super::is_arriving(&name);
             if is_partial || (number_of(&name).is_some() && !live.contains(&name)) {
                 self.remove(&name)?;
             }
@@ -211,9 +210,7 @@ impl ShardFiles {
         let path = self.dir.join(name);
         let written =
             written.map_err(|e| StorageError::io("write", &path, e)).and_then(|mut file| {
-                if planted::has(Bug::SnapshotFilesNotSynced) {
-                    return Ok(());
-                }
+                fail_point!(SnapshotFilesNotSynced => return Ok(()));
                 file.sync().map_err(|e| {
                     self.poison(&e);
                     StorageError::io("sync", &path, e)
@@ -334,10 +331,9 @@ impl ShardWriter {
         if let Some(why) = &committed.poisoned {
             return Err(StorageError::Poisoned(why.clone()));
         }
-        if let Some(by) = committed
-            .order
-            .filter(|&durable| durable > order && !planted::has(Bug::OlderSnapshotOverwrites))
-        {
+        let mut newer = committed.order.filter(|&durable| durable > order);
+        fail_point!(OlderSnapshotOverwrites => newer = None);
+        if let Some(by) = newer {
             return Ok(Commit::Superseded { by });
         }
         let is_new = |name: &str| self.written.iter().any(|f| f.name == name);

@@ -11,9 +11,8 @@ use tallymesh_protocol::profile::{ChangesBuilder, Profile, ProfileChanges};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::{Changed, ProfileStats, ProfileStore};
-use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::checksum;
+use crate::{StorageError, checksum};
 
 const MAGIC: [u8; 4] = *b"TMPR";
 const VERSION: u32 = 1;

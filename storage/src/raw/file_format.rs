@@ -12,9 +12,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tallymesh_protocol::event::batch::BATCH_ALIGN;
 
 use super::part::RawPart;
+use crate::files::FileRef;
 
 const MAGIC: [u8; 4] = *b"TMRE";
 const VERSION: u32 = 1;
@@ -264,4 +266,19 @@ fn take_part(bytes: &Bytes, at: &mut usize, from_ms: i64, to_ms: i64) -> Option<
         skipped,
         batch: bytes.slice(batch_at..batch_end),
     })
+}
+
+/// A file, and what is known about it without reading it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RawFileRef {
+    pub file: FileRef,
+    /// Numbers of its events, from the first to after the last.
+    pub first: u64,
+    pub end: u64,
+    /// Arrival of its first and last event, UTC milliseconds.
+    pub arrived_from_ms: i64,
+    pub arrived_ms: i64,
+    /// Earliest and latest event time, UTC milliseconds.
+    pub from_ms: i64,
+    pub to_ms: i64,
 }

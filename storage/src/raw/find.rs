@@ -6,21 +6,20 @@ mod numbered;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tallymesh_protocol::event::Event;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::question::events::{
     EventMatcher, EventRecord, EventsAsked, FoundEvent, FoundEvents, PAGE_BYTES_MAX,
     SCAN_BYTES_MAX, TextsRead,
 };
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::replay::deleted::Numbers;
 
-use super::RawStore;
 use super::file_format::{Stretch, directory};
 use super::leaving::parts_of;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::save::RawFile;
+use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
 pub(crate) use numbered::Done;
 
@@ -31,17 +30,6 @@ const STUCK_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
 const EVENTS_BETWEEN_LOOKS: u32 = 1 << 10;
 /// Number of files that a search asks to be fetched at once.
 const FETCHED_AT_ONCE: usize = 8;
-
-/// A stored event.
-pub struct RawEvent<'a> {
-    /// The event, with its time filled in.
-    pub event: Event<'a>,
-    /// Number of the event within its shard, in order of arrival.
-    pub number: u64,
-    pub received_ms: i64,
-    /// Whether the properties were left out because they were too long.
-    pub is_cut: bool,
-}
 
 /// What a caller needs to know about the events of a file. The rest need not be read.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use super::leaving::{Each, parts_within};
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::save::RawFile;
-use crate::shard::checksum;
+use crate::checksum;
 use crate::windows::{Piece, ScanStopped};
 
 /// Number of events in a piece. A piece is a range of event numbers, not a file: snapshots keep

@@ -7,12 +7,11 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
 
-use super::RawStore;
 use super::file_format::directory;
-use super::find::RawEvent;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::save::RawFile;
+use super::{RawEvent, RawStore};
 use crate::windows::ScanStopped;
 
 /// Callback that receives events one by one.

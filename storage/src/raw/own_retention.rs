@@ -9,7 +9,7 @@ use tallymesh_protocol::question::events::EventsAsked;
 use tallymesh_protocol::retention::{FOREVER, OwnRetention};
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::save::RawFileRef;
+use super::file_format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
 
 /// Tells which events are past their own retention at a given moment.

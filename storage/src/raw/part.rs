@@ -6,7 +6,7 @@ use tallymesh_protocol::event::raw::{RawRow, RawSection, RawText};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::question::events::TextsRead;
 
-use super::find::RawEvent;
+use super::RawEvent;
 use crate::windows::ScanStopped;
 
 /// A batch to store: its encoded bytes, the command that contains them, and the checked view of it.

@@ -9,13 +9,12 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::retention::OwnRetention;
 
-use super::file_format::{FileBuilder, directory};
+use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::{OVERDUE_MS, RawStore, checksum_of};
-use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::checksum;
+use crate::{StorageError, checksum};
 
 /// A file that has reached this size takes no more parts, in bytes. The size is limited because a
 /// file is moved to history as a whole, and the result has to fit into one log entry.
@@ -23,21 +22,6 @@ const FILE_BYTES_MIN: u64 = 8 << 20;
 /// Number of small files that are merged with the new data, if they are at most twice as large as
 /// it. Each byte is thus rewritten only a few times.
 const JOIN_FILES_MIN: usize = 4;
-
-/// A file, and what is known about it without reading it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RawFileRef {
-    pub file: FileRef,
-    /// Numbers of its events, from the first to after the last.
-    pub first: u64,
-    pub end: u64,
-    /// Arrival of its first and last event, UTC milliseconds.
-    pub arrived_from_ms: i64,
-    pub arrived_ms: i64,
-    /// Earliest and latest event time, UTC milliseconds.
-    pub from_ms: i64,
-    pub to_ms: i64,
-}
 
 pub struct RawFile {
     pub entry: RawFileRef,

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
 
-use super::RawStore;
 use super::file_format::directory;
-use super::find::RawEvent;
 use super::part::RawPart;
 use super::save::RawFile;
+use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
 
 /// The events from some number on, at one log index.

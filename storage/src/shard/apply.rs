@@ -6,24 +6,22 @@ pub(super) mod running_checksum;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use serde::{Deserialize, Serialize};
+use tallymesh_protocol::command::{CommandBody, CommandError, CommandView, PartView};
 use tallymesh_protocol::event::batch::{
     self, ArchivedShardBatch, BATCH_ALIGN, BatchError, raw_section,
 };
-use tallymesh_protocol::event::command::{
-    CommandBody, CommandError, CommandView, PartView, ShardSettings,
-};
 use tallymesh_protocol::profile::ProfileChanges;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::DAY_MS;
 
 use super::keys::{Admitted, KeyId};
 use super::late::LateRows;
 use super::{ShardState, window_settings};
-use crate::StorageError;
 use crate::dedup::{INSERT_CHUNK, SeenCold};
-use crate::planted::{self, Bug};
 use crate::profiles::ProfilesApplied;
 use crate::raw::Kept;
 use crate::windows::Row;
+use crate::{StorageError, fail_point};
 use requests::RequestKey;
 
 /// Parts with events further than this from 1970 are refused, so that arithmetic on their time
@@ -261,13 +259,13 @@ impl ShardState {
         if let Some(event) = batch.times.iter().position(|t| !is_sane(t.to_native())) {
             return Err(PartError::Time { event: event as u32 });
         }
-        if planted::has(Bug::HashMapOrder) {
+        fail_point!(HashMapOrder => {
             let order: std::collections::HashMap<u128, usize> =
                 batch.key_hashes.iter().enumerate().map(|(i, h)| (h.to_native(), i)).collect();
             for (hash, i) in order {
                 self.keys.admit(hash, batch.key(i), self.settings.cardinality.as_ref());
             }
-        }
+        });
         let mut keys =
             PartKeys { ids: Vec::with_capacity(batch.key_hashes.len()), others: Vec::new() };
         // A key that is already known byte for byte needs no check. No key is added before all of

@@ -10,7 +10,6 @@
 //!
 //! Windows that were moved to history files are checked in [`departed`].
 
-mod contents;
 mod departed;
 mod in_files;
 mod in_memory;

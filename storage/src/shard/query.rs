@@ -9,7 +9,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::IdentityKeys;
-use tallymesh_protocol::question::answer::{GroupKey, OtherEvents, PartialAnswer};
+use tallymesh_protocol::question::GroupKey;
+use tallymesh_protocol::question::answer::{OtherEvents, PartialAnswer};
 use tallymesh_protocol::question::query::{ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::time::Grain;
 

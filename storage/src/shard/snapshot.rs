@@ -13,17 +13,15 @@ use super::keys::{KeyId, KeyTable, KeysManifest, KeysSave};
 use super::replay::{Replays, ReplaysSave, SavedReplays};
 use super::requests::{RecentRequests, SavedRequests};
 use super::{Counters, LateChanges, RunningChecksum, ShardOptions, ShardState, window_settings};
-use crate::StorageError;
 use crate::dedup::{Dedup, DedupSave, SavedDedup};
 use crate::files::{Commit, FileRef, ShardFiles};
-use crate::planted::{self, Bug};
 use crate::profiles::{ProfileStore, ProfilesSave, SavedProfiles};
 use crate::raw::{NowInFiles, RawSave, RawStore, SavedRaw};
-use crate::shard::checksum;
 use crate::windows::{Replaced, SavedWindows, WindowStore, WindowsSave};
+use crate::{StorageError, checksum, fail_point};
 use manifest::Manifest;
 use tallymesh_protocol::completeness::WholeSince;
-use tallymesh_protocol::event::command::ShardSettings;
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 /// The state at one moment, ready to be written.
 pub struct ShardSave {
@@ -180,12 +178,8 @@ impl ShardSave {
             replays: replays.manifest.clone(),
             used_keys: self.used_keys,
         };
-        if planted::has(Bug::DedupMissingFromSnapshot) {
-            manifest.dedup.runs.clear();
-        }
-        if planted::has(Bug::AnswersMissingFromSnapshot) {
-            manifest.answers = SavedRequests::default();
-        }
+        fail_point!(DedupMissingFromSnapshot => manifest.dedup.runs.clear());
+        fail_point!(AnswersMissingFromSnapshot => manifest.answers = SavedRequests::default());
         let bytes = manifest.encode(last_log_meta)?;
         let written_bytes = writer.written_bytes() + bytes.len() as u64;
         let commit = writer.commit(self.applied_index, &bytes, manifest.live())?;

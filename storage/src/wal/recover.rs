@@ -11,12 +11,12 @@ use super::format::{
     self, ALIGN, BadSegmentHeader, Kind, NO_GROUP, Place, RECORD_HEADER_BYTES, Record, RecordHead,
     SEGMENT_HEADER_BYTES, VERSION,
 };
+use super::on_disk::GroupOnDisk;
 use super::segment::checkpoint;
 use super::shared::Shared;
 use super::shared::index::GroupIndex;
-use super::writer::on_disk::GroupOnDisk;
 use super::writer::{ClosedSegment, WalWriter, WriterParts};
-use super::{Opened, Wal, WalOptions, segment};
+use super::{Damage, Opened, Wal, WalOptions, segment};
 use crate::StorageError;
 use crate::clock::Clock;
 use crate::disk::{Disk, replace_file, temporary_name};
@@ -44,25 +44,6 @@ pub struct TornTail {
     pub offset: u64,
     /// Number of bytes removed.
     pub bytes: u64,
-}
-
-/// Data that had been synced and differs from what was written.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    pub path: PathBuf,
-    pub offset: u64,
-    pub detail: String,
-    /// The groups that were stopped because of it.
-    pub groups: Vec<u16>,
-    /// Whether unknown groups are stopped too, because all their records may have been here.
-    pub stops_unknown_groups: bool,
-    pub(super) segment: u64,
-}
-
-impl Damage {
-    pub fn error(&self) -> StorageError {
-        StorageError::damaged(&self.path, self.offset, self.detail.clone())
-    }
 }
 
 enum Item<'a> {

@@ -1,7 +1,6 @@
 //! Writes the queued requests: all of them, then one sync, then the callbacks. The writer is
 //! synchronous and has no thread of its own, so that a simulation can run it step by step.
 
-pub(super) mod on_disk;
 pub(super) mod runner;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,15 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::format::{self, Kind, NO_INDEX, Place, RecordHead, record_bytes};
+use super::on_disk::GroupOnDisk;
 use super::segment::{self, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
 use super::{MARK_AFTER_IDLE, WalOptions};
-use crate::StorageError;
 use crate::clock::Clock;
 use crate::disk::Disk;
-use crate::planted::{self, Bug};
-use on_disk::GroupOnDisk;
+use crate::{StorageError, fail_point};
 
 /// Free disk space that is required to write a mark. Nobody waits for it.
 const MARK_FREE_BYTES_MIN: u64 = 1 << 20;
@@ -189,7 +187,8 @@ impl WalWriter {
             self.encode(request, &mut written)?;
         }
         self.flush()?;
-        if self.synced < self.end && !planted::has(Bug::AckBeforeFsync) {
+        fail_point!(AckBeforeFsync => return Ok(written));
+        if self.synced < self.end {
             self.sync()?;
         }
         if self.buffer.capacity() > 2 * self.options.batch_bytes_max {
@@ -217,8 +216,8 @@ impl WalWriter {
                     sequence = sequence.wrapping_add(1);
                 }
             }
-            Op::Truncate { .. } if planted::has(Bug::TruncationNotDurable) => {}
             Op::Truncate { from } => {
+                fail_point!(TruncationNotDurable => return Ok(()));
                 self.record(Kind::Truncate, group, sequence, *from, &[], &[], written)?;
                 self.group(group, sequence).truncate(*from);
                 self.may_remove = true;
@@ -358,9 +357,7 @@ impl WalWriter {
     fn sync(&mut self) -> Result<(), StorageError> {
         let before = self.clock.monotonic();
         let mut synced = self.open.file.sync();
-        if synced.is_err() && planted::has(Bug::FailedSyncTriedAgain) {
-            synced = self.open.file.sync();
-        }
+        fail_point!(FailedSyncTriedAgain => synced = synced.or_else(|_| self.open.file.sync()));
         synced.map_err(|e| StorageError::io("sync", segment::path(&self.dir, self.number), e))?;
         self.shared.record_sync(self.clock.monotonic().saturating_sub(before));
         self.synced = self.end;

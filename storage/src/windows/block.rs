@@ -4,8 +4,12 @@
 //! Layout, little-endian: magic `TMWN`, version `u32`, length of the archive `u64`; then the rkyv
 //! archive of [`Columns`]. 16-aligned.
 
+pub(super) mod add;
 pub(super) mod builder;
 pub(super) mod columns;
+pub(super) mod lists;
+pub(super) mod merged;
+pub(super) mod totals;
 
 use std::sync::Arc;
 
@@ -15,8 +19,8 @@ use tallymesh_protocol::aggregate::{Extra, Last, bin_of};
 use tallymesh_protocol::time::Grain;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::totals::Derived;
 use columns::{ArchivedColumns, Columns, Identities, WindowWeights};
+use totals::Derived;
 
 pub(super) const BLOCK_MAGIC: [u8; 4] = *b"TMWN";
 pub(super) const BLOCK_VERSION: u32 = 2;

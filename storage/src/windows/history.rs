@@ -11,7 +11,6 @@
 //! is the sum of all its parts. Files are moved by log entries, so at each log index a window is in
 //! exactly one place on every replica.
 
-mod held;
 mod key_use;
 mod keys;
 mod leaving;
@@ -27,7 +26,6 @@ use bytes::Bytes;
 use tallymesh_protocol::history::{HistoryFile, LeavingBlocks, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, month_of};
 
-pub use held::Piece;
 pub use key_use::KeyUse;
 pub use keys::{FileKeys, order_of};
 pub use leaving::{Leaving, LeavingFile, LeavingFiles};
@@ -37,8 +35,8 @@ pub use view::{HistoryView, OpenHistory, Opener};
 
 use super::partition::{Partition, pick_tier};
 use super::{HistoryStats, WindowStore, partition_span_ms, partition_start_ms};
+use crate::checksum;
 use crate::files::FileRef;
-use crate::shard::checksum;
 
 /// Number of files of one month that are merged at least.
 const MERGE_FILES_MIN: usize = 8;

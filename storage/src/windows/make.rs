@@ -6,7 +6,7 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 use super::OpenRow;
 use super::block::Block;
 use super::block::builder::BlockBuilder;
-use super::merged::Merged;
+use super::block::merged::Merged;
 
 /// Number of bits for the index of a row in the sort key of sealing.
 const INDEX_BITS: u32 = 26;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tallymesh_protocol::time::Grain;
 
 use super::block::Block;
-use super::save::Saved;
+use crate::files::FileRef;
 
 /// Minimum number of blocks to compact before they are rolled up. Merging them early only pays if
 /// windows repeat over many blocks.
@@ -182,4 +182,12 @@ pub(super) fn pick_tier(
     let mut positions: Vec<usize> = parts.into_iter().map(|(_, at)| at).collect();
     positions.sort_unstable();
     Some(positions)
+}
+
+/// Position of a block on disk.
+#[derive(Clone)]
+pub(super) struct Saved {
+    pub(super) file: Arc<FileRef>,
+    pub(super) offset: u64,
+    pub(super) len: u64,
 }

@@ -17,11 +17,10 @@ use tallymesh_protocol::weight::WEIGHT_MAX;
 
 use super::block::{BLOCK_ALIGN, Block, BlockError};
 use super::history::{Content, History, KeptFile, OwnGone, Superseded};
-use super::partition::{Partition, Stored, pick_tier};
+use super::partition::{Partition, Saved, Stored, pick_tier};
 use super::{ActiveHour, OpenRow, WindowSettings, WindowStore};
-use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::checksum;
+use crate::{StorageError, checksum};
 
 /// Version of the manifest and of both kinds of file.
 const VERSION: u32 = 2;
@@ -34,14 +33,6 @@ const FILE_BYTES_MAX: usize = 16 << 20;
 const JOIN_FILES_MIN: usize = 8;
 /// Number of bytes that one save rewrites at most just to reduce the number of files.
 const JOIN_BYTES_MAX: usize = 16 << 20;
-
-/// Position of a block on disk.
-#[derive(Clone)]
-pub(super) struct Saved {
-    file: Arc<FileRef>,
-    offset: u64,
-    len: u64,
-}
 
 /// A block in its file: index into the manifest's files, offset, length in bytes, and whether it is
 /// rolled up.

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tallymesh_protocol::aggregate::{Accumulator, Distinct, Extra, Quantiles, Wants};
+use tallymesh_protocol::aggregate::{Accumulator, Distinct, Extra, Wants};
 use tallymesh_protocol::question::answer::{Cell, StepCounts};
 use tallymesh_protocol::question::query::{ScanPlan, Slice};
 use tallymesh_protocol::time::{Grain, HOUR_MS, MINUTE_MS};
@@ -18,9 +18,10 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 pub use cells::CellMap;
 pub use rows::{WindowRow, WindowRows};
 
+use super::block::Block;
+use super::block::add::add_window;
 use super::block::columns::ArchivedColumns;
-use super::block::{Block, WindowRef, WindowValues};
-use super::totals::{Budget, Classes, KeyClass, Totaller, Unions, sketches_are_whole};
+use super::block::totals::{Budget, Classes, KeyClass, Totaller, Unions, sketches_are_whole};
 use super::{ActiveHour, CachedRows, OpenRow, Partition, WindowStore, make, partition_span_ms};
 
 /// Group of keys that are not selected.
@@ -592,45 +593,6 @@ impl WindowView {
             }
         });
         stopped
-    }
-}
-
-#[inline]
-pub(super) fn add_window(cell: &mut Accumulator, window: WindowRef<'_>, wants: Wants) {
-    cell.count += window.count();
-    if wants == Wants::default() {
-        return;
-    }
-    let reads_values = wants.values || wants.last || wants.quantiles;
-    if let Some(Extra { events, values }) = window.extra() {
-        cell.add_extra(Extra { events, values: if reads_values { values } else { 0 } });
-    }
-    if reads_values && let Some(values) = window.values() {
-        cell.value_count += values.count;
-        cell.sum += values.sum;
-        cell.min = cell.min.min(values.min);
-        cell.max = cell.max.max(values.max);
-        if wants.last {
-            cell.offer_last(values.last);
-        }
-        if wants.quantiles {
-            add_bins(&mut cell.quantiles, window, &values);
-        }
-    }
-    if wants.users {
-        window.users().add_to(&mut cell.users);
-    }
-    if wants.sessions {
-        window.sessions().add_to(&mut cell.sessions);
-    }
-}
-
-#[inline]
-pub(super) fn add_bins(quantiles: &mut Quantiles, window: WindowRef<'_>, values: &WindowValues) {
-    if window.weights().is_some() {
-        window.bins(values, |bin, weight| quantiles.add_weight(bin, u128::from(weight)));
-    } else {
-        window.bins(values, |bin, count| quantiles.add(bin, count));
     }
 }
 

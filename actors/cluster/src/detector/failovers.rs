@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
+
+use crate::messages::Failover;
 
 /// Leader changes that a node remembers. The oldest are dropped first.
 const FAILOVERS_MAX: usize = 512;
@@ -14,22 +15,6 @@ const FAILOVERS_MAX: usize = 512;
 const TOGETHER_MS: i64 = 5_000;
 /// Latest takeovers that are reported.
 pub const TAKEOVERS_MAX: usize = 20;
-
-/// A change of a shard's leader, whether the old one failed or transferred its leadership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failover {
-    pub shard: u16,
-    /// Term of the new leader.
-    pub term: u64,
-    pub from: u64,
-    pub to: u64,
-    /// Whether the old leader failed.
-    pub lost: bool,
-    /// When this node learned of the new leader, in UTC milliseconds.
-    pub at_ms: i64,
-    /// Time since the last sign of life from the old leader.
-    pub gap_ms: u64,
-}
 
 /// Shards that one node led and that others took over at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]

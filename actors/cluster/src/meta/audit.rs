@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tallymesh_protocol::definition::MetricDefinition;
-use tallymesh_protocol::event::command::{
+use tallymesh_protocol::log_format::{
     FORMAT_DOCUMENTS, FORMAT_HOT, FORMAT_INTAKE, FORMAT_KEYS, FORMAT_PROFILES,
 };
 use tallymesh_protocol::time::rfc3339;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
-use tallymesh_protocol::event::command::FORMAT_LOST;
+use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;

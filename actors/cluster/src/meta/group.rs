@@ -1,7 +1,6 @@
 //! This node's replica of the metadata group.
 
 pub mod machine;
-mod propose;
 pub mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -147,8 +147,8 @@ impl MetaState {
 #[cfg(test)]
 mod tests {
     use tallymesh_protocol::cardinality::CardinalityBudget;
-    use tallymesh_protocol::event::command::ShardSettings;
     use tallymesh_protocol::hot::HotSettings;
+    use tallymesh_protocol::shard_settings::ShardSettings;
 
     use super::super::settings::{IntakeSettings, SettingsChange};
     use super::super::{MetaCommand, Placement};

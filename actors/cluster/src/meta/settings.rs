@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::cardinality::CardinalityBudget;
-use tallymesh_protocol::event::command::{FORMAT_OWN_RETENTION, FORMAT_RAW, ShardSettings};
 use tallymesh_protocol::hot::HotSettings;
+use tallymesh_protocol::log_format::{FORMAT_OWN_RETENTION, FORMAT_RAW};
 use tallymesh_protocol::retention::{OwnRetention, Times};
 use tallymesh_protocol::sampling::Sampling;
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 use super::MetaState;
 

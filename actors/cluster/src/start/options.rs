@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_peer::TlsFiles;
-use tallymesh_protocol::event::command::ShardSettings;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_replica::LocalOptions;
 use tallymesh_replica::raft::Blocking;
 use tallymesh_storage::StorageError;

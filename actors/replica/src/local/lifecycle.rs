@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallymesh_protocol::event::command::{ShardSettings, encode_configure};
+use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tokio::sync::{MutexGuard, OwnedMutexGuard};
 
 use super::replicas::{Replica, Slot};
 use super::{LocalShards, ReplicaContext};
-use crate::raft::{LogEnd, LogId, Peer, Remains, StopReason, recovery, tombstone};
+use crate::raft::log::tombstone;
+use crate::raft::{LogEnd, LogId, Peer, Remains, StopReason, recovery};
 use crate::replicator::Replicator;
 use crate::shard::Shard;
 

@@ -15,6 +15,7 @@ use tallymesh_storage::disk::Disk;
 use tallymesh_storage::wal::Wal;
 use tallymesh_supervision::{Context, Supervisor};
 
+use super::health::SAVE_FREE_BYTES_MIN;
 use super::replicas::Replicas;
 use super::{LocalOptions, disk_hangs_for};
 use crate::log_space::LogSpaceLimiter;
@@ -28,9 +29,6 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// With less free disk space than this, shards propose no ticks. A tick is a log entry, and an
 /// entry that does not fit stops the log for good.
 pub(super) const TICK_FREE_BYTES_MIN: u64 = 4 << 20;
-/// With less free disk space than this, the age of unsaved events is no reason for a snapshot: it
-/// might take the space that the log needs, and the events are safe in the log.
-pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// Name of the actor in the supervision tree.
 pub const SNAPSHOTS: &str = "snapshots";

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tallymesh_protocol::event::command::encode_tick;
+use tallymesh_protocol::command::encode_tick;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;

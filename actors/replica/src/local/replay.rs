@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tallymesh_protocol::command::encode_replay;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::event::command::encode_replay;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::replay::{ReplayEntry, ReplayStep};
 

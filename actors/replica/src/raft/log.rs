@@ -4,3 +4,4 @@
 pub(super) mod codec;
 pub(super) mod end;
 pub(super) mod store;
+pub mod tombstone;

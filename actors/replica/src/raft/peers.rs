@@ -15,7 +15,7 @@ mod message;
 mod server;
 #[cfg(test)]
 mod tests;
-mod voter;
+pub(super) mod voter;
 
 use std::future::Future;
 use std::io;
@@ -42,9 +42,10 @@ use tallymesh_protocol::hash::ShardId;
 use tokio::time::Instant;
 
 pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
-pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter, VoterStatus};
+pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter};
 
 use super::{LogId, Peer, ShardRaft};
+pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(15);

@@ -17,7 +17,7 @@ use tallymesh_storage::wal::Wal;
 use super::log::codec;
 use super::log::codec::ReplicaTombstone;
 use super::log::end::LogEnd;
-use super::tombstone::synced;
+use super::log::tombstone::synced;
 use super::{Command, Peer};
 
 /// Distance between the newest known term and the new one, because the lost replicas may have held

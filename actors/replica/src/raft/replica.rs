@@ -10,18 +10,18 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, InitializeError, RaftError};
 use openraft::network::RaftNetworkFactory;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{ChangeMembers, Raft, ServerState, SnapshotPolicy, Vote};
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_storage::planted::{self, Bug};
+use tallymesh_storage::fail_point;
 
+use super::alone::Alone;
 use super::log::end::LogEnd;
+use super::log::tombstone::VoteThreshold;
+use super::peers::voter::record_vote;
 use super::peers::{ReplicaChannel, Voter};
 use super::runtime::oneshot::SenderDropped;
-use super::single_node::network::Alone;
 use super::state_machine::Snapshots;
-use super::tombstone::VoteThreshold;
 use super::{Command, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
 use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
 
@@ -343,21 +343,7 @@ impl RaftReplica {
 
     /// Like [`Self::release_lease`], for the metadata group.
     pub async fn release_lease_in(raft: &Raft<ShardRaft>, term: u64, target: u64) -> bool {
-        Self::record_vote(raft, Vote::new(term + 1, target)).await
-    }
-
-    /// Makes a replica record a vote of a later term durably. Returns whether it did.
-    pub(super) async fn record_vote(raft: &Raft<ShardRaft>, vote: Vote<u64>) -> bool {
-        // A replica records the vote of a message before anything else. The message itself has no
-        // effect, because no replica has the entry that it claims to follow.
-        let nowhere = super::log::codec::log_id(vote.leader_id.term, u64::MAX);
-        let note = AppendEntriesRequest {
-            vote,
-            prev_log_id: Some(nowhere),
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        matches!(raft.append_entries(note).await, Ok(AppendEntriesResponse::Conflict))
+        record_vote(raft, Vote::new(term + 1, target)).await
     }
 
     /// Raft's read index: the log index that a state must have applied to include every write that
@@ -486,14 +472,10 @@ impl Replicator for RaftReplica {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let alone = metrics.membership_config.voter_ids().eq([self.node]);
-            let alone = alone || planted::has(Bug::ReadWithoutBarrier);
             let applied = metrics.last_applied.map_or(0, |id| id.index);
-            let is_whole = applied >= self.recovered_index || planted::has(Bug::ReadWithoutBarrier);
-            if alone
-                && is_whole
-                && metrics.state == ServerState::Leader
-                && metrics.running_state.is_ok()
-            {
+            let mut is_current = alone && applied >= self.recovered_index;
+            fail_point!(ReadWithoutBarrier => is_current = true);
+            if is_current && metrics.state == ServerState::Leader && metrics.running_state.is_ok() {
                 // The only voter leads until it stops, and applies a proposal before it answers it.
                 // So the state already includes every acknowledged write.
                 return futures::future::ready(Ok(applied)).boxed();

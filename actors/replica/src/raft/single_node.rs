@@ -7,8 +7,6 @@
 //! when the process starts. Then this replica takes over ([`SingleNodeReplica::take_over`]). If the
 //! node joins a cluster later, openraft continues from the same log.
 
-pub(super) mod network;
-
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

@@ -12,13 +12,13 @@ use openraft::{
     Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
 };
 use parking_lot::{Mutex, RwLock};
-use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
-use tallymesh_storage::planted::{self, Bug};
 use tallymesh_storage::shard::{ApplyError, PartCounts, PartError, ShardOptions, ShardState};
+use tallymesh_storage::{StorageError, fail_point};
 use tokio::sync::watch;
 
+use super::blocking::Blocking;
 use super::log::end::LogEnd;
 use super::runtime::{self, ChangedBy, StateChange};
 use super::{
@@ -26,37 +26,6 @@ use super::{
 };
 use crate::replicator::PartOutcome;
 use daily_checksum::DailyChecksum;
-
-/// Where blocking or long-running work is done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blocking {
-    /// On the runtime's threads for blocking work.
-    Threads,
-    /// On the current thread. A simulation runs everything on one thread, in a fixed order, with
-    /// delays from its hooks.
-    Inline,
-}
-
-impl Blocking {
-    /// Runs `work` and waits for it.
-    ///
-    /// # Errors
-    /// `work` panicked, or the runtime is shutting down.
-    pub async fn run<T: Send + 'static>(
-        self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, String> {
-        match self {
-            Self::Inline => {
-                runtime::simulate_delay().await;
-                let done = work();
-                runtime::simulate_delay().await;
-                Ok(done)
-            }
-            Self::Threads => tokio::task::spawn_blocking(work).await.map_err(|e| e.to_string()),
-        }
-    }
-}
 
 /// A shard's state, with its position in the log.
 pub struct Applied {
@@ -340,12 +309,14 @@ impl StateMachine {
         let _unwinding = StopOnUnwind(&self.snapshots.stop, entry.log_id.index);
         let (index, before_ms) = (entry.log_id.index, applied.state.stamp_ms());
         let done = match &entry.payload {
-            EntryPayload::Normal(command) if planted::has(Bug::LocalClock) => {
-                let mut command = command.0.to_vec();
-                command[8..16].copy_from_slice(&self.snapshots.clock.wall_ms().to_le_bytes());
-                applied.state.apply(index, &command)
+            EntryPayload::Normal(command) => {
+                let mut command = command.0.clone();
+                fail_point!(LocalClock => {
+                    let now = self.snapshots.clock.wall_ms().to_le_bytes();
+                    command = [&command[..8], &now, &command[16..]].concat().into();
+                });
+                applied.state.apply_entry(index, &command)
             }
-            EntryPayload::Normal(command) => applied.state.apply_entry(index, &command.0),
             EntryPayload::Blank => applied.state.skip(index).map(|()| Default::default()),
             EntryPayload::Membership(membership) => {
                 applied.membership = Membership::new(Some(entry.log_id), membership.clone());
@@ -402,7 +373,7 @@ impl StateMachine {
         if !*open {
             return Err(StorageError::Invalid("the shard is closed".to_owned()));
         }
-        let _guard = (!planted::has(Bug::OlderSnapshotOverwrites)).then_some(open);
+        fail_point!(OlderSnapshotOverwrites => drop(open));
         let (save, gauges, mut tail) = {
             let applied = self.shared.read();
             if let Some(why) = self.snapshots.stop.get() {
@@ -418,9 +389,7 @@ impl StateMachine {
                 },
             )
         };
-        if planted::has(Bug::MembershipMissingFromSnapshot) {
-            tail.membership = Membership::default();
-        }
+        fail_point!(MembershipMissingFromSnapshot => tail.membership = Membership::default());
         let encoded = tail.encode()?;
         let files = self.snapshots.files.clone();
         let written = self.snapshots.blocking.run(move || save.write(&files, &encoded)).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::{ENTRY_BYTES_MAX, ENTRY_PARTS_MAX};
-use tallymesh_storage::planted::{self, Bug};
+use tallymesh_storage::fail_point;
 
 use crate::append::{AppendError, AppendOutcome};
 use crate::replicator::{Committed, ReplicatorError};
@@ -149,11 +149,14 @@ impl<T> GroupCommit<T> {
         };
         let Some(entry) = self.in_flight.remove(position) else { return };
         let shard = self.shard;
+        fail_point!(DeposedLeaderAcks => if let Err(ReplicatorError::NotLeader { .. }) = result {
+            let result = || Ok(AppendOutcome { counted: 0, duplicates: 0, index: 0 });
+            let replies = entry.parts.into_iter().map(|pending| pending.reply);
+            return effects.extend(replies.map(|reply| Effect::Answer { reply, result: result() }));
+        });
         match result {
             Ok(Committed { index, mut parts }) => {
-                if planted::has(Bug::OutcomesMixedUp) {
-                    parts.reverse();
-                }
+                fail_point!(OutcomesMixedUp => parts.reverse());
                 let mut applied = parts.into_iter();
                 for pending in entry.parts {
                     let result = match applied.next() {
@@ -175,16 +178,6 @@ impl<T> GroupCommit<T> {
                     effects.push(Effect::Answer { reply: pending.reply, result });
                 }
             }
-            Err(ReplicatorError::NotLeader { .. }) if planted::has(Bug::DeposedLeaderAcks) => {
-                for pending in entry.parts {
-                    effects.push(Effect::Answer {
-                        reply: pending.reply,
-                        result: Ok(AppendOutcome { counted: 0, duplicates: 0, index: 0 }),
-                    });
-                }
-            }
-            // The entry may still be committed by the next leader. A retry is harmless, and goes to
-            // that leader.
             Err(ReplicatorError::NotLeader { leader }) => {
                 for PendingReply { reply, .. } in entry.parts {
                     effects.push(Effect::Answer {

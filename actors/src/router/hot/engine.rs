@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::event::command::FORMAT_HOT;
 use tallymesh_protocol::hot::{AGREE_MS, HotEvents, LEAD_MS};
+use tallymesh_protocol::log_format::FORMAT_HOT;
 
 use super::load::{Load, Seen};
 

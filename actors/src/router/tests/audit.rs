@@ -4,7 +4,7 @@ use std::io::{Seek, SeekFrom, Write};
 use std::sync::atomic::AtomicBool;
 
 use tallymesh_cluster::Route;
-use tallymesh_protocol::event::command::{encode_batches, encode_configure};
+use tallymesh_protocol::command::{encode_batches, encode_configure};
 use tallymesh_protocol::question::audit::{Difference, Layer};
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::RealDisk;

@@ -10,9 +10,9 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
 use super::{Load, Outcome, What};
+use crate::fleet::ALL_TIME;
 use crate::fleet::load::stream::NAMES;
 use crate::fleet::node::http::{Asked, single};
-use crate::fleet::verify::ALL_TIME;
 use crate::fleet::wall_clock::{step_time, wall_ms};
 
 /// Time-out of a reader; the time limit that it sends with the query is shorter.

@@ -16,8 +16,8 @@ use super::{Load, What};
 use crate::fleet::load::ledger::Place;
 use crate::fleet::load::stream::{Batch, Request, Shape, request};
 use crate::fleet::node::http::Body;
-use crate::fleet::pace::Patience;
 use crate::fleet::wall_clock::wall_ms;
+use crate::patience::Patience;
 
 /// Immediate retries; after them a batch waits until the end of the run.
 const RETRIES_MAX: u32 = 4;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::super::pace::Patience;
 use super::Node;
+use crate::patience::Patience;
 
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time-out for a health check; for that, a node asks the leaders of all its replicas.

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::super::Fleet;
 use super::super::load::stream::{Event, NAMES};
-use super::ALL_TIME;
 use super::truth::Truth;
+use crate::fleet::ALL_TIME;
 
 const STEPS: [&str; 3] = ["page_view", "click", "purchase"];
 const WINDOW_MS: i64 = 3_600_000;

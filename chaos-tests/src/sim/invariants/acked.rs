@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::AppendOutcome;
 
-use super::super::client::Write;
 use super::history::{History, PartCounted, hash_of};
+use crate::sim::events::Write;
 
 #[derive(Default)]
 pub struct Acked {

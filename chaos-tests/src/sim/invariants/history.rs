@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use tallymesh_protocol::command::{CommandBody, CommandView};
 use tallymesh_protocol::event::batch;
-use tallymesh_protocol::event::command::{CommandBody, CommandView};
 use tallymesh_replica::raft::LogId;
 use tallymesh_storage::shard::requests::OUTCOME_LIFE_MS;
 

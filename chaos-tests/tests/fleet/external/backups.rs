@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::load::stream::request;
 use tallymesh_chaos_tests::fleet::load::{SEND_TIME_MAX, writers};
 use tallymesh_chaos_tests::fleet::node::http::{Asked, Sent};
-use tallymesh_chaos_tests::fleet::pace::Patience;
 use tallymesh_chaos_tests::fleet::verify::truth::Truth;
 use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
+use tallymesh_chaos_tests::patience::Patience;
 
 use crate::test_cluster::{PATIENCE, TestCluster, options};
 

@@ -6,7 +6,6 @@ use std::io::{self, BufRead, BufReader, Read};
 use bytes::Bytes;
 
 use super::api::Code;
-use super::event::is_of_interest;
 use super::snappy::Snappy;
 use super::wire::{Malformed, Reader};
 use crate::ingest::decode::{Encoding, open};
@@ -302,3 +301,12 @@ fn message(bytes: &[u8], is_timed: bool) -> Result<Record<'_>, Malformed> {
     };
     Ok(Record { time_ms, value, headers: Vec::new() })
 }
+
+/// Whether a header describes the event: its schema version, or an attribute of a CloudEvent.
+pub fn is_of_interest(header: &str) -> bool {
+    header.starts_with(CLOUD_EVENT)
+        || matches!(header, "schema-version" | "schema_version" | "x-schema-version")
+}
+
+/// Prefix of CloudEvents attributes in the binary content mode.
+pub(super) const CLOUD_EVENT: &str = "ce_";

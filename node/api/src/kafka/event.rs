@@ -9,7 +9,7 @@ use tallymesh_protocol::event::{Event, RejectCode};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::limits::EVENT_ID_BYTES_MAX;
 
-use super::batch::Sequence;
+use super::batch::{CLOUD_EVENT, Sequence};
 use crate::ingest::Envelope;
 use crate::ingest::decode::Encoding;
 
@@ -37,14 +37,6 @@ pub enum Position {
     Offset(i64),
 }
 
-/// Whether a header describes the event: its schema version, or an attribute of a CloudEvent.
-pub fn is_of_interest(header: &str) -> bool {
-    header.starts_with(CLOUD_EVENT)
-        || matches!(header, "schema-version" | "schema_version" | "x-schema-version")
-}
-
-/// Prefix of CloudEvents attributes in the binary content mode.
-const CLOUD_EVENT: &str = "ce_";
 /// Serializers with a schema registry write a zero byte and the schema id before the JSON.
 const SCHEMA_ID_BYTES: usize = 5;
 

@@ -18,8 +18,8 @@ use utoipa_axum::routes;
 
 use super::super::AppState;
 use super::super::openapi::PageProblems;
-use super::super::openapi::document::document;
 use super::dashboard::POLICY;
+use super::openapi::document;
 
 /// Files of the page: path, media type, content.
 const FILES: [(&str, &str, &str); 2] = [

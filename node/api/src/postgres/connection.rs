@@ -17,8 +17,8 @@ use pgwire::messages::response::{EmptyQueryResponse, ReadyForQuery, TransactionS
 use tokio::io::AsyncWriteExt;
 
 use super::refusal::{PROTOCOL, Refusal, SHUTTING_DOWN};
+use super::session::{Session, drain};
 use super::settings::Settings;
-use super::startup::{Session, drain};
 use super::statement::split;
 use super::{Shared, send};
 use crate::Wire;

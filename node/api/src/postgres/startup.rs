@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use super::connection::Connection;
 use super::input::Input;
 use super::refusal::{INVALID_AUTHORIZATION, NOT_SUPPORTED, Refusal, WRONG_PASSWORD};
+use super::session::{CancelRegistration, Session, drain};
 use super::settings::Settings;
 use super::{CONNECTIONS_MAX, Shared, send};
 use crate::Wire;
@@ -51,13 +52,6 @@ async fn read_startup_packet(from: &mut (impl AsyncRead + Unpin)) -> io::Result<
     message[..8].copy_from_slice(&head);
     from.read_exact(&mut message[8..]).await?;
     Ok((what, message))
-}
-
-/// Reads what the client still sends, until it closes.
-pub async fn drain(from: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
-    let mut rest = [0; 1 << 10];
-    while from.read(&mut rest).await? > 0 {}
-    Ok(())
 }
 
 /// Runs the startup. Returns `None` if the client was refused (and told so), or only sent a cancel
@@ -133,30 +127,6 @@ async fn begin(
         }
     }
     Ok(None)
-}
-
-/// An authenticated client.
-pub struct Session {
-    pub input: Input,
-    /// Holds the key as an `Authorization` header, where `Authenticator` looks for it.
-    pub headers: HeaderMap,
-    pub database: String,
-    pub user: String,
-    pub settings: Settings,
-    pub cancelled: Arc<Notify>,
-    _registration: CancelRegistration,
-}
-
-/// A session that can be cancelled by its number until this is dropped.
-struct CancelRegistration {
-    shared: Arc<Shared>,
-    number: i32,
-}
-
-impl Drop for CancelRegistration {
-    fn drop(&mut self) {
-        self.shared.running.lock().remove(&self.number);
-    }
 }
 
 struct Handshake<'a> {

@@ -14,12 +14,12 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::filter::{EMPTY_TEXT, Filter};
 use tallymesh_protocol::limits::ROWS_MAX;
 use tallymesh_protocol::question::answer::{Answer, Row};
-use tallymesh_protocol::question::filter::{EMPTY_TEXT, Filter};
+use tallymesh_protocol::question::prepared::{PreparedQuery, unknown_metric};
 use tallymesh_protocol::question::query::{
-    Aggregate, Fill, MetricQuery, Order, Period, PreparedQuery, QueryParams, Step, StepWidth,
-    TimeRange, unknown_metric,
+    Aggregate, Fill, MetricQuery, Order, Period, QueryParams, Step, StepWidth, TimeRange,
 };
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;

@@ -15,9 +15,9 @@ use tallymesh_protocol::definition::{
     CompiledDefinition, DefinitionSet, FieldRef, MetricDefinition,
 };
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{POINTS_PER_GROUP_MAX, ROWS_MAX};
 use tallymesh_protocol::question::answer::{Answer, Receipt, Row, Rows};
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::query::{
     Aggregate, Fill, MetricQuery, Order, Period, QueryParams, Step, StepWidth,
 };

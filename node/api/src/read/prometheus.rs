@@ -171,7 +171,8 @@ async fn instant(app: &App, caller: &Caller, form: &Form) -> Result<Response, Re
     let expression = form.expression()?;
     let grid = form.instant(app.now_ms())?;
     let time_ms = grid.times_ms.first().copied().unwrap_or_default();
-    let (outcome, notes) = answer(app, caller, expression, grid, form.timeout_ms()?).await?;
+    let (outcome, notes) =
+        answer(&app.queries, caller, expression, grid, form.timeout_ms()?).await?;
     let data = match outcome {
         Outcome::Text(text) => QueryData::text(text, time_ms),
         Outcome::Value(Value::Scalar(values)) => {
@@ -186,7 +187,8 @@ async fn instant(app: &App, caller: &Caller, form: &Form) -> Result<Response, Re
 async fn range(app: &App, caller: &Caller, form: &Form) -> Result<Response, Refusal> {
     let (expression, grid) = (form.expression()?, form.range()?);
     let Grid { times_ms, .. } = grid.clone();
-    let (outcome, notes) = answer(app, caller, expression, grid, form.timeout_ms()?).await?;
+    let (outcome, notes) =
+        answer(&app.queries, caller, expression, grid, form.timeout_ms()?).await?;
     let series = match outcome {
         Outcome::Text(_) => {
             return Err(Failure::bad_data(

@@ -13,8 +13,8 @@ use futures::Stream;
 use tallymesh_actors::tail::{TAIL_FIELDS, Watched, Watcher};
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::FILTERS_MAX;
-use tallymesh_protocol::question::filter::Filter;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::server::TlsStream;
 
-use super::stream::answer;
+use super::refusal::answer;
 use crate::config;
 use crate::ids::IdGenerator;
 

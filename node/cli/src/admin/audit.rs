@@ -4,10 +4,12 @@
 mod comparison;
 mod hints;
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use jiff::civil::Date;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -225,6 +227,21 @@ fn differences(audit: &Value) -> Table {
     }
     table
 }
+
+/// The number of events of one name on one day, in both tables; `None` if a table has no such row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pair {
+    pub theirs: Option<u64>,
+    pub ours: Option<u64>,
+}
+
+impl Pair {
+    pub fn difference(self) -> i64 {
+        self.ours.unwrap_or_default() as i64 - self.theirs.unwrap_or_default() as i64
+    }
+}
+
+pub type Pairs = BTreeMap<(Date, String), Pair>;
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use crate::client::{CliError, Client, ServerArgs, in_path};
 use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, grouped, print_json, print_text};
-use crate::read::events::delete::report_waiting;
 
 /// How often the node is asked for its progress.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
@@ -155,6 +154,15 @@ fn describe(replay: &Value) -> String {
         out += &format!("The replay failed: {why}.\n");
     }
     out
+}
+
+/// Prints once why a deletion or a replay is waiting.
+pub fn report_waiting(before: &mut String, now: &Value) {
+    let waits = now["waits"].as_str().unwrap_or_default();
+    if !waits.is_empty() && waits != before {
+        eprintln!("It {waits}. You can stop watching: the nodes continue by themselves.");
+    }
+    waits.clone_into(before);
 }
 
 #[cfg(test)]

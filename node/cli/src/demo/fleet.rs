@@ -1,6 +1,8 @@
 //! `tallymesh demo --nodes N`: runs a cluster of N processes, sends traffic to all of them, and
 //! shows their state.
 
+pub(super) mod watch;
+
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +19,13 @@ use super::nodes::{Nodes, how};
 use super::plan::{NodePlan, Plan};
 use super::screen::{NodeStatus, Screen, banner};
 use super::traffic::{Recipe, backfill, live};
-use super::watch::{NODES_TO_KILL_ONE, TrafficStats, Watch};
 use super::{DemoArgs, HTTP, RETRY_FOR};
 use crate::client::sender::Sender;
 use crate::client::{CliError, Client, KeyArgs, ServerArgs};
 use crate::interrupted;
 use crate::output::grouped;
 use crate::traffic::demo::definitions::definitions;
+use watch::{NODES_TO_KILL_ONE, TrafficStats, Watch};
 
 /// Within this time, the nodes must have formed a cluster and elected a leader for every shard.
 const READY_TIME_MAX: Duration = Duration::from_secs(90);

@@ -5,12 +5,12 @@ use std::io::IsTerminal;
 
 use reqwest::{Method, Response};
 use serde_json::Value;
+use tallymesh_protocol::filter::EMPTY_TEXT;
 use tallymesh_protocol::limits::ROWS_MAX;
 use tallymesh_protocol::question::answer::{
     Answer, CURSOR_HEADER, LateOpen, RECEIPT_HEADER, Receipt, Row,
 };
-use tallymesh_protocol::question::filter::EMPTY_TEXT;
-use tallymesh_protocol::question::formula::Formula;
+use tallymesh_protocol::question::query::formula::Formula;
 
 use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};

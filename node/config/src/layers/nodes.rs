@@ -3,24 +3,11 @@
 
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::path::put;
 use crate::ConfigError;
-
-/// One node of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct NodeEntry {
-    pub name: String,
-    /// Address for clients; [`http.addr`](crate::Http::addr) if empty.
-    pub http: String,
-    /// Address for other nodes. Without one, this is a single node that no other can join.
-    pub peer: String,
-    /// Data directory; [`node.data_dir`](crate::Node::data_dir) if empty.
-    pub data_dir: String,
-}
+use crate::sections::NodeEntry;
 
 /// Placeholder for the node's name, in paths that differ between nodes.
 const NAME: &str = "{node}";

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer::Secret;
 use crate::ConfigError;
-use crate::check::{between, invalid};
+use crate::faults::{between, invalid};
 use crate::mail::DefaultMail;
 use crate::units::Period;
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer::Secret;
 use crate::ConfigError;
-use crate::check::invalid;
+use crate::faults::invalid;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]

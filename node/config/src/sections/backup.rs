@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::ConfigError;
-use crate::check::{between, invalid};
+use crate::faults::{between, invalid};
 use crate::units::Period;
 
 /// Options that a bucket's URL may have. Any other one could be a secret.

@@ -5,7 +5,7 @@ use tallymesh_clickhouse::schema::{Place, is_plain_name};
 use tallymesh_clickhouse::server::Target;
 
 use crate::ConfigError;
-use crate::check::{between, invalid};
+use crate::faults::{between, invalid};
 use crate::units::Period;
 
 /// A larger file is no password but some other file, named by mistake.

@@ -5,7 +5,7 @@ use std::net::ToSocketAddrs;
 use serde::{Deserialize, Serialize};
 
 use crate::ConfigError;
-use crate::check::{at_least, invalid};
+use crate::faults::{at_least, invalid};
 
 /// Producers have no use for more.
 const PARTITIONS_MAX: u16 = 1_000;

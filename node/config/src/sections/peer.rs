@@ -13,7 +13,7 @@ use tallymesh_peer::{Tls, TlsFiles, cookies};
 use tallymesh_storage::clock::SystemClock;
 
 use crate::ConfigError;
-use crate::check::{Warning, invalid};
+use crate::faults::{Warning, invalid};
 use crate::units::ByteSize;
 
 /// The port for other nodes of the cluster.

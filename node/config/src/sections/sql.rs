@@ -5,7 +5,7 @@ use std::net::ToSocketAddrs;
 use serde::{Deserialize, Serialize};
 
 use crate::ConfigError;
-use crate::check::{at_least, between, invalid};
+use crate::faults::{at_least, between, invalid};
 use crate::units::{ByteSize, Period};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

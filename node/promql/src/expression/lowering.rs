@@ -11,10 +11,11 @@ use regex::RegexBuilder;
 use tallymesh_protocol::time::MINUTE_MS;
 
 use super::functions::{CHANGE_FUNCTIONS, DEFAULT_TO_NOW, FUNCTIONS, OVER_TIME};
+use super::grouping::{Aggregation, Labels};
 use super::leaf::{self, Leaf};
 use super::tree::{
-    Aggregation, Arithmetic, Comparison, Function, Labels, Many, Matching, Node, Operator,
-    OverTime, Plan, Relabel, Root, SetOperation, Span,
+    Arithmetic, Comparison, Function, Many, Matching, Node, Operator, OverTime, Plan, Relabel,
+    Root, SetOperation, Span,
 };
 use super::{excerpt, unsupported, without_parens};
 use crate::limits::{

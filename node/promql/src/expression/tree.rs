@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regex::Regex;
 
 use super::Leaf;
+use super::grouping::{Aggregation, Labels};
 use crate::Notes;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,28 +42,6 @@ pub enum Operator {
     /// With `bool` (true), the result is 0 or 1. Otherwise the comparison filters.
     Comparison(Comparison, bool),
     Set(SetOperation),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Aggregation {
-    Sum,
-    Avg,
-    Min,
-    Max,
-    Count,
-    Group,
-    StdDev,
-    StdVar,
-    Quantile,
-    TopK,
-    BottomK,
-}
-
-/// The labels by which series are grouped or matched.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Labels {
-    Only(BTreeSet<String>),
-    AllBut(BTreeSet<String>),
 }
 
 /// How the series of two operands are matched.

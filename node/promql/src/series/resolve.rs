@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use promql_parser::label::{MatchOp, Matcher};
 use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{FILTER_VALUES_MAX, FILTERS_MAX, GROUP_BY_MAX};
-use tallymesh_protocol::question::answer::GroupKey;
-use tallymesh_protocol::question::filter::Filter;
+use tallymesh_protocol::question::GroupKey;
 
 use crate::Failure;
 use crate::expression::{Leaf, LeafMatcher, alternatives};

@@ -1,6 +1,6 @@
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
-use tallymesh_protocol::question::plan::Retention;
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::MINUTE_MS;
 
 use super::*;

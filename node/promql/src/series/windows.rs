@@ -1,7 +1,8 @@
 //! Determines the time range for each point of a leaf.
 
-use tallymesh_protocol::question::plan::{Retention, nearest_kept};
+use tallymesh_protocol::question::plan::nearest_kept;
 use tallymesh_protocol::question::query::TimeRange;
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 
 use crate::expression::{Leaf, whole_minutes};

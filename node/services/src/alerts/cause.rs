@@ -13,9 +13,9 @@ use tallymesh_protocol::alert::{
     Cause, Incident, Outlier, Rule, SearchSpan, Shares, Side, Suspect,
 };
 use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::ROWS_MAX;
 use tallymesh_protocol::question::events::EventsQuery;
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::query::{
     Aggregate, MetricQuery, Period, Step, StepWidth, TimeRange,
 };

@@ -13,10 +13,11 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use utoipa::ToSchema;
 
 use mail::Email;
-pub use notifier::{DeliveryError, Notifier};
+pub use notifier::Notifier;
 
 use crate::config::Secret;
 use crate::config::mail::{DefaultMail, check as check_mail};
+pub use destination::DeliveryError;
 
 /// A channel as it is configured. Secrets are never returned; a change that omits them keeps them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -238,5 +239,6 @@ fn cut(text: &str, chars_max: usize) -> String {
     text.chars().take(chars_max - 1).chain(['…']).collect()
 }
 
+mod destination;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use tallymesh_cluster::meta::documents::Document;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Unjudged, Watch};
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::event::command::FORMAT_DOCUMENTS;
+use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tallymesh_supervision::Context;

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use tallymesh_lake::digest;
-use tallymesh_protocol::event::command::FORMAT;
+use tallymesh_protocol::log_format::FORMAT;
 use tallymesh_storage::files::FileRef;
 
 use super::seal::is_sealed;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::event::command::FORMAT_DOCUMENTS;
+use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 

@@ -9,7 +9,7 @@ use tallymesh_clickhouse::rows::{Row, date_time, version};
 use tallymesh_cluster::meta::clickhouse::Spreads;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, KeyView, MetricKind};
-use tallymesh_protocol::question::plan::Retention;
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;

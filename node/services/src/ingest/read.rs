@@ -2,14 +2,16 @@
 //! window. The decompressed body is never in memory as a whole, and a plain one not even as it was
 //! sent.
 
+pub(super) mod deferred;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tallymesh_actors::tail::TailEvent;
 use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::encode::{AtHand, BatchEncoder, Encoded, GeneratedIds, Known};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::event::body::{BodyFormat, BodyLimits, BodyParser, EventSink};
-use tallymesh_protocol::event::encode::{AtHand, BatchEncoder, Encoded, GeneratedIds, Known};
 use tallymesh_protocol::event::visitor::Visitor;
 use tallymesh_protocol::event::{Event, RejectCode, Rejection};
 use tallymesh_protocol::schema::Mode;
@@ -19,12 +21,12 @@ use tallymesh_storage::dead_letters::NewLetter;
 
 use super::ack::{Notes, Refusal, Refusals, Repaired, SchemaWarning};
 use super::decode::{Encoding, decode};
-use super::deferred::{DecodeOutcome, DeferredEvents, PendingBatch};
 use super::rules::Rules;
 use super::schemas::{Sample, Sampler};
 use super::visitors::Sender;
 use crate::limits::{LETTER_EXCERPT_BYTES, REJECTIONS_SHOWN_MAX, REQUEST_LETTER_BYTES_MAX};
 use crate::request::caller::keyring::Grant;
+use deferred::{DecodeOutcome, DeferredEvents, PendingBatch};
 
 /// Everything that decoding a body depends on.
 pub struct DecodeContext {

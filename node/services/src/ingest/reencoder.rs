@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 use tallymesh_actors::admission::Permit;
-use tallymesh_protocol::event::encode::GeneratedIds;
+use tallymesh_protocol::encode::GeneratedIds;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::{AppendError, AppendOutcome};
 use tallymesh_storage::dead_letters::NewLetter;

@@ -5,8 +5,8 @@
 //! timestamp. So a retry that is interrupted and repeated counts each event once.
 
 use serde::Serialize;
+use tallymesh_protocol::encode::{BatchEncoder, GeneratedIds};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::event::encode::{BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::parse::{parse_event, readable};
 use tallymesh_protocol::event::{Event, RejectCode, Rejection};
 use tallymesh_protocol::tenant::Tenant;

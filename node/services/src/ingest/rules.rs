@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::Event;
-use tallymesh_protocol::event::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::hot::HotEvents;
 use tallymesh_protocol::sampling::Sampling;

@@ -6,7 +6,7 @@ use tallymesh_cluster::meta::documents::{COLUMNS, CONFLICT, DocumentChange};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_lake::events::columns::{Known, PropertyColumns, Typing, Wanted};
 use tallymesh_protocol::definition::{FieldRef, MetricDefinition};
-use tallymesh_protocol::question::filter::Filter;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::tenant::Tenant;
 
 /// Name of the document.

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::History;
 use super::tables::part::written;
 use crate::config::tables::TableName;
-use crate::replay::order;
+use crate::replay_documents::changed_ms;
 use remote::{Loan, REMOTE_READS_MAX};
 
 /// Folder in the data directory.
@@ -123,8 +123,7 @@ impl Current {
         let dir = std::path::absolute(&dir).unwrap_or(dir);
         // Left by an earlier process.
         let _ = std::fs::remove_dir_all(&dir);
-        let asked = mesh.clone();
-        let current = Arc::new(Self {
+        Arc::new(Self {
             history,
             mesh,
             dir,
@@ -133,10 +132,7 @@ impl Current {
             checked: Mutex::default(),
             loans: Mutex::default(),
             remote_reads: Semaphore::new(REMOTE_READS_MAX),
-        });
-        let service: Weak<Self> = Arc::downgrade(&current);
-        asked.services().set_table_service(service);
-        current
+        })
     }
 
     /// How many bytes queries may write before this disk is nearly full.
@@ -178,7 +174,7 @@ impl Current {
         let kept_time = if self.has_room() { KEPT_TIME } else { Duration::ZERO };
         let agreed = self.mesh.agreed();
         let is_needed = |name: &TableName, of: &OfShard| {
-            let deleted_ms = order::changed_ms(agreed.state(), &name.tenant).unwrap_or(i64::MIN);
+            let deleted_ms = changed_ms(agreed.state(), &name.tenant).unwrap_or(i64::MIN);
             of.try_lock().map_or(true, |copied| {
                 copied.asked.elapsed() < kept_time && copied.asked_ms > deleted_ms
             })

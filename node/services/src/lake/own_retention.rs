@@ -5,9 +5,9 @@
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::rewrite::rewrite;
 use tallymesh_lake::write::Written;
-use tallymesh_protocol::event::command::FORMAT_OWN_RETENTION;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
+use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
 
 use super::{History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
 

@@ -2,9 +2,9 @@
 //! operator gives it up. The shard then forgets the file; what was counted from its events stays.
 
 use tallymesh_actors::ShardRouter;
-use tallymesh_protocol::event::command::FORMAT_LOST;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
+use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_storage::shard::ShardState;
 
 use super::{History, apply, look};

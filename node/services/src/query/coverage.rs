@@ -16,11 +16,12 @@ use tallymesh_cluster::meta::audit::AuditLog;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::plan::{Retention, plan_windows};
+use tallymesh_protocol::question::plan::plan_windows;
+use tallymesh_protocol::question::prepared::{Counted, PreparedQuery};
 use tallymesh_protocol::question::query::{
-    Counted, DimensionFilter, DimensionRef, MetricSelector, PreparedQuery, ScanPlan, ShardQuery,
-    TimeRange,
+    DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, TimeRange,
 };
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 

@@ -10,9 +10,8 @@ mod event_id;
 mod hub;
 mod topic;
 mod versioned_answer;
-mod watcher;
 
 pub use event_id::EventId;
+pub use hub::watcher::{Kind, Message, Watcher};
 pub use hub::{HubFigures, LiveHub, LiveLimits, Source};
 pub use topic::{Subject, Topic};
-pub use watcher::{Kind, Message, Watcher};

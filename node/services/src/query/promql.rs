@@ -21,14 +21,16 @@ use tallymesh_promql::series::{
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::question::plan::{Retention, kept_around, plan_windows};
-use tallymesh_protocol::question::query::{Aggregate, Gathered, PreparedQuery, TimeRange};
+use tallymesh_protocol::question::plan::{kept_around, plan_windows};
+use tallymesh_protocol::question::prepared::{Gathered, PreparedQuery};
+use tallymesh_protocol::question::query::{Aggregate, TimeRange};
+use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 
-use crate::App;
 use crate::query::{CellsQuery, Run};
 use crate::request::caller::Caller;
 
+use super::QueryService;
 pub use instants::promql_at;
 
 pub enum Outcome {
@@ -59,24 +61,24 @@ enum LeafPresence {
 /// # Errors
 /// The expression is wrong, or shards do not answer.
 pub async fn answer(
-    app: &App,
+    queries: &QueryService,
     caller: &Caller,
     text: &str,
     grid: Grid,
     timeout_ms: Option<u64>,
 ) -> Result<(Outcome, Notes), Failure> {
     let caller = &caller.for_expression(text)?;
-    let _own_place = app.queries.admit(caller)?;
-    let started = app.monotonic();
+    let _own_place = queries.admit(caller)?;
+    let started = queries.shared.clock.monotonic();
     let timeout = timeout_ms
-        .map_or(app.queries.timeout(), |ms| Duration::from_millis(ms.min(QUERY_TIMEOUT_MS_MAX)));
+        .map_or(queries.timeout(), |ms| Duration::from_millis(ms.min(QUERY_TIMEOUT_MS_MAX)));
     let text = text.to_owned();
     let question = (QueryKind::PromQl, Arc::new(text.clone()) as Arc<dyn Display + Send + Sync>);
-    let outcome = app
-        .queries
+    let outcome = queries
         .start(caller, question, timeout, |run| async move { evaluated(&run, text, grid).await })
         .await?;
-    app.metrics.queried(app.monotonic(), app.monotonic().saturating_sub(started));
+    let now = queries.shared.clock.monotonic();
+    queries.shared.metrics.queried(now, now.saturating_sub(started));
     Ok(outcome)
 }
 
@@ -317,16 +319,16 @@ async fn ask(
 /// # Errors
 /// As [`answer`].
 pub async fn found(
-    app: &App,
+    queries: &QueryService,
     caller: &Caller,
     leaf: Leaf,
     span_ms: (i64, i64),
     until: Duration,
 ) -> Result<(BTreeSet<LabelSet>, Notes), Failure> {
-    let left = until.saturating_sub(app.monotonic());
+    let left = until.saturating_sub(queries.shared.clock.monotonic());
     let question =
         (QueryKind::PromQl, Arc::new(leaf.text.clone()) as Arc<dyn Display + Send + Sync>);
-    app.queries
+    queries
         .start(
             caller,
             question,

@@ -7,10 +7,11 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tallymesh_actors::PartialResults;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::question::answer::Answer;
 use tallymesh_protocol::question::events::{EventsAsked, FoundEvent, Place};
-use tallymesh_protocol::question::filter::Filter;
-use tallymesh_protocol::question::query::{MetricSelector, PreparedQuery};
+use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::question::query::MetricSelector;
 
 use super::Run;
 

@@ -8,13 +8,15 @@ use tallymesh_actors::PartialResults;
 use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::question::answer::{Answer, LateOpen, PartialAnswer};
 use tallymesh_protocol::question::events::{EventsPage, PreparedEvents};
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::plan::plan_windows;
+use tallymesh_protocol::question::prepared::{
+    Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
+};
 use tallymesh_protocol::question::query::{
-    Aggregate, Fill, Gathered, MetricQuery, Partial, Period, PreparedQuery, QueryRange, TimeRange,
-    in_formula, unknown_metric,
+    Aggregate, Fill, MetricQuery, Partial, Period, TimeRange,
 };
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_replica::status::ShardAnswer;

@@ -160,13 +160,14 @@ impl Sql {
         })
     }
 
-    /// Runs the process from the first query on, and deletes copies of tables that no query needs
-    /// any more.
+    /// Runs the process from the first query on, lends tables to other nodes, and deletes copies of
+    /// tables that no query needs any more.
     pub async fn run(self: Arc<Self>, context: tallymesh_supervision::Context) {
         let sql = Arc::downgrade(&self);
         tokio::select! {
             () = self.process.run(context, move |stream| requests::serve(sql.clone(), stream)) => {}
             () = self.remove_unused_copies() => {}
+            () = self.current.serve_peers() => {}
         }
     }
 

@@ -5,18 +5,17 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_protocol::event::command::FORMAT_ANEW;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_protocol::log_format::FORMAT_ANEW;
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
-use super::order::Order;
+use super::order::{Order, UnreadableFile};
 use super::read::ReplayError;
-use super::unreadable_files::UnreadableFile;
 use crate::lake::History;
 
 /// Most files that one log entry may name, which takes some hundred KiB.

@@ -17,10 +17,8 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::days::LeftOut;
-use super::unreadable_files::FileWait;
+use crate::replay_documents::KIND;
 
-/// Kind of the documents.
-const KIND: &str = "replays";
 /// Most finished deletions to keep per tenant. The audit log lists all of them.
 const BACK_KEPT_MAX: usize = 50;
 /// Other nodes may change the document concurrently. Limit for repeating a change.
@@ -169,12 +167,6 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
         .of(tenant.as_str(), KIND)
         .filter_map(|(_, document)| serde_json::from_str(&document.newest.body).ok())
         .collect()
-}
-
-/// When an order of a tenant last changed, UTC milliseconds. Older cached answers may contain
-/// events that were deleted since.
-pub fn changed_ms(state: &MetaState, tenant: &Tenant) -> Option<i64> {
-    state.documents.of(tenant.as_str(), KIND).map(|(_, document)| document.newest.at_ms).max()
 }
 
 /// Unfinished orders, oldest first.
@@ -406,4 +398,40 @@ pub async fn update_as(
         .await;
     }
     Err(last)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileWait {
+    /// The shard that the file belongs to.
+    pub shard: u16,
+    #[serde(flatten)]
+    pub unread: UnreadableFile,
+    /// Number of attempts so far.
+    pub times: u32,
+    /// Time of the next attempt, UTC milliseconds.
+    pub until_ms: i64,
+}
+
+impl FileWait {
+    /// Explanation for operators.
+    pub fn message(&self) -> String {
+        let UnreadableFile { file, why, is_raw } = &self.unread;
+        let how = if *is_raw {
+            format!("; to go on without its events: tallymesh events give-up '{file}'")
+        } else {
+            String::new()
+        };
+        format!(
+            "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it can{how}"
+        )
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnreadableFile {
+    /// Its name in the store, or its path in a data directory.
+    pub file: String,
+    pub why: String,
+    /// Whether the file has raw events, which the order can do without, and not windows.
+    pub is_raw: bool,
 }

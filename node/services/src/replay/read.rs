@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::event::Event;
-use tallymesh_protocol::event::encode::recount::Recounter;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::question::events::{EventMatcher, EventsAsked};
 use tallymesh_protocol::replay::deleted::{
@@ -24,8 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::order::ForgottenPerson;
-use super::unreadable_files::UnreadableFile;
+use super::order::{ForgottenPerson, UnreadableFile};
 use crate::lake::History;
 use crate::lake::unreadable_files::own_file;
 

@@ -2,54 +2,17 @@
 //! first meanwhile, and the file is tried again at growing intervals. The order continues when the
 //! file is readable, or when an operator gives it up.
 
-use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::order::{Order, Stage, running, update_as};
+use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
 
 /// First and longest interval between attempts, in milliseconds. It doubles each time.
 const PAUSE_MS: i64 = 1_000;
 const PAUSE_MAX_MS: i64 = 600_000;
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnreadableFile {
-    /// Its name in the store, or its path in a data directory.
-    pub file: String,
-    pub why: String,
-    /// Whether the file has raw events, which the order can do without, and not windows.
-    pub is_raw: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileWait {
-    /// The shard that the file belongs to.
-    pub shard: u16,
-    #[serde(flatten)]
-    pub unread: UnreadableFile,
-    /// Number of attempts so far.
-    pub times: u32,
-    /// Time of the next attempt, UTC milliseconds.
-    pub until_ms: i64,
-}
-
-impl FileWait {
-    /// Explanation for operators.
-    pub fn message(&self) -> String {
-        let UnreadableFile { file, why, is_raw } = &self.unread;
-        let how = if *is_raw {
-            format!("; to go on without its events: tallymesh events give-up '{file}'")
-        } else {
-            String::new()
-        };
-        format!(
-            "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it can{how}"
-        )
-    }
-}
 
 impl Order {
     /// Makes the order wait for a file.

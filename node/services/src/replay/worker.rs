@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::event::encode::recount::Recounter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::question::events::{EventsAsked, Place};
@@ -26,9 +26,9 @@ use tokio::time::Instant;
 
 use super::days;
 use super::files::{FilesSeen, StaleFiles, files_of};
-use super::order::{self, Order, ShardProgress, Stage};
+use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{DeletionScan, Piece, ReplayError, ShardEvents};
-use super::unreadable_files::{UnreadableFile, next_order};
+use super::unreadable_files::next_order;
 use crate::lake::History;
 use crate::node::ids::IdGenerator;
 

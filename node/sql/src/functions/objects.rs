@@ -11,9 +11,9 @@ use datafusion::logical_expr::{
 };
 use serde_json::Value;
 
-use crate::answer::value;
+use super::value::value;
 use crate::functions::sketches::shown;
-use crate::table::columns::JSON;
+use crate::types::JSON;
 
 /// `json_build_object('page', page, 'views', views)`
 #[derive(Debug, PartialEq, Eq, Hash)]

@@ -21,7 +21,7 @@ use datafusion::sql::sqlparser::ast::BinaryOperator;
 
 use crate::functions::json;
 use crate::functions::times::{self, AGE, strftime};
-use crate::table::columns::JSON;
+use crate::types::JSON;
 
 /// The name of `->>` in plans.
 pub const JSON_TEXT: &str = "json_get_text";

@@ -20,7 +20,7 @@ use tallymesh_protocol::aggregate::{Distinct, Members, Quantiles, Registers, bin
 use tallymesh_protocol::hash::text_hash;
 use tallymesh_protocol::limits::ANSWER_EXACT_ENTRIES_MAX;
 
-use crate::table::columns::{IDENTITIES, VALUES, is_sketch};
+use crate::types::{IDENTITIES, VALUES, is_sketch};
 
 /// Weights are stored in millionths.
 const MILLION: f64 = 1e6;

@@ -2,7 +2,7 @@
 
 use datafusion::arrow::datatypes::{DataType, Field};
 
-use crate::table::columns::{IDENTITIES, JSON, VALUES, is_sketch};
+use crate::types::{IDENTITIES, JSON, VALUES, is_sketch};
 
 pub const BOOL: u32 = 16;
 pub const BYTEA: u32 = 17;

@@ -3,21 +3,19 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{
-    DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit,
-};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::parquet::arrow::parquet_to_arrow_schema;
 use datafusion::parquet::schema::parser::parse_message_type;
 use datafusion::parquet::schema::types::SchemaDescriptor;
 use tallymesh_protocol::sql::{Kind, Table};
 
+use crate::types::{IDENTITIES, JSON, VALUES};
+
 /// The table of events; all others contain windows.
 pub const EVENTS: &str = "events";
 /// The column with all properties of an event, in tables and in files.
 pub const PROPERTIES: &str = "properties";
-/// Marks a text column that contains JSON.
-pub const JSON: &str = "tallymesh.json";
 
 /// What a column is derived from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,11 +41,6 @@ pub struct Columns {
     /// The number of columns that all files have. Columns for properties follow after them.
     pub common: usize,
 }
-
-/// The fields of sketches. Answers show a number in their place.
-pub const IDENTITIES: [&str; 2] = ["coupons", "registers"];
-pub const VALUES: [&str; 7] =
-    ["bins", "counts", "weighted_bins", "weights", "least", "most", "only"];
 
 type ColumnSpec = (&'static str, Source, &'static str);
 
@@ -205,32 +198,4 @@ impl Columns {
     pub fn source(&self, column: &str) -> Option<&Source> {
         self.sources.get(column)
     }
-}
-
-/// The name of a type, for people.
-pub fn type_name(field: &Field) -> &'static str {
-    use DataType::*;
-    match field.data_type() {
-        _ if field.metadata().contains_key(JSON) => "map",
-        Boolean => "boolean",
-        Int8 | Int16 | Int32 | Int64 | UInt8 | UInt16 | UInt32 | UInt64 => "integer",
-        Float16 | Float32 | Float64 | Decimal32(..) | Decimal64(..) | Decimal128(..)
-        | Decimal256(..) => "number",
-        Timestamp(..) => "timestamp",
-        Date32 | Date64 => "date",
-        Interval(_) | Duration(_) | Time32(TimeUnit::Second | TimeUnit::Millisecond) => "interval",
-        List(_) | LargeList(_) | FixedSizeList(..) | ListView(_) | LargeListView(_) => "list",
-        Map(..) => "map",
-        Struct(fields) if is_sketch(fields, &IDENTITIES) => "integer",
-        Struct(fields) if is_sketch(fields, &VALUES) => "number",
-        Struct(_) => "map",
-        Dictionary(_, values) => type_name(&Field::new("", (**values).clone(), true)),
-        _ => "text",
-    }
-}
-
-/// Whether a struct is one of our sketches.
-pub fn is_sketch(fields: &Fields, names: &[&str]) -> bool {
-    fields.len() == names.len()
-        && fields.iter().zip(names).all(|(field, name)| field.name() == name)
 }

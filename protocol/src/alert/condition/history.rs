@@ -1,7 +1,7 @@
 //! How much past data a rule needs before it can be judged.
 
 use super::{Against, Condition, Seen};
-use crate::alert::rule::Terms;
+use crate::alert::Terms;
 
 impl Terms {
     /// How long before the end of a minute there must have been events for it to be judged, in

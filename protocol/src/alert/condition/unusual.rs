@@ -8,7 +8,7 @@
 use jiff::Timestamp;
 
 use super::{Condition, Finding, Look, Part, Seen, Verdict};
-use crate::alert::rule::Terms;
+use crate::alert::Terms;
 use crate::question::query::TimeRange;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS};
 

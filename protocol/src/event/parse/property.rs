@@ -6,17 +6,16 @@ mod flat;
 
 use std::borrow::Cow;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Number, Value};
 
-use super::fields::{Field, is_time_name};
-use super::rules::text_of;
+use super::field::{Field, is_time_name};
 use super::scan::Scanner;
-use super::token::{Kind, Token};
+use super::token::{Kind, Token, text_of};
 use super::{number, timestamp};
 use crate::event::Event;
 use crate::event::visitor::Visitor;
 use crate::limits::JSON_DEPTH_MAX;
-use crate::schema::Type;
 pub use each::each_member;
 pub use flat::PropertyNames;
 
@@ -359,4 +358,30 @@ fn is_called_time(name: &str) -> bool {
         words.push(if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { ' ' });
     }
     words.split(' ').any(|word| WORDS.contains(&word))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Type {
+    String,
+    Number,
+    Integer,
+    Boolean,
+    Array,
+    Object,
+    Null,
+}
+
+impl Type {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Number => "number",
+            Self::Integer => "integer",
+            Self::Boolean => "boolean",
+            Self::Array => "array",
+            Self::Object => "object",
+            Self::Null => "null",
+        }
+    }
 }

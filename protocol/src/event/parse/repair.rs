@@ -4,8 +4,7 @@
 use std::borrow::Cow;
 
 use super::property::{find, whole};
-use super::rules::text_of;
-use super::token::Token;
+use super::token::{Token, text_of};
 use super::{check_grammar, parse_event, parse_event_within, sanitize};
 use crate::event::{RejectCode, Rejection};
 use crate::limits::JSON_DEPTH_MAX;

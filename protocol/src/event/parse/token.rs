@@ -1,5 +1,7 @@
 //! The result of scanning a value: its type and position.
 
+use std::borrow::Cow;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Kind {
     #[default]
@@ -114,6 +116,16 @@ impl Token {
 impl std::fmt::Debug for Token {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} at {}..{}", self.kind(), self.start(), self.end())
+    }
+}
+
+/// The text of a valid string token.
+#[inline]
+pub(super) fn text_of(token: Token, text: &str) -> Option<Cow<'_, str>> {
+    match token.kind() {
+        Kind::Text => Some(Cow::Borrowed(token.of(text))),
+        Kind::Escaped => serde_json::from_str(token.quoted(text)).ok().map(Cow::Owned),
+        _ => None,
     }
 }
 

@@ -6,7 +6,6 @@
 //! the whole range of `f64` has some 73 000 bins, which bounds a cell.
 
 mod bins;
-mod weights;
 
 use std::sync::LazyLock;
 

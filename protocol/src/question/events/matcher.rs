@@ -9,8 +9,8 @@ use super::EventsAsked;
 use crate::definition::FieldRef;
 use crate::event::Event;
 use crate::event::parse::{PropertyNames, PropertyReader, bounded, field_text};
+use crate::filter::Filter;
 use crate::key::{KeyView, MetricKind};
-use crate::question::filter::Filter;
 
 /// Which texts of events are needed beside name, time, value and properties. Ids are most of an
 /// event, and need not be decoded if nobody reads them.

@@ -7,10 +7,9 @@ use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin};
 
-use super::runs::KnownRuns;
-use crate::question::answer::GroupKey;
+use crate::filter::Filter;
+use crate::question::GroupKey;
 use crate::question::events::{EventsAsked, Place};
-use crate::question::filter::Filter;
 
 /// Events that match one part of a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,4 +206,13 @@ impl Gathering {
     pub fn group(&self, context: u32) -> Option<&GroupKey> {
         (context as usize).checked_sub(1).and_then(|at| self.found.groups.get(at))
     }
+}
+
+/// The runs that the asking node has cached.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownRuns {
+    /// Numbers of the runs.
+    pub numbers: Vec<u64>,
+    /// The cache takes at most this much of a shard, in bytes.
+    pub bytes_max: u64,
 }

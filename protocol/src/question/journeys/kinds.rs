@@ -9,9 +9,9 @@ use tallymesh_journeys::Meaning;
 use super::gather::{Others, RowsAsked};
 use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
+use crate::filter::Filter;
 use crate::key::DEFAULT_DIMENSIONS;
-use crate::question::answer::GroupKey;
-use crate::question::filter::Filter;
+use crate::question::GroupKey;
 
 /// Number of properties that can distinguish kinds. For queries with more, events are read one by
 /// one.

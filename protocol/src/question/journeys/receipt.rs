@@ -7,8 +7,8 @@ use utoipa::ToSchema;
 use super::gather::{FoundRows, Gathering};
 use crate::error::Problem;
 use crate::hash::ShardId;
-use crate::question::answer::ShardsAnswered;
-use crate::question::query::{Partial, TimeRange, incomplete};
+use crate::question::answer::{ShardsAnswered, incomplete};
+use crate::question::query::{Partial, TimeRange};
 use crate::time::rfc3339;
 
 /// What an answer about people covers, and how exact it is.

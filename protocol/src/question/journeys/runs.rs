@@ -10,8 +10,8 @@ use hashbrown::{HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Meaning, Run, Source};
 
-use super::gather::FoundRows;
-use crate::question::answer::GroupKey;
+use super::gather::{FoundRows, KnownRuns};
+use crate::question::GroupKey;
 
 const MAGIC: [u8; 4] = *b"TMJN";
 const VERSION: u8 = 1;
@@ -21,15 +21,6 @@ const HEADER_BYTES: usize = 16;
 const SENT_BYTES: usize = 4 << 20;
 /// A larger run is not sent in this format.
 const RUN_BYTES_MAX: usize = 24 << 20;
-
-/// The runs that the asking node has cached.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KnownRuns {
-    /// Numbers of the runs.
-    pub numbers: Vec<u64>,
-    /// The cache takes at most this much of a shard, in bytes.
-    pub bytes_max: u64,
-}
 
 #[derive(Serialize, Deserialize)]
 struct Said {

@@ -7,9 +7,9 @@ use super::bad;
 use super::gather::Pattern;
 use crate::definition::{DefinitionSet, FieldRef};
 use crate::error::{ErrorCode, Problem};
+use crate::filter::{Filter, FilterError};
 use crate::limits::{FILTER_VALUES_MAX, FILTERS_MAX};
 use crate::question::ad_hoc::events_behind;
-use crate::question::filter::{Filter, FilterError};
 
 /// Longest parameter with steps, in bytes.
 const TEXT_BYTES_MAX: usize = 8 << 10;

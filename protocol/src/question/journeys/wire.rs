@@ -13,7 +13,7 @@ use tallymesh_journeys::{Link, Meaning, Row, Run, Source};
 
 use super::gather::{FoundRows, Named};
 use crate::error::Problem;
-use crate::question::answer::GroupKey;
+use crate::question::GroupKey;
 
 const MAGIC: [u8; 4] = *b"TMJR";
 const VERSION: u8 = 2;

@@ -9,7 +9,8 @@ use super::{Merged, compare_groups, too_many_cells};
 use crate::aggregate::{Accumulator, QUANTILE_RELATIVE_ERROR};
 use crate::error::Problem;
 use crate::limits::ANSWER_CELLS_MAX;
-use crate::question::answer::{Compared, Covered, GroupKey, Row};
+use crate::question::GroupKey;
+use crate::question::answer::{Compared, Covered, Row};
 use crate::question::query::{Aggregate, Fill, Order, TimeRange};
 use crate::time::rfc3339;
 

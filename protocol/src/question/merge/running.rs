@@ -1,32 +1,11 @@
 //! Running totals and moving averages, whose values depend on more than their own step.
 
-use std::fmt;
-
 use super::rows::{error_of, value_of};
 use super::{Cell, Merged, too_many_cells};
 use crate::aggregate::Accumulator;
 use crate::error::Problem;
 use crate::limits::RUNNING_CELLS_MAX;
-use crate::question::query::Aggregate;
-
-/// The parameter `running=`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Running {
-    /// The total of the step and all before it. A user who appears in several steps counts once.
-    Total,
-    /// The average over this many steps, ending with the current one.
-    Average { steps: u16 },
-}
-
-/// Prints the parameter.
-impl fmt::Display for Running {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Total => f.write_str("total"),
-            Self::Average { steps } => write!(f, "{steps}"),
-        }
-    }
-}
+use crate::question::query::{Aggregate, Running};
 
 /// Values that replace those of the cells.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -2,9 +2,10 @@
 
 use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 
-use super::{Kept, QueryPlan, Retention, scan, tile};
+use super::{Kept, QueryPlan, scan, tile};
 use crate::error::{ErrorCode, Problem};
 use crate::question::query::{Compare, ScanPlan, StepWidth, TimeRange, Zone};
+use crate::retention::Retention;
 use crate::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
 
 /// How far back a comparison goes.

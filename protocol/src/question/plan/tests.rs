@@ -2,6 +2,7 @@ use jiff::{Timestamp, ToSpan};
 use proptest::prelude::*;
 
 use super::*;
+use crate::completeness::WholeSince;
 use crate::question::query::Compare;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 

@@ -4,19 +4,18 @@
 
 use std::sync::Arc;
 
-use super::compare::Compare;
+use super::formula::{Formula, Part};
+use super::moment::compare::Compare;
 use super::moment::{Period, Zone, moment};
 use super::params::{FORMAT, QueryParams, too_many_filters};
 use super::split::{split_list, unescape};
-use super::{Aggregate, Step, StepWidth, exact};
+use super::{Aggregate, Running, Step, StepWidth};
 use crate::error::{ErrorCode, Problem, nearest};
+use crate::filter::Filter;
 use crate::limits::{
     AGGREGATES_MAX, FILTER_VALUES_MAX, FILTERS_MAX, GROUP_BY_MAX, GROUPS_APART_MAX,
     QUERY_TIMEOUT_MS_MAX, ROWS_DEFAULT, ROWS_MAX, RUNNING_STEPS_MAX,
 };
-use crate::question::filter::Filter;
-use crate::question::formula::{Formula, Part};
-use crate::question::merge::Running;
 use crate::question::token::WriteToken;
 
 /// The parameter `order=`. Ties are resolved by time and group, so that the same query always has
@@ -292,7 +291,7 @@ impl MetricQuery {
             period: self.period,
             zone: self.zone,
         };
-        exact::check(&told)?;
+        check_exact(&told)?;
         if told.running.is_some() && told.step == Step::None {
             return Err(bad("running", "`running` needs steps: also set `step`"));
         }
@@ -559,6 +558,47 @@ fn filters(texts: &[String]) -> Result<Vec<Filter>, Problem> {
         out.push(filter);
     }
     Ok(out)
+}
+
+/// Checks that the requested values can be added up.
+///
+/// # Errors
+/// 422 for aggregates that cannot.
+fn check_exact(query: &MetricQuery) -> Result<(), Problem> {
+    let bad = |detail: &str| Err(Problem::new(ErrorCode::BadParameter, detail).field("exact"));
+    let adds_up = |aggregate: &Aggregate| {
+        matches!(
+            aggregate,
+            Aggregate::Count
+                | Aggregate::Events
+                | Aggregate::Sum
+                | Aggregate::Users
+                | Aggregate::Unique
+        )
+    };
+    if !query.exact {
+        return Ok(());
+    }
+    if !query.aggregates.iter().all(adds_up) {
+        return bad(
+            "`exact=1` only supports `users`, `count`, `events` and `sum`: query the others \
+             without it",
+        );
+    }
+    if query.formula.is_some() || query.running.is_some() {
+        return bad("`exact=1` cannot be combined with `formula` or `running`");
+    }
+    if query.top.is_some()
+        || query.compare.is_some()
+        || query.cursor.is_some()
+        || query.group_by.len() >= GROUP_BY_MAX
+    {
+        return bad(
+            "`exact=1` cannot be combined with `top`, `compare` or `cursor`, and allows one group \
+             less",
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

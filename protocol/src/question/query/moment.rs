@@ -1,15 +1,18 @@
 //! Parses times, time ranges and time zones.
 
+pub(super) mod calendar;
+pub(super) mod compare;
+
 use std::sync::LazyLock;
 
 use jiff::civil::Weekday;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, civil};
 
-use super::calendar::{CalendarRange, NAMES, WEEKDAYS};
 use super::{Compare, QueryParams, StepWidth};
 use crate::error::{ErrorCode, Problem, nearest};
 use crate::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, SECOND_MS, rfc3339};
+use calendar::{CalendarRange, NAMES, WEEKDAYS};
 
 /// 0001-01-02 and 9999-12-30: a day inside the limits of the calendar, so that every time zone has
 /// one more day.

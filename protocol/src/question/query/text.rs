@@ -4,10 +4,10 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::formula::VALUE;
 use super::split::escape;
 use super::{Aggregate, Fill, MetricQuery, Order, Partial, Step};
 use crate::limits::{ROWS_DEFAULT, ROWS_MAX};
-use crate::question::formula::VALUE;
 use crate::time::rfc3339;
 
 impl MetricQuery {

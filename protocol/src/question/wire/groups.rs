@@ -4,7 +4,7 @@ use rkyv::{Archive, Serialize};
 
 use super::{WireError, at_most};
 use crate::limits::{DIMENSION_BYTES_MAX, GROUP_BY_MAX};
-use crate::question::answer::GroupKey;
+use crate::question::GroupKey;
 
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireGroups {

@@ -9,8 +9,8 @@ use crate::limits::{
     ANSWER_CELLS_MAX, DIMENSIONS_MAX, FILTER_VALUES_MAX, FILTERS_MAX, GROUP_BY_MAX,
     GROUPS_APART_MAX, POINTS_PER_GROUP_MAX,
 };
+use crate::question::GroupKey;
 use crate::question::ad_hoc::AdHocQuery;
-use crate::question::answer::GroupKey;
 use crate::question::query::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::{Mode, Rule, Schema, Type, Version};
+use super::{Mode, Rule, Schema, Version};
+use crate::event::parse::property::Type;
 use crate::event::parse::{Member, members};
 use crate::event::{Event, RejectCode, Rejection};
 use crate::limits::{

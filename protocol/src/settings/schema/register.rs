@@ -1,7 +1,8 @@
 //! Decides which schema may follow another. Consumers of events rely on the schema, so only a new
 //! major version may break it. Pure.
 
-use super::{Mode, Rule, Schema, Type, Version};
+use super::{Mode, Rule, Schema, Version};
+use crate::event::parse::property::Type;
 use crate::limits::SCHEMA_MAJORS_MAX;
 
 /// Adds the schema `wanted` to the `known` ones of an event, and assigns a version if it has none.

@@ -11,10 +11,9 @@ use parquet::file::statistics::Statistics;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::parse::each_member;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
-use tallymesh_protocol::question::filter::Filter;
 
-use super::read::text;
 use super::split::inner;
 use super::{PROPERTIES_KEY, SCHEMA};
 use crate::read::column::Column;
@@ -250,4 +249,12 @@ impl<'a> Early<'a> {
         }
         Ok(())
     }
+}
+
+pub(super) fn text(bytes: &ByteArray) -> Result<&str, ParquetError> {
+    std::str::from_utf8(bytes.data()).map_err(|_| invalid("a text is none"))
+}
+
+pub(super) fn invalid(what: &str) -> ParquetError {
+    ParquetError::General(what.to_owned())
 }

@@ -16,7 +16,7 @@ use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
 use tallymesh_storage::windows::ScanStopped;
 
 use super::TEXTS;
-use super::column_reader::{Early, OwnCells, OwnColumn};
+use super::column_reader::{Early, OwnCells, OwnColumn, invalid, text};
 use crate::read::column::Column;
 use crate::schema::{VERSION, VERSION_KEY};
 
@@ -24,10 +24,6 @@ pub struct ParquetEvents {
     name: String,
     file: SerializedFileReader<Bytes>,
     own: Vec<OwnColumn>,
-}
-
-fn invalid(what: &str) -> ParquetError {
-    ParquetError::General(what.to_owned())
 }
 
 /// Why reading stopped: an error in the file, or the caller.
@@ -50,10 +46,6 @@ fn looked_at(texts: TextsRead) -> [bool; TEXTS.len()] {
 
 /// Position of the properties in [`TEXTS`].
 const PROPERTIES: usize = 8;
-
-pub(super) fn text(bytes: &ByteArray) -> Result<&str, ParquetError> {
-    std::str::from_utf8(bytes.data()).map_err(|_| invalid("a text is none"))
-}
 
 impl ParquetEvents {
     /// Opens a file.

@@ -2,21 +2,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::command::{encode_batches, encode_configure, encode_history};
 use tallymesh_protocol::event::batch::ShardBatch;
-use tallymesh_protocol::event::command::{
-    ShardSettings, encode_batches, encode_configure, encode_history,
-};
 use tallymesh_protocol::event::parse::parse_event;
 use tallymesh_protocol::event::raw::RawColumns;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::{ShardId, event_hash, key_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::question::ad_hoc::AdHocQuery;
 use tallymesh_protocol::question::answer::Cell;
 use tallymesh_protocol::question::events::{EventsAsked, FoundEvents, Place};
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::query::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::files::ShardFiles;

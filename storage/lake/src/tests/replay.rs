@@ -1,7 +1,7 @@
 //! Recomputed windows in history files: compares two replicas, one of which is lost and restored
 //! from its snapshot, with a shard that counted the corrected events from the beginning.
 
-use tallymesh_protocol::event::command::encode_replay;
+use tallymesh_protocol::command::encode_replay;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_storage::files::ShardFiles;

@@ -12,9 +12,10 @@ use tallymesh_protocol::time::HOUR_MS;
 
 use super::super::file_format::directory;
 use super::super::part::RawPart;
-use super::super::save::RawFileRef;
-use super::{PinnedRaw, RawEvent};
-use crate::shard::checksum;
+use super::PinnedRaw;
+use crate::checksum;
+use crate::raw::RawEvent;
+use crate::raw::file_format::RawFileRef;
 use crate::windows::ScanStopped;
 
 /// Who did something, and when: everything about an event that can be read without its properties.

@@ -11,7 +11,7 @@ use tallymesh_protocol::event::batch::ArchivedShardBatch;
 use tallymesh_protocol::hash::text_hash;
 
 use super::PartCounts;
-use crate::shard::checksum;
+use crate::checksum;
 
 /// How long an outcome is remembered, in milliseconds of log time. Nodes retry only within the
 /// deadline of one request, which is much shorter.

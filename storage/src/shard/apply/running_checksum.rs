@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::checksum;
 use crate::shard::Counters;
-use crate::shard::checksum;
 
 /// The recorded places are multiples of 1, 16, 256 and 4 096, with the last four of each. Replicas
 /// that are up to 12 288 entries apart have one in common.

@@ -5,6 +5,8 @@
 //! compared with its own counts. For older hours the side with fewer events is wrong, because
 //! events can get lost but never appear out of nothing.
 
+pub(super) mod contents;
+
 use std::ops::Range;
 
 use hashbrown::{HashMap, HashSet};
@@ -12,7 +14,6 @@ use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 
-use super::contents;
 use super::departed::Departed;
 use super::in_files::InFiles;
 use super::recount::Recount;

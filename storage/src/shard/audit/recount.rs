@@ -6,11 +6,12 @@ use std::ops::Range;
 
 use hashbrown::HashMap;
 use rkyv::util::AlignedVec;
+use tallymesh_protocol::command::{CommandBody, CommandView};
 use tallymesh_protocol::event::batch::{self, ArchivedShardBatch, BATCH_ALIGN};
-use tallymesh_protocol::event::command::{CommandBody, CommandView, ShardSettings};
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::replay::ReplayStep;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::Grain;
 
 use super::{Counted, MetricName};

@@ -8,10 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::lru::LruTable;
 use super::{CHANGED_HOURS_MAX, ChangeFeed, Hour, KeyHour, LATE_KEYS_MAX, MetricHour};
-use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::checksum;
 use crate::shard::keys::KeyId;
+use crate::{StorageError, checksum};
 
 const MAGIC: [u8; 4] = *b"TMCF";
 const VERSION: u32 = 1;

@@ -13,7 +13,8 @@ use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
 use tallymesh_protocol::question::ad_hoc::AdHocQuery;
 use tallymesh_protocol::question::answer::{OtherEvents, PartialAnswer};
 use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, Place};
-use tallymesh_protocol::question::query::{MetricSelector, PARTS, ShardQuery};
+use tallymesh_protocol::question::prepared::PARTS;
+use tallymesh_protocol::question::query::{MetricSelector, ShardQuery};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use super::{Groups, QueryFailed};

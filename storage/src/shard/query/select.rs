@@ -4,7 +4,7 @@
 use hashbrown::HashMap;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::question::answer::GroupKey;
+use tallymesh_protocol::question::GroupKey;
 use tallymesh_protocol::question::query::{
     DimensionFilter, DimensionRef, MetricSelector, ShardQuery,
 };

@@ -8,12 +8,11 @@ use tallymesh_protocol::replay::deleted::DeletedEvents;
 use tallymesh_protocol::replay::{Days, ReplayOf};
 
 use super::{Replays, Running};
-use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::checksum;
 use crate::windows::{
     Replaced, SavedWindows, WindowSettings, WindowStore, WindowsManifest, WindowsSave,
 };
+use crate::{StorageError, checksum};
 
 /// Reference to the replays in the manifest of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

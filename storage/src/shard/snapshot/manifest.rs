@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::completeness::WholeSince;
-use tallymesh_protocol::event::command::ShardSettings;
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 use crate::StorageError;
 use crate::dedup::DedupManifest;

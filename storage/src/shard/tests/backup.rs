@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tallymesh_protocol::event::command::encode_history;
+use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 
 use super::*;

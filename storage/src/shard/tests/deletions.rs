@@ -1,13 +1,13 @@
 //! Deleted events: from the log entry on, no query finds or counts them, and the same events may be
 //! sent again.
 
-use tallymesh_protocol::event::command::{CommandBody, CommandView, encode_history, encode_replay};
 use tallymesh_protocol::history::{HistoryEntry, Move, OfMetric};
 use tallymesh_protocol::replay::deleted::{DeletedEvents, Numbers, half_of};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 
 use super::*;
 use model::raw_events;
+use tallymesh_protocol::command::{CommandBody, CommandView, encode_history, encode_replay};
 
 fn amounts(state: &ShardState) -> u64 {
     let slice = Slice {

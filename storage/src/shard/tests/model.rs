@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tallymesh_protocol::event::Event as Said;
 use tallymesh_protocol::event::raw::RawColumns;
+use tallymesh_protocol::filter::{self, Filter, Likeness, Pattern};
 use tallymesh_protocol::hash::{event_hash, text_hash};
-use tallymesh_protocol::question::answer::{GroupKey, PartialAnswer};
+use tallymesh_protocol::question::GroupKey;
+use tallymesh_protocol::question::answer::PartialAnswer;
 use tallymesh_protocol::question::events::{EventRecord, EventsAsked, Place};
-use tallymesh_protocol::question::filter::{self, Filter, Likeness, Pattern};
 use tallymesh_protocol::weight::{WEIGHT_ONE, events_of};
 
 use super::*;

@@ -1,12 +1,12 @@
 //! Metrics with a shorter retention than others.
 
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget};
-use tallymesh_protocol::event::command::encode_history;
 use tallymesh_protocol::retention::{FOREVER, OwnRetention, OwnTimes, Times};
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::*;
 use model::raw_events;
+use tallymesh_protocol::command::encode_history;
 
 /// Number of events of a metric on the first day at some grain, and whether the answer says that
 /// some are missing.

@@ -1,6 +1,5 @@
 //! The life of raw events: arrival, snapshot files, Parquet files, expiry.
 
-use tallymesh_protocol::event::command::encode_history;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::question::journeys::{Others, RowsAsked};
@@ -11,6 +10,7 @@ use crate::disk::Disk;
 use crate::journeys::KnownRows;
 use crate::raw::FindStopped;
 use model::{Step, every_raw, raw_events};
+use tallymesh_protocol::command::encode_history;
 
 fn ids(state: &ShardState) -> Vec<u64> {
     let mut ids: Vec<u64> = raw_events(state)

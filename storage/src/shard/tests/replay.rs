@@ -1,11 +1,11 @@
 //! Replays: up to the entry that replaces the windows every answer comes from the old ones, and
 //! afterwards from the new ones. A plain list of events gives the expected values for both.
 
-use tallymesh_protocol::event::command::encode_replay;
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep, is_within};
 
 use super::*;
 use model::{Step, amounts_key, query, steps};
+use tallymesh_protocol::command::encode_replay;
 
 const NUMBER: u64 = 7;
 

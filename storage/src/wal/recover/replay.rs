@@ -12,8 +12,8 @@ use super::super::format::{
 };
 use super::super::segment::checkpoint::{self, GroupCheckpoint};
 use super::super::shared::index::{GroupIndex, Slot};
-use super::super::writer::on_disk::GroupOnDisk;
-use super::Damage;
+use crate::wal::Damage;
+use crate::wal::on_disk::GroupOnDisk;
 
 #[derive(Default)]
 pub(super) struct Replay {

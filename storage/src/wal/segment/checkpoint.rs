@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::super::writer::on_disk::GroupOnDisk;
+use crate::wal::on_disk::GroupOnDisk;
 
 const DAMAGED: u16 = 1;
 const PURGED: u16 = 2;

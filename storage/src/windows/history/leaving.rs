@@ -13,8 +13,9 @@ use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 use super::super::WindowStore;
 use super::super::block::Block;
 use super::super::partition::Partition;
-use super::super::scan::{ALL, WindowRow, add_window};
+use super::super::scan::{ALL, WindowRow};
 use super::FileKeys;
+use crate::windows::block::add::add_window;
 
 /// Size of the blocks that are moved together, in bytes, unless a single one is larger. Sorting
 /// their windows takes up to five times as much memory.

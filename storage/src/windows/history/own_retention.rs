@@ -13,7 +13,7 @@ use super::super::{
     EXPIRED_LATE_PARTITIONS, TICK_MERGE_BYTES_MAX, WindowStore, partition_span_ms,
     partition_start_ms,
 };
-use crate::shard::checksum;
+use crate::checksum;
 
 /// Minute and hour windows are deleted a day at a time, so that there are few such entries.
 const AT_ONCE_MS: i64 = DAY_MS;

@@ -11,7 +11,7 @@ use tallymesh_protocol::replay::{Days, is_within};
 
 use super::super::WindowStore;
 use super::{FileKeys, KeptFile};
-use crate::shard::checksum;
+use crate::checksum;
 
 /// The windows of some metrics on some days. Part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

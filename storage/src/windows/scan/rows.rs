@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Wants};
 
-use super::{NO_GROUP, WindowView, add_window};
+use super::{NO_GROUP, WindowView};
 use crate::windows::block::Block;
+use crate::windows::block::add::add_window;
 
 /// One key in one window of the requested grain.
 #[derive(Clone, Debug, PartialEq)]

@@ -166,8 +166,9 @@ fn totals_survive_a_save_and_are_rebuilt_after_a_restart() {
 fn totals_are_limited_in_bytes_and_dropped_with_their_blocks() {
     const BYTES_MAX: usize = 256 << 10;
     let mut store = WindowStore::new(settings());
-    store.totals_budget = Arc::new(crate::windows::totals::Budget::new(BYTES_MAX));
-    store.unions = Arc::new(crate::windows::totals::Unions::new(store.totals_budget.clone()));
+    store.totals_budget = Arc::new(crate::windows::block::totals::Budget::new(BYTES_MAX));
+    store.unions =
+        Arc::new(crate::windows::block::totals::Unions::new(store.totals_budget.clone()));
     // Every session is different, so the sets of each hour are large.
     for hour in 0..100 {
         for mut row in rows(hour as u64, 600, T0 + hour * HOUR_MS, HOUR_MS) {

@@ -5,17 +5,17 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{Entry, LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_storage::StorageError;
-use tallymesh_storage::planted::{self, Bug};
 use tallymesh_storage::wal::{Done, Wal};
+use tallymesh_storage::{StorageError, fail_point};
 use tokio::sync::{oneshot, watch};
 
 use super::codec;
 use super::end::LogEnd;
-use crate::raft::tombstone::VoteThreshold;
+use super::tombstone::VoteThreshold;
 use crate::raft::{LogId, RaftStorageError, ShardRaft, StopReason};
 
 /// Limit for the entries of one replication message, in bytes. A single entry may be larger.
@@ -254,15 +254,13 @@ impl RaftLogStorage<ShardRaft> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
-        if planted::has(Bug::VoteNotPersisted) {
-            return Ok(());
-        }
+        fail_point!(VoteNotPersisted => return Ok(()));
         let bytes =
             codec::encode_vote(vote).map_err(|e| self.failed(StorageIOError::write_vote, &e))?;
-        if planted::has(Bug::VoteNotAwaited) {
+        fail_point!(VoteNotAwaited => {
             self.wal.vote(self.shard.0, bytes, Box::new(drop));
             return Ok(());
-        }
+        });
         self.synced(StorageIOError::write_vote, |wal, done| wal.vote(self.shard.0, bytes, done))
             .await
     }
@@ -272,8 +270,8 @@ impl RaftLogStorage<ShardRaft> for LogStore {
     /// elected since. So it has to hear from a leader, or win an election.
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
         let vote = self.vote().map_err(|e| self.failed(StorageIOError::read_vote, &e))?;
-        let leads_on = self.is_alone || planted::has(Bug::LeadTakenBack);
-        Ok(vote.map(|vote| Vote { committed: vote.committed && leads_on, ..vote }))
+        fail_point!(LeadTakenBack => return Ok(vote));
+        Ok(vote.map(|vote| Vote { committed: vote.committed && self.is_alone, ..vote }))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), RaftStorageError> {
@@ -343,12 +341,9 @@ impl RaftLogStorage<ShardRaft> for LogStore {
     /// both.
     async fn purge(&mut self, log_id: LogId) -> Result<(), RaftStorageError> {
         let mut durable = self.durable.clone();
-        if !planted::has(Bug::PurgeBeforeDurable) {
-            durable
-                .reaches(log_id.index, &self.stop)
-                .await
-                .map_err(|e| self.failed(StorageIOError::write_logs, &e))?;
-        }
+        let mut covered = durable.reaches(log_id.index, &self.stop).left_future();
+        fail_point!(PurgeBeforeDurable => covered = std::future::ready(Ok(())).right_future());
+        covered.await.map_err(|e| self.failed(StorageIOError::write_logs, &e))?;
         self.synced(StorageIOError::write_logs, |wal, done| {
             wal.purge(self.shard.0, log_id.index, codec::encode_log_id(&log_id), done)
         })

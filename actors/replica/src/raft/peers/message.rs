@@ -329,6 +329,19 @@ pub fn decode_snapshot_answer(bytes: &Bytes) -> Result<SnapshotResponse<u64>, Me
     Ok(SnapshotResponse { vote: answer.vote.into() })
 }
 
+/// Status of a voter: its vote and its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VoterStatus {
+    /// Term and candidate of its newest vote.
+    pub term: u64,
+    pub voted_for: Option<u64>,
+    pub last: Option<LogId>,
+    /// The newest entry that it knows to be committed.
+    pub committed: Option<LogId>,
+    /// Whether a leader has confirmed its log since the process started.
+    pub is_confirmed: bool,
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

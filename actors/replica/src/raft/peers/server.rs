@@ -8,7 +8,7 @@ use openraft::error::{Fatal, RaftError};
 use openraft::raft::AppendEntriesResponse;
 use tallymesh_peer::{NodeId, Refusal, RefusalCode, Request, RpcKind};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_storage::planted::{self, Bug};
+use tallymesh_storage::fail_point;
 
 use super::super::ReplicaRuntime;
 use super::Voter;
@@ -115,10 +115,10 @@ impl ReplicaServer {
         match request.kind {
             RpcKind::AppendEntries => {
                 let mut rpc = message::decode_append(&request.body).map_err(invalid)?;
-                if planted::has(Bug::NoTermCheck) {
+                fail_point!(NoTermCheck => {
                     let newest = replica.metrics().borrow().vote;
                     rpc.vote = if newest > rpc.vote { newest } else { rpc.vote };
-                }
+                });
                 let (matched, committed) = (
                     rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
                     rpc.leader_commit,

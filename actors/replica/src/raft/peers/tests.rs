@@ -9,7 +9,7 @@ use openraft::ServerState;
 use tallymesh_peer::{
     BootId, Handler, Hello, NodeId, PeerOptions, PeerTable, Refusal, Request, Target,
 };
-use tallymesh_protocol::event::command::{encode_batches, encode_tick};
+use tallymesh_protocol::command::{encode_batches, encode_tick};
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::wal::{Wal, WalOptions, WalThread};

@@ -24,15 +24,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{LeaderId, Raft, Vote};
 use parking_lot::Mutex;
 use tallymesh_peer::{Lane, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_storage::planted::{self, Bug};
+use tallymesh_storage::fail_point;
 use tokio::time::Instant;
 
-use super::super::{LogId, RaftReplica, ShardRaft, VoteThreshold};
+use super::super::{LogId, ShardRaft, VoteThreshold};
+use super::message::VoterStatus;
 use super::{ReplicaChannel, message};
 use crate::raft::log::end::LogEnd;
 
@@ -41,19 +42,6 @@ use crate::raft::log::end::LogEnd;
 pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time limit for asking another voter for its status. After that it counts as unreachable.
 const VOTER_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Status of a voter: its vote and its log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VoterStatus {
-    /// Term and candidate of its newest vote.
-    pub term: u64,
-    pub voted_for: Option<u64>,
-    pub last: Option<LogId>,
-    /// The newest entry that it knows to be committed.
-    pub committed: Option<LogId>,
-    /// Whether a leader has confirmed its log since the process started.
-    pub is_confirmed: bool,
-}
 
 /// Why a replica does not start an election, or does not vote for a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -173,13 +161,15 @@ impl Voter {
         if !self.has_restored_log() {
             return Err(ElectionRefusal::LogNotRestored);
         }
-        if !self.is_confirmed() && !planted::has(Bug::DoubtIgnored) {
+        let mut is_confirmed = self.is_confirmed();
+        fail_point!(DoubtIgnored => is_confirmed = true);
+        if !is_confirmed {
             let (mine, reports) = (self.status(), self.ask_others(None).await);
             let above = reports.may_stand(&mine, waited)?;
             if above > mine.term {
                 // openraft starts the election in the term after the newest one that it knows.
                 let leader_id = LeaderId { term: above, voted_for: None };
-                RaftReplica::record_vote(&self.0.raft, Vote { leader_id, committed: false }).await;
+                record_vote(&self.0.raft, Vote { leader_id, committed: false }).await;
             }
         }
         // An error means that the group has ended.
@@ -193,7 +183,8 @@ impl Voter {
         &self,
         request: &VoteRequest<u64>,
     ) -> Option<VoteResponse<u64>> {
-        if self.is_confirmed() || planted::has(Bug::DoubtIgnored) {
+        fail_point!(DoubtIgnored => return None);
+        if self.is_confirmed() {
             return None;
         }
         let reports = self.ask_others(request.vote.leader_id.voted_for).await;
@@ -284,6 +275,20 @@ impl Voter {
         let statuses: BTreeMap<u64, VoterStatus> = answers.into_iter().flatten().collect();
         VoterReports { missing: asked - statuses.len(), statuses }
     }
+}
+
+/// Makes a replica record a vote of a later term durably. Returns whether it did.
+pub(crate) async fn record_vote(raft: &Raft<ShardRaft>, vote: Vote<u64>) -> bool {
+    // A replica records the vote of a message before anything else. The message itself has no
+    // effect, because no replica has the entry that it claims to follow.
+    let nowhere = crate::raft::log::codec::log_id(vote.leader_id.term, u64::MAX);
+    let note = AppendEntriesRequest {
+        vote,
+        prev_log_id: Some(nowhere),
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    matches!(raft.append_entries(note).await, Ok(AppendEntriesResponse::Conflict))
 }
 
 #[cfg(test)]

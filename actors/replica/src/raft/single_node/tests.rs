@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tallymesh_protocol::event::command::encode_tick;
+use tallymesh_protocol::command::encode_tick;
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::wal::{WalOptions, WalWriter};

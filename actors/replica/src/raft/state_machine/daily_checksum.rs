@@ -63,7 +63,7 @@ fn is_due(shard: ShardId, before_ms: i64, after_ms: i64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tallymesh_protocol::event::command::encode_tick;
+    use tallymesh_protocol::command::encode_tick;
     use tallymesh_storage::shard::ShardOptions;
 
     use super::*;

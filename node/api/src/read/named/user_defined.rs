@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tallymesh_cluster::meta::documents::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
-use tallymesh_protocol::question::filter::EMPTY_TEXT;
+use tallymesh_protocol::filter::EMPTY_TEXT;
 use utoipa::ToSchema;
 
 use super::super::super::documents::{change, expected, find, may_write, signed};

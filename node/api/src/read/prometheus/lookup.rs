@@ -302,7 +302,7 @@ async fn found_of_each(
     // More would only wait for each other.
     let at_once = PROMQL_LOOKUPS_AT_ONCE.min(app.config.query.concurrency).max(1);
     let questions: Vec<_> =
-        leaves.into_iter().map(|leaf| found(app, caller, leaf, span_ms, until)).collect();
+        leaves.into_iter().map(|leaf| found(&app.queries, caller, leaf, span_ms, until)).collect();
     let mut out = Vec::new();
     for (series, own) in in_turns(questions, at_once).await? {
         out.push(series);

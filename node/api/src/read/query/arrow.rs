@@ -12,7 +12,7 @@ use arrow_schema::{ArrowError, Field, Schema};
 use jiff::Timestamp;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::question::answer::{Answer, Row};
-use tallymesh_protocol::question::query::PreparedQuery;
+use tallymesh_protocol::question::prepared::PreparedQuery;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 

@@ -2,7 +2,7 @@
 
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::query::PreparedQuery;
+use tallymesh_protocol::question::prepared::PreparedQuery;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 

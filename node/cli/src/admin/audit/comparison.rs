@@ -2,7 +2,7 @@
 //! ClickHouse. It only runs the given SELECT there and changes no setting, because a user with read
 //! permission may not change any.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clickhouse::{Client as ClickHouse, Compression};
@@ -17,6 +17,7 @@ use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::clock::{Clock, SystemClock};
 
 use super::hints::hints;
+use super::{Pair, Pairs};
 use crate::client::{CliError, Client};
 use crate::output::{Format, Table};
 
@@ -52,21 +53,6 @@ impl AgainstArgs {
         self.against.is_some()
     }
 }
-
-/// The number of events of one name on one day, in both tables; `None` if a table has no such row.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pair {
-    pub theirs: Option<u64>,
-    pub ours: Option<u64>,
-}
-
-impl Pair {
-    pub fn difference(self) -> i64 {
-        self.ours.unwrap_or_default() as i64 - self.theirs.unwrap_or_default() as i64
-    }
-}
-
-pub type Pairs = BTreeMap<(Date, String), Pair>;
 
 pub async fn run(
     client: &Client,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::civil::Date;
 use tallymesh_protocol::error::nearest;
 
-use super::comparison::{Pair, Pairs};
+use super::{Pair, Pairs};
 
 /// If at least one in this many differing days has more where the others have fewer, the days
 /// probably begin at another hour.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::admin::replay::report_waiting;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, grouped, print_json, print_text};
@@ -151,15 +152,6 @@ async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
         Some(why) => Err(CliError::Failed(format!("the deletion is incomplete: {why}"))),
         None => Ok(now),
     }
-}
-
-/// Prints once why a deletion or a replay is waiting.
-pub fn report_waiting(before: &mut String, now: &Value) {
-    let waits = now["waits"].as_str().unwrap_or_default();
-    if !waits.is_empty() && waits != before {
-        eprintln!("It {waits}. You can stop watching: the nodes continue by themselves.");
-    }
-    waits.clone_into(before);
 }
 
 /// Describes what is removed, by day and name.

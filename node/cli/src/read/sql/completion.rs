@@ -61,6 +61,9 @@ const KEYWORDS: [&str; 46] = [
 const BEFORE_TABLES: [&str; 2] = ["from", "join"];
 pub const COMMANDS: [&str; 5] = ["\\d", "\\df", "\\x", "\\?", "\\q"];
 
+/// Commands that people know from other prompts.
+pub const PLAIN_COMMANDS: [&str; 3] = ["exit", "quit", "help"];
+
 /// The helper of the line editor.
 #[derive(Default)]
 pub struct PromptHelper {
@@ -162,8 +165,7 @@ impl Completer for PromptHelper {
 impl Validator for PromptHelper {
     fn validate(&self, typed: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
         let text = typed.input();
-        let is_command =
-            text.starts_with('\\') || super::prompt::PLAIN_COMMANDS.contains(&text.trim());
+        let is_command = text.starts_with('\\') || PLAIN_COMMANDS.contains(&text.trim());
         Ok(if is_command || is_done(text) {
             ValidationResult::Valid(None)
         } else {

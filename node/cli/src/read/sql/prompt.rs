@@ -17,8 +17,6 @@ use crate::output::{Table, print_text};
 
 /// Statements kept in the history.
 const HISTORY_MAX: usize = 1_000;
-/// Commands that people know from other prompts.
-pub const PLAIN_COMMANDS: [&str; 3] = ["exit", "quit", "help"];
 const HELP: &str = "\
 End a statement with ; and Enter, or with an empty line. Ctrl-C cancels it, also while it runs.
 

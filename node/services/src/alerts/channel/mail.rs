@@ -13,11 +13,11 @@ use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::ClientId;
 
 use super::cut;
-use super::notifier::{DeliveryError, addresses, is_public};
 use crate::config::Secret;
 use crate::config::mail::{Server, mailbox};
 use crate::limits::{CHANNEL_ANSWER_BYTES_MAX, CHANNEL_TIMEOUT};
 
+use super::destination::{DeliveryError, addresses, is_public};
 pub use email::Email;
 
 /// Timeout for each address of the server.

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tallymesh_cluster::services::TableService;
+use tallymesh_cluster::services::TableRequest;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::tenant::Tenant;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{Current, FileSource, TableSnapshot};
@@ -126,35 +125,34 @@ impl Current {
         self.loans.lock().insert(loan, Loan { until, found });
         serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
     }
-}
 
-impl TableService for Current {
-    fn answer(&self, asked: String) -> BoxFuture<'_, Result<Bytes, String>> {
-        async move {
-            match serde_json::from_str(&asked).map_err(|error| error.to_string())? {
-                Asked::Part { tenant, table, shard, time_ms } => {
-                    self.lend(&tenant, &table, ShardId(shard), Duration::from_millis(time_ms)).await
+    /// Answers requests of other nodes until it is dropped. Peers limit how many they send at once.
+    pub async fn serve_peers(self: &Arc<Self>) {
+        let (mut requests, mut running) = (self.mesh.services().table_requests(), JoinSet::new());
+        while let Some(TableRequest { asked, mut reply }) = requests.recv().await {
+            while running.try_join_next().is_some() {}
+            let current = self.clone();
+            running.spawn(async move {
+                tokio::select! {
+                    answer = current.answer(&asked) => drop(reply.send(answer)),
+                    () = reply.closed() => {}
                 }
-                Asked::Read { loan, name, from, to } => {
-                    let found = self
-                        .loans
-                        .lock()
-                        .get(&loan)
-                        .map(|loan| loan.found.clone())
-                        .ok_or("the loan of these files has expired")?;
-                    let source = found
-                        .files
-                        .iter()
-                        .find(|(file, _)| file.name == name)
-                        .map(|(_, source)| source);
-                    self.read(
-                        source.ok_or_else(|| format!("{name} is not part of the loan"))?,
-                        from..to,
-                    )
-                    .await
-                }
+            });
+        }
+    }
+
+    async fn answer(&self, asked: &str) -> Result<Bytes, String> {
+        match serde_json::from_str(asked).map_err(|error| error.to_string())? {
+            Asked::Part { tenant, table, shard, time_ms } => {
+                self.lend(&tenant, &table, ShardId(shard), Duration::from_millis(time_ms)).await
+            }
+            Asked::Read { loan, name, from, to } => {
+                let found = self.loans.lock().get(&loan).map(|loan| loan.found.clone());
+                let found = found.ok_or("the loan of these files has expired")?;
+                let file = found.files.iter().find(|(file, _)| file.name == name);
+                let (_, source) = file.ok_or_else(|| format!("{name} is not part of the loan"))?;
+                self.read(source, from..to).await
             }
         }
-        .boxed()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tallymesh_journeys::Stop;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::query::{Gathered, PreparedQuery, QueryRange};
+use tallymesh_protocol::question::prepared::{Gathered, PreparedQuery, QueryRange};
 
 use super::super::run::partial_results;
 use super::Run;

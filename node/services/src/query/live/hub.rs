@@ -17,11 +17,11 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::task::TaskTracker;
 
 use super::topic::{InputVersion, Key, Subject, Topic};
-use super::watcher::Watcher;
 use crate::limits::{LIVE_EVALUATIONS_MAX, LIVE_INLINE_ROWS_MAX, RETRY_AFTER_MS};
 use crate::node::life::Life;
 use crate::node::metrics::Counter;
 use crate::query::cancelled;
+use watcher::Watcher;
 
 /// The source of answers. Tests provide their own.
 pub trait Source: Clone + Send + Sync + 'static {
@@ -277,3 +277,4 @@ fn full(detail: String, limit: usize) -> Problem {
 
 #[cfg(test)]
 mod tests;
+pub(super) mod watcher;

@@ -5,11 +5,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::keys::{DASHBOARD_PREFIX, KeyRecord};
-use tallymesh_protocol::question::filter::Filter;
 use tallymesh_protocol::question::query::MetricQuery;
 use tallymesh_protocol::tenant::Tenant;
 
 use tallymesh_protocol::dashboard::{DASHBOARDS, question};
+use tallymesh_protocol::filter::Filter;
 
 /// Prefix of dashboard names among the `queries` of a key. Older builds take them for unknown
 /// ready-made queries, and refuse everything that the key asks.

@@ -16,7 +16,7 @@ use tallymesh_cluster::meta::keys::{KeyRecord, Keys};
 use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::{Event, RejectCode, Rejection};
-use tallymesh_protocol::question::filter::Filter;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::question::query::MetricQuery;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::Weight;

@@ -15,8 +15,8 @@ use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 use datafusion::common::Result;
 
 use super::sized;
-use crate::answer::value;
 use crate::functions::sketches::shown;
+use crate::functions::value::value;
 use crate::postgres::types::{self, Type};
 use crate::postgres::values::{DAY_MICROS, EPOCH_MICROS};
 

@@ -1,9 +1,8 @@
 //! Iterates over the properties of an event, for files that have columns for some of them.
 
 use super::Member;
-use crate::event::parse::rules::text_of;
 use crate::event::parse::scan::Scanner;
-use crate::event::parse::token::Kind;
+use crate::event::parse::token::{Kind, text_of};
 use crate::limits::JSON_DEPTH_MAX;
 
 /// Passes the members of an object to `visit`, in order: the name, the value, and the original text

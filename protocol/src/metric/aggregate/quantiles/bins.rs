@@ -1,9 +1,11 @@
 //! Counts by bin, as a list or an array, whichever suits their number.
 
+pub(super) mod weights;
+
 use std::collections::BTreeMap;
 
 use super::value_of_bin;
-use super::weights::by_ranks;
+use weights::by_ranks;
 
 /// Number of bins up to which a sorted list accepts new ones.
 const LISTED_BINS_MAX: usize = 32;

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 use super::super::ShardResult;
 use crate::aggregate::{Accumulator, Distinct, Extra, IdentitySet, Last, Wants, sketch_of};
 use crate::error::{ErrorCode, Problem};
+use crate::filter::Filter;
 use crate::hash::{ShardId, text_hash};
 use crate::question::answer::{Cell, OtherEvents, PartialAnswer, StepCounts};
-use crate::question::filter::Filter;
 use crate::question::query::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };

@@ -1,0 +1,101 @@
+//! Proposals to the metadata group, whichever node leads it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tallymesh_peer::{Lane, Rpc, RpcKind};
+use tallymesh_replica::replicator::ReplicatorError;
+use tokio::time::Instant;
+
+use crate::messages::{self, Ask, Proposed};
+use crate::meta::MetaCommand;
+use crate::meta::group::{META, MetaGroup};
+use crate::{Cluster, REQUEST_TIMEOUT};
+
+/// Delay before a proposal is retried.
+const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
+
+impl Cluster {
+    /// Waits until this node has applied what the group's leader had committed when asked, so that
+    /// the next reader here sees it.
+    async fn hear_from(&self, leader: u64, meta: &MetaGroup, deadline: Instant) {
+        let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
+        let rpc =
+            Rpc { kind: RpcKind::ReadIndex, shard: META, lane: Lane::Normal, body: Bytes::new() };
+        let answer = self.inner.peers.call_member(leader, rpc, until).await;
+        let index = answer.ok().and_then(|answer| messages::from_bytes::<u64>(&answer).ok());
+        if let Some(index) = index {
+            let left = until.saturating_duration_since(Instant::now());
+            // The command is committed even if this node does not learn of it in time.
+            let _ = meta
+                .raft()
+                .wait(Some(left))
+                .applied_index_at_least(Some(index), "what the leader decided")
+                .await;
+        }
+    }
+
+    /// Decides whether a refusal is final. An earlier attempt may have been committed although its
+    /// answer was lost, and the retry is refused because of it.
+    fn refused(&self, command: &MetaCommand, reason: String) -> Result<(), String> {
+        let is_decided =
+            matches!(command, MetaCommand::Audited { entry, .. } if self.state().audit.has(entry));
+        if is_decided { Ok(()) } else { Err(reason) }
+    }
+
+    /// Proposes a command to the metadata group, through an election if necessary. Afterwards this
+    /// node has applied the command, or what it was refused for, unless that takes longer than
+    /// `wait`.
+    ///
+    /// # Errors
+    /// Tells operators why it was refused, or that its fate is unknown.
+    pub async fn propose(&self, command: MetaCommand, wait: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + wait;
+        let stopped = self.meta().and_then(MetaGroup::stopped);
+        let mut last = stopped.unwrap_or_else(|| "the metadata group has no leader".to_owned());
+        let mut hint = None;
+        while Instant::now() < deadline {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Some(meta) = self.meta() else {
+                return Err("this node belongs to no cluster yet".to_owned());
+            };
+            match hint.take().or_else(|| self.metadata_leader()) {
+                Some(leader) if leader == self.inner.me => match meta
+                    .propose(command.clone(), left)
+                    .await
+                {
+                    Ok(decided) => return decided.or_else(|reason| self.refused(&command, reason)),
+                    Err(ReplicatorError::NotLeader { leader }) => {
+                        hint = leader.filter(|leader| *leader != self.inner.me)
+                    }
+                    Err(error) => last = error.to_string(),
+                },
+                Some(leader) => match self
+                    .ask(leader, Ask::Propose(Box::new(command.clone())), left.min(REQUEST_TIMEOUT))
+                    .await
+                {
+                    Ok(answer) => match messages::from_bytes(&answer).map_err(|e| e.to_string())? {
+                        Proposed::Done => {
+                            self.hear_from(leader, meta, deadline).await;
+                            return Ok(());
+                        }
+                        Proposed::Refused(reason) => {
+                            // The caller will read the state again, and must then see what the
+                            // command was refused for.
+                            self.hear_from(leader, meta, deadline).await;
+                            return self.refused(&command, reason);
+                        }
+                        Proposed::NotLeader(other) => hint = other.filter(|other| *other != leader),
+                        Proposed::Failed(reason) => last = reason,
+                    },
+                    Err(error) => last = error,
+                },
+                None => {}
+            }
+            if hint.is_none() {
+                tokio::time::sleep(PROPOSE_PAUSE).await;
+            }
+        }
+        Err(last)
+    }
+}

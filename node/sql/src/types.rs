@@ -1,0 +1,39 @@
+//! Types of columns that Arrow does not have: JSON, and the sketches of windows.
+
+use datafusion::arrow::datatypes::{Field, Fields, TimeUnit};
+
+/// Marks a text column that contains JSON.
+pub const JSON: &str = "tallymesh.json";
+
+/// The fields of sketches. Answers show a number in their place.
+pub const IDENTITIES: [&str; 2] = ["coupons", "registers"];
+pub const VALUES: [&str; 7] =
+    ["bins", "counts", "weighted_bins", "weights", "least", "most", "only"];
+
+/// Whether a struct is one of our sketches.
+pub fn is_sketch(fields: &Fields, names: &[&str]) -> bool {
+    fields.len() == names.len()
+        && fields.iter().zip(names).all(|(field, name)| field.name() == name)
+}
+
+/// The name of a type, for people.
+pub fn type_name(field: &Field) -> &'static str {
+    use DataType::*;
+    match field.data_type() {
+        _ if field.metadata().contains_key(JSON) => "map",
+        Boolean => "boolean",
+        Int8 | Int16 | Int32 | Int64 | UInt8 | UInt16 | UInt32 | UInt64 => "integer",
+        Float16 | Float32 | Float64 | Decimal32(..) | Decimal64(..) | Decimal128(..)
+        | Decimal256(..) => "number",
+        Timestamp(..) => "timestamp",
+        Date32 | Date64 => "date",
+        Interval(_) | Duration(_) | Time32(TimeUnit::Second | TimeUnit::Millisecond) => "interval",
+        List(_) | LargeList(_) | FixedSizeList(..) | ListView(_) | LargeListView(_) => "list",
+        Map(..) => "map",
+        Struct(fields) if is_sketch(fields, &IDENTITIES) => "integer",
+        Struct(fields) if is_sketch(fields, &VALUES) => "number",
+        Struct(_) => "map",
+        Dictionary(_, values) => type_name(&Field::new("", (**values).clone(), true)),
+        _ => "text",
+    }
+}

@@ -1,0 +1,44 @@
+//! The settings that reach a shard through its log.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cardinality::KeyBudget;
+use crate::definition::MetricDefinition;
+
+/// The settings that the state of a shard depends on. They are changed by log entries only, so that
+/// all replicas use the same ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardSettings {
+    /// A window is closed this long after its end or its last write, whichever is later. In
+    /// milliseconds.
+    pub lateness_ms: u64,
+    /// Event ids are remembered this long after arrival, in milliseconds.
+    pub dedup_horizon_ms: u64,
+    /// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
+    pub retention_minute_ms: Option<u64>,
+    pub retention_hour_ms: Option<u64>,
+    pub retention_day_ms: Option<u64>,
+    /// How long raw events are kept after their arrival, in milliseconds; `None` for ever. 0 stores
+    /// none, like builds before this setting.
+    #[serde(default = "none_kept", skip_serializing_if = "is_none_kept")]
+    pub retention_raw_ms: Option<u64>,
+    pub definitions_version: u64,
+    pub definitions: Vec<MetricDefinition>,
+    /// Limit of metric keys; `None` for no limit.
+    #[serde(default)]
+    pub cardinality: Option<KeyBudget>,
+}
+
+fn none_kept() -> Option<u64> {
+    Some(0)
+}
+
+fn is_none_kept(kept_ms: &Option<u64>) -> bool {
+    *kept_ms == Some(0)
+}
+
+impl ShardSettings {
+    pub fn keeps_raw(&self) -> bool {
+        !is_none_kept(&self.retention_raw_ms)
+    }
+}
