@@ -70,7 +70,7 @@ enum Command {
     Sessions(Box<journeys::SessionsArgs>),
     /// Show how many people come back.
     Retention(Box<journeys::RetentionArgs>),
-    /// Show what people do next, or before.
+    /// Show what people do next.
     Paths(Box<journeys::PathsArgs>),
     /// List or cancel running queries.
     Queries(queries::QueriesArgs),

@@ -5,6 +5,7 @@
 //! [computed before](KnownRows). For the others every event of the time range is read, whatever its
 //! name, because any event may link a device or session to a user.
 
+mod ids;
 mod kinds;
 mod known_rows;
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 pub use known_rows::KnownRows;
 
 use hashbrown::HashMap;
-use tallymesh_journeys::{Link, Row, person_of};
+use tallymesh_journeys::{Link, Row};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::filter::Filter;
@@ -26,6 +27,7 @@ use tallymesh_protocol::question::journeys::{FoundRows, Kind, Named, Others, Row
 
 use crate::raw::{OpenRaw, PinnedRaw};
 use crate::windows::ScanStopped;
+use ids::Id;
 
 /// Limit of what one answer may read of a shard, in stored bytes.
 pub const READ_BYTES_MAX: u64 = 1 << 30;
@@ -99,12 +101,6 @@ impl Groups {
         self.numbers.insert(self.key.clone(), self.all.len() as u32);
         self.all.len() as u32
     }
-}
-
-/// The id that identifies somebody who is not logged in.
-fn before_names<'e>(event: &'e Event<'_>) -> Option<(Kind, &'e str)> {
-    let anonymous = event.anonymous_id.as_deref().map(|id| (Kind::Anonymous, id));
-    anonymous.or_else(|| event.session_id.as_deref().map(|id| (Kind::Session, id)))
 }
 
 /// Answers a question by reading every event. `open` has the history files by name. `take_room`
@@ -184,15 +180,12 @@ pub fn gather(
             }
             let is_named = !by_any.is_empty() || by_name.contains_key(&*event.name);
             is_cut |= raw.is_cut && reads_properties && (is_named || asked.others != Others::None);
-            let user = event.user_id.as_deref().map(|id| person_of(keys.user(id)));
-            let before = before_names(event);
-            let before_hash = before.map(|(kind, id)| {
-                person_of(if kind == Kind::Anonymous {
-                    keys.anonymous(id)
-                } else {
-                    keys.session(id)
-                })
-            });
+            let (of_user, of_visitor) = if asked.is_by_session {
+                (None, Id::of(event, Kind::Session, keys))
+            } else {
+                (Id::of(event, Kind::User, keys), Id::of_visitor(event, keys))
+            };
+            let [user, before_hash] = [of_user, of_visitor].map(|id| id.map(|id| id.person));
             let Some(person) = user.or(before_hash) else {
                 nameless += u64::from(is_named);
                 return Ok(());
@@ -201,15 +194,12 @@ pub fn gather(
                 if ![user, before_hash].into_iter().flatten().any(|hash| people.contains(&hash)) {
                     return Ok(());
                 }
-                let of_user =
-                    user.zip(event.user_id.as_deref()).map(|(hash, id)| (hash, Kind::User, id));
-                let of_visitor = before_hash.zip(before).map(|(hash, (kind, id))| (hash, kind, id));
                 if names.len() < NAMES_MAX {
                     names.extend(
                         [of_user, of_visitor]
                             .into_iter()
                             .flatten()
-                            .map(|(hash, kind, id)| (hash, kind, id.to_owned())),
+                            .map(|id| (id.person, id.kind, id.text.to_owned())),
                     );
                 }
             }

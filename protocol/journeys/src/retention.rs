@@ -51,14 +51,13 @@ impl Tally for ByCohort<'_> {
             came[0] = true;
             for row in rows.iter().filter(|row| row.has(RETURN) && row.time_ms > start.time_ms) {
                 let period = match retention.own_clock_ms {
-                    Some(length_ms) => Some(((row.time_ms - start.time_ms) / length_ms) as usize),
-                    None => retention.period_of(row.time_ms).map(|period| period - cohort),
+                    Some(length_ms) => ((row.time_ms - start.time_ms) / length_ms) as usize,
+                    // After the last border it is later than all periods.
+                    None => retention.period_of(row.time_ms).map_or(usize::MAX, |at| at - cohort),
                 };
-                if let Some(period) = period {
-                    came[retention.periods + 1] |= period == 0 || retention.is_or_later;
-                    let first = if retention.is_or_later { 1 } else { period.max(1) };
-                    (first..=period.min(retention.periods)).for_each(|period| came[period] = true);
-                }
+                came[retention.periods + 1] |= period == 0 || retention.is_or_later;
+                let first = if retention.is_or_later { 1 } else { period.max(1) };
+                (first..=period.min(retention.periods)).for_each(|period| came[period] = true);
             }
             all[cohort]
                 .iter_mut()

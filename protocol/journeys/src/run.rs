@@ -12,7 +12,6 @@ use std::sync::Arc;
 pub use build::RunBuilder;
 pub(crate) use cursor::{Cursor, Lane, NOBODY};
 
-use crate::Link;
 
 /// Bits of a hash that identify a person. Among ten million people, no two are expected to share
 /// them.

@@ -70,7 +70,10 @@ impl Tally for ByPlace<'_> {
     fn add(&mut self, rows: &[Row]) {
         self.people += 1;
         let visits = rows.chunk_by(|a, b| b.time_ms - a.time_ms <= self.gap_ms);
-        for visit in visits.filter(|visit| self.range.contains(&visit[0].time_ms)) {
+        let is_asked = |visit: &&[Row]| {
+            self.range.contains(&visit[0].time_ms) && visit.iter().any(|row| row.fits != 0)
+        };
+        for visit in visits.filter(is_asked) {
             let step =
                 self.starts.partition_point(|start| *start <= visit[0].time_ms).saturating_sub(1);
             let of_place =
@@ -91,9 +94,10 @@ impl Tally for ByPlace<'_> {
     }
 }
 
-/// Counts visits that began within `range`, by the step of time in which they began and the line of
-/// their first event. `line_of` maps groups to lines: people count once in each line. `starts` has
-/// the start of each step, and is empty if there is only one. `None` if the query was cancelled.
+/// Counts visits that began within `range` and have a row that [fits](Row::fits), by the step of
+/// time in which they began and the line of their first event. `line_of` maps groups to lines:
+/// people count once in each line. `starts` has the start of each step, and is empty if there is
+/// only one. `None` if the query was cancelled.
 pub fn visits(
     people: &People,
     gap_ms: i64,

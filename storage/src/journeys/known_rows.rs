@@ -16,8 +16,9 @@ use tallymesh_protocol::event::raw::RawText;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
 use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, Place, TextsRead};
-use tallymesh_protocol::question::journeys::{FoundRows, Meant, RowsAsked};
+use tallymesh_protocol::question::journeys::{FoundRows, Kind, Meant, RowsAsked};
 
+use super::ids::{self, Id, Placeholders};
 use super::kinds::Kinds;
 use super::{GatherStopped, READ_BYTES_MAX};
 use crate::raw::{Done, Looked, OpenRaw, PinnedRaw, RawEvent, RawPart};
@@ -206,7 +207,9 @@ impl KnownRows {
         if read_bytes > READ_BYTES_MAX {
             return Err(GatherStopped::TooMuch(read_bytes));
         }
-        let mut maker = Maker { pinned, keys, should_stop, is_varied: false, known: self };
+        let placeholders = Placeholders::new(keys);
+        let mut maker =
+            Maker { pinned, keys, placeholders, should_stop, is_varied: false, known: self };
         let made =
             gaps.into_iter().try_for_each(|gap| maker.make(gap)).and_then(|()| maker.take_in(open));
         if maker.is_varied {
@@ -295,6 +298,7 @@ impl KnownRows {
 struct Maker<'m> {
     pinned: &'m PinnedRaw,
     keys: &'m IdentityKeys,
+    placeholders: Placeholders,
     should_stop: &'m dyn Fn() -> bool,
     /// Set when it stops because there are too many kinds.
     is_varied: bool,
@@ -355,6 +359,7 @@ impl Maker<'_> {
     ) -> Result<(), ScanStopped> {
         let (KnownRows { tenant, kinds, .. }, is_varied, keys) =
             (&mut *self.known, &mut self.is_varied, self.keys);
+        let placeholders = &self.placeholders;
         let mut kind_of = |key: &tallymesh_protocol::key::KeyView<'_>| {
             if key.kind != MetricKind::Default || key.tenant != tenant.as_str() {
                 return Ok(None);
@@ -371,19 +376,16 @@ impl Maker<'_> {
             numbers,
             &mut kind_of,
             &mut |kind, Done { time_ms, user, session, said }| {
-                let (has_user, has_device) =
-                    (said.user_id != RawText::None, said.anonymous_id != RawText::None);
-                let person = person_of(if user == 0 { session } else { user });
-                run.push(person, !has_user && person != 0, time_ms, kind);
-                let device = if has_user && has_device {
-                    said.anonymous_id.text().ok_or(ScanStopped::History)?
+                // `user` is the hash of the device if no user was sent.
+                let (user, device) = if said.user_id == RawText::None {
+                    (None, placeholders.real(Kind::Anonymous, user))
                 } else {
-                    None
+                    let device = said.anonymous_id.text().ok_or(ScanStopped::History)?;
+                    let device = ids::real(device.as_deref()).map(|id| keys.anonymous(id));
+                    (placeholders.real(Kind::User, user), device)
                 };
-                let before = device.map_or(session, |id| keys.anonymous(&id));
-                if has_user && before != 0 {
-                    run.link(person_of(before), person, time_ms);
-                }
+                let visitor = device.or_else(|| placeholders.real(Kind::Session, session));
+                push(run, user.map(person_of), visitor.map(person_of), time_ms, kind);
                 Ok(())
             },
         )
@@ -439,6 +441,14 @@ impl Maker<'_> {
     }
 }
 
+/// Adds the row of an event, and its link if it has both a user and the id of a visitor.
+fn push(run: &mut RunBuilder, user: Option<u64>, visitor: Option<u64>, time_ms: i64, kind: u32) {
+    run.push(user.or(visitor).unwrap_or(0), user.is_none() && visitor.is_some(), time_ms, kind);
+    if let Some((user, visitor)) = user.zip(visitor) {
+        run.link(visitor, user, time_ms);
+    }
+}
+
 /// Finds the kind of single events.
 struct Said<'q> {
     matcher: EventMatcher<'q>,
@@ -469,15 +479,9 @@ impl<'q> Said<'q> {
             return false;
         };
         let time_ms = event.timestamp_ms.unwrap_or(raw.received_ms);
-        let session = || event.session_id.as_deref().map(|id| person_of(keys.session(id)));
-        let before =
-            event.anonymous_id.as_deref().map(|id| person_of(keys.anonymous(id))).or_else(session);
-        let user = event.user_id.as_deref().map(|id| person_of(keys.user(id)));
-        let person = user.or(before).unwrap_or(0);
-        run.push(person, user.is_none() && person != 0, time_ms, kind);
-        if let Some((user, before)) = user.zip(before) {
-            run.link(before, user, time_ms);
-        }
+        let ids = [Id::of(event, Kind::User, keys), Id::of_visitor(event, keys)];
+        let [user, visitor] = ids.map(|id| id.map(|id| id.person));
+        push(run, user, visitor, time_ms, kind);
         true
     }
 }

@@ -62,8 +62,8 @@ async fn explain_funnel(
 /// Count sessions
 ///
 /// A session consists of somebody's events without a pause longer than `gap`. Nothing else ends it,
-/// and it counts for the step of time in which it began. By contrast, `agg=sessions` of a query
-/// counts the distinct ids that clients sent.
+/// and it counts for the step of time in which it began. With `by=id`, the ids that clients sent
+/// decide instead.
 #[utoipa::path(get, path = "/v1/sessions", operation_id = "get_sessions", tag = "query", params(SessionParameters),
     responses((status = 200, description = "Sessions in order of time, then by size of the group.", body = SessionsAnswer), QueryProblems))]
 async fn get_sessions(

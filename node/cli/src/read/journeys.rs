@@ -26,6 +26,9 @@ struct When {
     /// Time zone of dates, days and weeks [default: UTC]
     #[arg(long, value_name = "ZONE")]
     tz: Option<String>,
+    /// First day of weeks [default: monday]
+    #[arg(long, value_name = "DAY")]
+    week_start: Option<String>,
     /// dimension:value, dimension:a|b, !dimension:value; repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
@@ -42,8 +45,13 @@ impl When {
     }
 
     fn params(&self, own: &[(&str, &Option<String>)]) -> Vec<(String, String)> {
-        let common =
-            [("range", &self.range), ("from", &self.from), ("to", &self.to), ("tz", &self.tz)];
+        let common = [
+            ("range", &self.range),
+            ("from", &self.from),
+            ("to", &self.to),
+            ("tz", &self.tz),
+            ("week_start", &self.week_start),
+        ];
         let single =
             common.iter().chain(own).filter_map(|(name, value)| Some((*name, value.as_ref()?)));
         let filters = self.filter.iter().map(|filter| ("filter", filter));
@@ -63,6 +71,9 @@ pub struct SessionsArgs {
     /// Maximum time between two events of a session [default: 30m]
     #[arg(long, value_name = "TIME")]
     gap: Option<String>,
+    /// What ends a session: a pause (gap), or another session_id (id) [default: gap]
+    #[arg(long, value_name = "gap|id")]
+    by: Option<String>,
     /// Fields or properties of the first event to group by, comma-separated
     #[arg(long, short = 'g', value_name = "FIELDS")]
     group_by: Option<String>,
@@ -151,7 +162,8 @@ fn show(table: &Table, format: Format) -> Result<(), CliError> {
 }
 
 pub async fn run_sessions(args: SessionsArgs) -> Result<(), CliError> {
-    let own = [("gap", &args.gap), ("group_by", &args.group_by), ("step", &args.step)];
+    let own =
+        [("gap", &args.gap), ("by", &args.by), ("group_by", &args.group_by), ("step", &args.step)];
     let (client, format) = (Client::new(&args.when.server)?, args.when.output.format);
     let answer: SessionsAnswer = client.get_json("/v1/sessions", &args.when.params(&own)).await?;
     if format == Format::Json {

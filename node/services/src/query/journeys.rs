@@ -276,7 +276,7 @@ impl Run {
         prepared: PreparedFunnel,
         place: OwnedSemaphorePermit,
     ) -> Result<FunnelAnswer, Problem> {
-        let (sampled, steps) = (self.sampled(&prepared.asked), query.steps.clone());
+        let (sampled, asked) = (self.sampled(&prepared.asked), query.clone());
         let (mut gathered, _later) = self.gather(&prepared.asked, query.number.partial).await?;
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
@@ -287,14 +287,7 @@ impl Run {
         };
         let answer = self.compute(work).await?;
         // A step that nobody reached may have a misspelt event name.
-        let is_empty = |step: usize| answer.data.iter().all(|group| group.steps[step].people == 0);
-        let doubtful: Vec<&Step> = steps
-            .iter()
-            .enumerate()
-            .filter(|(at, _)| is_empty(*at))
-            .map(|(_, step)| step)
-            .collect();
-        self.check_steps(&doubtful).await?;
+        self.check_steps(&asked.unreached(&answer)).await?;
         Ok(answer)
     }
 

@@ -19,6 +19,8 @@ use tallymesh_protocol::time::{DAY_MS, SECOND_MS};
 
 /// Maximum number of periods.
 const PERIODS_MAX: i64 = 366;
+/// Times are limited to this in both directions, so that their differences cannot overflow.
+const TIME_MS_MAX: i64 = 1 << 58;
 /// Size of a row in a partial state: time and matching conditions.
 const ROW_BYTES: usize = 12;
 
@@ -207,7 +209,7 @@ impl Accumulator for PersonRows {
                 .filter(|(_, condition)| condition.is_valid(row) && condition.value(row));
             let fits = holds.fold(0, |fits, (step, _)| fits | 1 << step);
             if fits != 0 {
-                self.rows.push((times.value(row), fits));
+                self.rows.push((times.value(row).clamp(-TIME_MS_MAX, TIME_MS_MAX), fits));
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 //! or before the person was identified.
 
 mod cases;
+mod surprises;
 
 use std::collections::BTreeMap;
 

@@ -11,6 +11,7 @@ use super::duration::spoken;
 use super::funnel::{FunnelQuery, PreparedFunnel};
 use super::gather::{Gathering, Kind, Named, Others, RowsAsked};
 use super::receipt::JourneyReceipt;
+use super::steps::Step;
 use super::{bad, choice, take};
 use crate::error::Problem;
 use crate::hash::IdentityKeys;
@@ -211,12 +212,17 @@ impl PreparedFunnel {
     /// The same query for these people only, with the names of events and of people. It returns all
     /// their events, because what came next often explains why somebody came no further.
     pub fn of_people(&self, people: BTreeSet<u64>) -> RowsAsked {
-        RowsAsked {
+        let mut asked = RowsAsked {
             groups: vec!["event".to_owned()],
             others: Others::All,
             people: Some(people),
             ..self.asked.clone()
+        };
+        // In a strict funnel, events that the filters reject would break the way.
+        if self.funnel.order != Order::Strict {
+            asked.keep_unmatched();
         }
+        asked
     }
 }
 
@@ -346,7 +352,7 @@ impl ExplainQuery {
     }
 
     fn never_entered(&self, rows: &[Row]) -> String {
-        let first = self.funnel.steps[0].name();
+        let first = self.funnel.steps[0].full_name();
         let is_outside = rows.iter().any(|row| row.has(0));
         let place = if is_outside { "within the range of the question" } else { "in this time" };
         format!("There is no `{first}` of theirs {place}.")
@@ -365,11 +371,14 @@ impl ExplainQuery {
         let first = way.first().map(|row| name(at(*row))).unwrap_or_default();
         let last = way.last().map(|row| name(at(*row))).unwrap_or_default();
         let last_ms = way.last().map_or(found.entry_ms, |row| at(*row).time_ms);
-        let next = match self.funnel.steps.get(found.reached) {
-            Some(_) if funnel.order == Order::Any => "another step".to_owned(),
-            Some(step) => format!("`{}`", step.name()),
-            None => String::new(),
+        let steps = self.funnel.steps.iter().enumerate();
+        let is_next = |step: usize| match funnel.order {
+            Order::Any => !way.iter().any(|row| at(*row).has(step)),
+            Order::Ordered | Order::Strict => step == found.reached,
         };
+        let wanted: Vec<&Step> = steps.filter(|(at, _)| is_next(*at)).map(|(_, of)| of).collect();
+        let names: Vec<String> = wanted.iter().map(|of| format!("`{}`", of.full_name())).collect();
+        let next = if names.is_empty() { "Another step".to_owned() } else { names.join(" or ") };
         match Why::of(funnel, rows, found, way) {
             Why::Converted => format!(
                 "All {} steps within {}.",
@@ -380,18 +389,21 @@ impl ExplainQuery {
                 format!("{next} has not come yet, and counts until {}.", rfc3339(until_ms))
             }
             Why::Missing => {
-                let after = way.last().and_then(|row| rows.get(*row as usize + 1));
-                let came = after.map_or_else(
-                    || "Nothing else came, either.".to_owned(),
-                    |row| {
-                        format!(
-                            "Next was `{}`, {} later.",
-                            name(row),
-                            spoken((row.time_ms - last_ms).max(SECOND_MS))
-                        )
-                    },
-                );
-                format!("{next} never came after `{last}`. {came}")
+                // Only the time up to the end of the last window was read.
+                let (missing, nothing) = if prepared.asked.to_ms >= funnel.settled_ms {
+                    (format!("{next} never came after `{last}`."), "Nothing else came, either.")
+                } else {
+                    let window = spoken(funnel.window_ms);
+                    let missing = format!("{next} did not come within {window} of `{first}`.");
+                    (missing, "Nothing else came in that time, either.")
+                };
+                let Some(row) = way.last().and_then(|row| rows.get(*row as usize + 1)) else {
+                    return format!("{missing} {nothing}");
+                };
+                let (came, later) = (name(row), spoken((row.time_ms - last_ms).max(SECOND_MS)));
+                let is_wanted = wanted.iter().flat_map(|of| &of.events).any(|of| of.name == came);
+                let but = if is_wanted { ", but it does not match the filters" } else { "" };
+                format!("{missing} Next was `{came}`, {later} later{but}.")
             }
             Why::Before { row } => {
                 let before_ms = (last_ms - rows[row].time_ms).max(0);

@@ -252,17 +252,19 @@ impl FunnelQuery {
             (_, Touch::First | Touch::Last) => Others::Saying,
             (_, Touch::Entry) => Others::None,
         };
-        let asked = RowsAsked {
+        let mut asked = RowsAsked {
             tenant: tenant.to_owned(),
             patterns: steps.chain(excluded).collect(),
             filters: number.filters.clone(),
             groups: number.group_by.clone(),
             others,
-            people: None,
             from_ms: range.from_ms.saturating_sub(self.grace_ms),
             to_ms: range.to_ms.saturating_add(self.window_ms),
-            known: None,
+            ..RowsAsked::default()
         };
+        if self.is_of_visits && self.order != Order::Strict {
+            asked.keep_unmatched();
+        }
         let funnel = Funnel {
             steps: self.steps.len(),
             order: self.order,
@@ -409,7 +411,7 @@ pub struct PreparedFunnel {
 /// counted as `dropped`, `open` or `excluded`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunnelStep {
-    /// The step as it was requested.
+    /// The step as it was requested. With `order=any`, how many of them: `any 2 steps`.
     pub event: String,
     /// Number of people who reached this step, or a later one. With `count=entries` or
     /// `count=sessions`, the number of these.
@@ -540,6 +542,23 @@ impl FunnelQuery {
         Some(FunnelAnswer { data, receipt: receipt.of(people) })
     }
 
+    /// The name of a step if the order is free: it is reached with any of the events.
+    fn any_of(&self, steps: usize) -> String {
+        match steps {
+            1 => "any step".to_owned(),
+            all if all == self.steps.len() => format!("all {all} steps"),
+            some => format!("any {some} steps"),
+        }
+    }
+
+    /// The steps that may have no events at all, judging by an answer.
+    pub fn unreached(&self, answer: &FunnelAnswer) -> Vec<&Step> {
+        let is_empty = |step: usize| answer.data.iter().all(|group| group.steps[step].people == 0);
+        let place = |at: usize| if self.order == Order::Any { self.steps.len() - 1 } else { at };
+        let steps = self.steps.iter().enumerate();
+        steps.filter(|(at, _)| is_empty(place(*at))).map(|(_, step)| step).collect()
+    }
+
     fn group(
         &self,
         group: Option<BTreeMap<String, Option<String>>>,
@@ -554,7 +573,11 @@ impl FunnelQuery {
                 (of_before(&counts.people), of_before(&counts.open), of_before(&counts.excluded));
             let people = counts.people[at];
             FunnelStep {
-                event: step.to_string(),
+                event: if self.order == Order::Any {
+                    self.any_of(at + 1)
+                } else {
+                    step.to_string()
+                },
                 people,
                 from_previous: share(people, entered),
                 median_s: counts.median_ms(at).map(|ms| ms as f64 / SECOND_MS as f64),

@@ -47,6 +47,9 @@ pub struct RowsAsked {
     /// Time range, both ends included, UTC milliseconds.
     pub from_ms: i64,
     pub to_ms: i64,
+    /// Whether rows belong to the `session_id` that clients sent, instead of a person.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_by_session: bool,
     /// Runs that the asking node has cached. `None` from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<KnownRuns>,
@@ -97,6 +100,14 @@ pub struct Gathering {
 }
 
 impl RowsAsked {
+    /// Returns events that the filters reject too, as matching no part. Any event continues a
+    /// session, so leaving them out would cut sessions short.
+    pub fn keep_unmatched(&mut self) {
+        let filters = std::mem::take(&mut self.filters);
+        self.patterns.iter_mut().for_each(|pattern| pattern.filters.extend_from_slice(&filters));
+        self.others = Others::All;
+    }
+
     /// The same as a query for raw events, to read them one by one. `with_names` limits it to
     /// events that match a part, if it does not matter how long others are stored.
     pub fn events(&self, with_names: bool) -> EventsAsked {

@@ -76,7 +76,7 @@ impl RowsAsked {
     /// The properties that must distinguish kinds, in order. `None` if the query needs more than a
     /// kind has.
     pub fn properties(&self) -> Option<Vec<String>> {
-        if self.people.is_some() {
+        if self.people.is_some() || self.is_by_session {
             return None;
         }
         let filters = self

@@ -205,6 +205,7 @@ impl RetentionQuery {
         let mut borders = step_starts(TimeRange { to_ms, ..range }, self.width, &self.number.zone)?;
         borders.truncate(cohorts + self.periods + 1);
         let end_ms = borders.last().copied().unwrap_or(range.to_ms);
+        let end_ms = if self.is_rolling { end_ms.saturating_add(self.width.ms()) } else { end_ms };
         let asked = RowsAsked {
             tenant: tenant.to_owned(),
             patterns: self
@@ -218,7 +219,8 @@ impl RetentionQuery {
             } else {
                 borders.first().copied().unwrap_or(range.from_ms)
             },
-            to_ms: if self.is_rolling { end_ms.saturating_add(self.width.ms()) } else { end_ms },
+            // Whoever comes back at any later time counts for all periods before it.
+            to_ms: if self.is_or_later { end_ms.max(now_ms) } else { end_ms },
             ..RowsAsked::default()
         };
         // The first cohort has its whole period, so the answer is only complete if all events of

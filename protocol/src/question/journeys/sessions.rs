@@ -12,18 +12,19 @@ use super::duration::duration;
 use super::funnel::{known_names, number, share, text_of, time_starts};
 use super::gather::{Gathering, Pattern, RowsAsked};
 use super::receipt::JourneyReceipt;
-use super::take;
+use super::{bad, choice, take};
 use crate::error::Problem;
 use crate::question::query::{MetricQuery, TimeRange};
 use crate::time::{DAY_MS, MINUTE_MS, SECOND_MS, rfc3339};
 
-pub const SESSION_PARAMETERS: [&str; 12] = [
+pub const SESSION_PARAMETERS: [&str; 13] = [
     "range",
     "from",
     "to",
     "tz",
     "week_start",
     "filter",
+    "by",
     "gap",
     "group_by",
     "top",
@@ -40,7 +41,8 @@ const REST: u32 = u32::MAX;
 #[derive(Clone, Debug, PartialEq)]
 pub struct SessionsQuery {
     pub number: MetricQuery,
-    gap_ms: i64,
+    /// The longest pause within a session. `None` if the ids that clients sent decide.
+    gap_ms: Option<i64>,
     text: String,
 }
 
@@ -76,8 +78,9 @@ pub struct SessionsRow {
     pub rest: bool,
     /// Number of sessions.
     pub sessions: u64,
-    /// Number of people who had them.
-    pub people: u64,
+    /// Number of people who had them. Null with `by=id`.
+    #[schema(required)]
+    pub people: Option<u64>,
     /// Average number of events. Null without sessions.
     #[schema(required)]
     pub events_per_session: Option<f64>,
@@ -105,10 +108,15 @@ impl SessionsQuery {
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         known_names(&pairs, &SESSION_PARAMETERS)?;
         let text = text_of(&pairs);
-        let gap_ms = take(&mut pairs, "gap")?
-            .map(|text| duration("gap", &text))
-            .transpose()?
-            .unwrap_or(GAP_MS_DEFAULT);
+        let gap_ms = take(&mut pairs, "gap")?.map(|text| duration("gap", &text)).transpose()?;
+        let by_id = choice("by", take(&mut pairs, "by")?, &[("gap", false), ("id", true)])?;
+        let gap_ms = match (by_id, gap_ms) {
+            (Some(true), Some(_)) => {
+                return Err(bad("gap", "with `by=id` no pause ends a session: leave out `gap`"));
+            }
+            (Some(true), None) => None,
+            (_, gap_ms) => Some(gap_ms.unwrap_or(GAP_MS_DEFAULT)),
+        };
         Ok(Self { number: number(pairs)?, gap_ms, text })
     }
 
@@ -116,17 +124,20 @@ impl SessionsQuery {
     /// 422 for a time outside of the calendar, or more steps of it than there may be.
     pub fn prepare(&self, tenant: &str, now_ms: i64) -> Result<PreparedSessions, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
-        let asked = RowsAsked {
+        let gap_ms = self.gap_ms.unwrap_or(DAY_MS);
+        let mut asked = RowsAsked {
             tenant: tenant.to_owned(),
             patterns: vec![Pattern { bit: 0, names: None, filters: Vec::new() }],
             filters: self.number.filters.clone(),
             groups: self.number.group_by.clone(),
             // Sessions that began before the range do not count, and those that began in it may end
             // after it. Both have to be recognized.
-            from_ms: range.from_ms.saturating_sub(self.gap_ms),
-            to_ms: range.to_ms.saturating_add(DAY_MS.max(self.gap_ms)),
+            from_ms: range.from_ms.saturating_sub(gap_ms),
+            to_ms: range.to_ms.saturating_add(DAY_MS.max(gap_ms)),
+            is_by_session: self.gap_ms.is_none(),
             ..RowsAsked::default()
         };
+        asked.keep_unmatched();
         Ok(PreparedSessions {
             asked,
             range,
@@ -144,8 +155,9 @@ impl SessionsQuery {
         should_stop: Stop<'_>,
     ) -> Option<SessionsAnswer> {
         let range = prepared.range.from_ms..prepared.range.to_ms;
+        let gap_ms = self.gap_ms.unwrap_or(i64::MAX);
         let count = |line_of: &(dyn Fn(u32) -> u32 + Sync)| {
-            visits(people, self.gap_ms, &range, &prepared.starts, line_of, should_stop)
+            visits(people, gap_ms, &range, &prepared.starts, line_of, should_stop)
         };
         let mut counted = count(&|group| group)?;
         let mut sizes: HashMap<u32, u64> = HashMap::new();
@@ -180,7 +192,7 @@ impl SessionsQuery {
                 rest: group == REST,
                 median_duration_s: visits.median_ms().map(|ms| ms as f64 / SECOND_MS as f64),
                 sessions: visits.sessions,
-                people: visits.people,
+                people: self.gap_ms.map(|_| visits.people),
                 events_per_session: share(visits.events, visits.sessions),
                 bounce_rate: share(visits.bounced, visits.sessions),
                 long: visits.long,

@@ -63,6 +63,12 @@ impl Step {
         names.join(" or ")
     }
 
+    /// Name for people, with the filters if there are any.
+    pub(super) fn full_name(&self) -> String {
+        let has_filters = self.events.iter().any(|event| !event.filters.is_empty());
+        if has_filters { self.to_string() } else { self.name() }
+    }
+
     /// The patterns that a shard searches for.
     pub fn patterns<'s>(
         &'s self,
@@ -159,6 +165,13 @@ fn said(field: &str, text: &str) -> Result<Said, Problem> {
 
 fn filter(field: &str, text: &str) -> Result<Filter, Problem> {
     let read = match Filter::parse(text) {
+        Err(FilterError::NoColon) if ["<", ">", "!="].iter().any(|sign| text.contains(sign)) => {
+            let detail = format!(
+                "`{text}`: filters cannot compare; write `plan:pro`, `plan:pro|team`, or \
+                 `!plan:free` for all other values"
+            );
+            return Err(bad(field, detail));
+        }
         // Other tools use `=` instead of `:`.
         Err(FilterError::NoColon) if text.contains('=') => {
             Filter::parse(&text.replacen('=', ":", 1))
@@ -214,6 +227,8 @@ mod tests {
             ("", "empty step"),
             ("a{b:c", "no `}`"),
             ("a{b}", "no `:`"),
+            ("a{value>=10}", "cannot compare"),
+            ("a{page!=/}", "cannot compare"),
             ("a{user.plan:pro}", "profiles"),
             ("|", "empty step"),
         ] {

@@ -20,7 +20,6 @@ use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::LogEntry;
 
 use super::super::{LogId, Peer, ShardRaft, ShardSnapshot};
-use super::VoterStatus;
 use crate::raft::log::codec;
 
 const MAGIC: &[u8; 3] = b"TMR";

@@ -181,7 +181,22 @@ pub fn explain() -> Vec<Parameter> {
 }
 
 pub fn sessions() -> Vec<Parameter> {
-    SESSION_PARAMETERS.iter().map(|name| one(name, false)).collect()
+    let own =
+        |name, description, schema| parameter(ParameterIn::Query, name, description, false, schema);
+    let of = |name: &&'static str| match *name {
+        "by" => own(
+            name,
+            "`gap`: a pause ends a session. `id`: a session is all events with one `session_id`.",
+            json!({"type": "string", "enum": ["gap", "id"], "default": "gap"}),
+        ),
+        "filter" => own(
+            name,
+            "Only sessions with an event that matches; they count with all their events. Repeatable.",
+            described("filter").1,
+        ),
+        _ => one(name, false),
+    };
+    SESSION_PARAMETERS.iter().map(of).collect()
 }
 
 pub fn retention() -> Vec<Parameter> {

@@ -1,0 +1,111 @@
+//! Cases in which users of other products found numbers or explanations that they did not expect.
+
+use serde_json::{Value, json};
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
+
+use super::{people, send};
+use crate::http::harness::TestNode;
+
+/// A node with events. Each has a name, its minute after a midnight nine days ago, and other fields.
+struct Story {
+    node: TestNode,
+    /// Parameters for the first day.
+    day: String,
+}
+
+impl Story {
+    async fn of(events: &[(&str, i64, Value)]) -> Self {
+        let node = TestNode::start().await;
+        let begin_ms = node.machine.clock.wall_ms() / DAY_MS * DAY_MS - 9 * DAY_MS;
+        let event = |(name, minute, fields): &(&str, i64, Value)| {
+            let mut event = fields.clone();
+            event["event"] = json!(name);
+            event["timestamp"] = json!(begin_ms + minute * MINUTE_MS);
+            event
+        };
+        send(&node, &events.iter().map(event).collect::<Vec<Value>>()).await;
+        Self { node, day: format!("from={begin_ms}&to={}", begin_ms + DAY_MS) }
+    }
+
+    async fn ask(&self, path: &str) -> Value {
+        self.node.get(&format!("/v1/{path}&{}", self.day)).await.body
+    }
+
+    async fn why(&self, funnel: &str) -> Value {
+        self.ask(&format!("funnel/explain?user=ada&{funnel}")).await["data"][0]["why"].clone()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explanations_and_names_of_steps_say_only_what_is_known() {
+    let ada = json!({"user_id": "ada", "plan": "free"});
+    let later = 5 * 24 * 60;
+    let story = Story::of(&[("a", 0, ada.clone()), ("b", 2, ada.clone()), ("c", later, ada)]).await;
+    assert_eq!(
+        story.why("steps=a,b,c&window=1h").await,
+        "`c` did not come within 1 hour of `a`. Nothing else came in that time, either."
+    );
+    let why = story.why("steps=a,b{plan:pro}&window=1h").await;
+    assert!(why.as_str().is_some_and(|why| why.starts_with("`b{plan:pro}` did not")), "{why}");
+    assert_eq!(
+        story.why("steps=a,b&filter=event:a&window=1h").await,
+        "`b` did not come within 1 hour of `a`. Next was `b`, 2 minutes later, but it does not \
+         match the filters."
+    );
+
+    let any = story.ask("funnel?steps=c,b,a&order=any&window=1h").await;
+    let names = [0, 1, 2].map(|step| any["data"][0]["steps"][step]["event"].clone());
+    assert_eq!(names, ["any step", "any 2 steps", "all 3 steps"]);
+    assert_eq!(people(&any), [1, 1, 0]);
+    let why = story.why("steps=c,b,a&order=any&window=1h").await;
+    assert!(why.as_str().is_some_and(|why| why.starts_with("`c` did not come")), "{why}");
+    assert_eq!(story.ask("funnel?steps=typo,b,a&order=any").await["status"], 404);
+
+    // Whoever came back on day 5 came back "on day 2 or later", however few days are shown.
+    let retention = story.ask("retention?start=a&return=c&mode=from&periods=2").await;
+    assert_eq!(retention["mean"], json!([1.0, 1.0]), "{retention}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filter_chooses_sessions_and_does_not_cut_them() {
+    let ada = |page: &str, id: &str| json!({"user_id": "ada", "session_id": id, "page": page});
+    let story = Story::of(&[
+        ("a", 0, ada("/a", "s1")),
+        ("view", 20, ada("/b", "s1")),
+        ("b", 40, ada("/a", "s2")),
+        ("view", 300, ada("/c", "s2")),
+        ("view", 600, ada("/c", "s3")),
+    ])
+    .await;
+    let sessions = async |more: &str| {
+        let row = story.ask(&format!("sessions?{more}")).await["data"][0].clone();
+        json!([row["sessions"], row["events_per_session"], row["people"]])
+    };
+    assert_eq!(sessions("filter=page:/a").await, json!([1, 3.0, 1]));
+    assert_eq!(sessions("filter=session_id:s1").await, json!([1, 3.0, 1]), "event by event");
+    assert_eq!(sessions("by=id&filter=page:/a").await, json!([2, 2.0, null]));
+    assert_eq!(sessions("by=id").await[0], 3);
+    assert_eq!(story.ask("sessions?by=id&gap=1h").await["field"], "gap");
+    assert_eq!(people(&story.ask("funnel?steps=a,b&window=session&filter=page:/a").await), [1, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn placeholders_for_missing_ids_do_not_make_one_person_of_strangers() {
+    let story = Story::of(&[
+        ("a", 0, json!({"user_id": "null", "anonymous_id": "first", "page": "/"})),
+        ("b", 1, json!({"user_id": "null", "anonymous_id": "second", "page": "/"})),
+        ("a", 2, json!({"anonymous_id": "undefined", "session_id": "third", "page": "/"})),
+        ("b", 3, json!({"anonymous_id": "undefined", "user_id": "ada", "page": "/"})),
+        ("a", 4, json!({"user_id": "None", "anonymous_id": "fourth", "page": "/"})),
+        ("b", 5, json!({"user_id": "bob", "anonymous_id": "fourth", "page": "/"})),
+    ])
+    .await;
+    // Rows are made in three ways: without properties, with them, and event by event.
+    for filter in ["", "&filter=page:/", "&filter=!value:1"] {
+        assert_eq!(
+            people(&story.ask(&format!("funnel?steps=a,b{filter}")).await),
+            [3, 1],
+            "{filter}"
+        );
+    }
+}

@@ -1,0 +1,62 @@
+//! The ids by which an event is assigned to a person.
+
+use tallymesh_journeys::person_of;
+use tallymesh_protocol::event::Event;
+use tallymesh_protocol::hash::IdentityKeys;
+use tallymesh_protocol::question::journeys::Kind;
+
+/// What programs print where an id is missing. Taken as ids, they would make one person of
+/// strangers.
+const PLACEHOLDERS: [&str; 6] = ["null", "undefined", "None", "nil", "NaN", "[object Object]"];
+
+/// An id, unless it is a placeholder.
+pub(super) fn real(id: Option<&str>) -> Option<&str> {
+    id.filter(|id| !PLACEHOLDERS.contains(id))
+}
+
+/// The hashes of all placeholders, for events whose ids are at hand as hashes only.
+pub(super) struct Placeholders([[u64; PLACEHOLDERS.len()]; 3]);
+
+impl Placeholders {
+    pub fn new(keys: &IdentityKeys) -> Self {
+        let hashes = |kind| PLACEHOLDERS.map(|id| hash(keys, kind, id));
+        Self([Kind::User, Kind::Anonymous, Kind::Session].map(hashes))
+    }
+
+    /// The hash of an id, unless there is none or it is a placeholder.
+    pub fn real(&self, kind: Kind, hash: u64) -> Option<u64> {
+        (hash != 0 && !self.0[kind as usize].contains(&hash)).then_some(hash)
+    }
+}
+
+fn hash(keys: &IdentityKeys, kind: Kind, id: &str) -> u64 {
+    match kind {
+        Kind::User => keys.user(id),
+        Kind::Anonymous => keys.anonymous(id),
+        Kind::Session => keys.session(id),
+    }
+}
+
+/// An id of an event, with its number as a person.
+#[derive(Clone, Copy)]
+pub(super) struct Id<'e> {
+    pub kind: Kind,
+    pub text: &'e str,
+    pub person: u64,
+}
+
+impl<'e> Id<'e> {
+    pub fn of(event: &'e Event<'_>, kind: Kind, keys: &IdentityKeys) -> Option<Self> {
+        let text = real(match kind {
+            Kind::User => event.user_id.as_deref(),
+            Kind::Anonymous => event.anonymous_id.as_deref(),
+            Kind::Session => event.session_id.as_deref(),
+        })?;
+        Some(Self { kind, text, person: person_of(hash(keys, kind, text)) })
+    }
+
+    /// The id by which somebody is known without a login: that of the device, or of the session.
+    pub fn of_visitor(event: &'e Event<'_>, keys: &IdentityKeys) -> Option<Self> {
+        Self::of(event, Kind::Anonymous, keys).or_else(|| Self::of(event, Kind::Session, keys))
+    }
+}
