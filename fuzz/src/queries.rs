@@ -15,8 +15,8 @@ use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{
     AGGREGATES_MAX, FILTERS_MAX, GROUP_BY_MAX, QUERY_TIMEOUT_MS_MAX, ROWS_MAX,
 };
-use tallymesh_protocol::question::prepared::PreparedQuery;
-use tallymesh_protocol::question::query::{MetricQuery, PARAMETERS, QueryParams, ResponseFormat};
+use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::{MetricQuery, PARAMETERS, QueryParams, ResponseFormat};
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::DAY_MS;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -3,8 +3,8 @@
 
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
-use tallymesh_protocol::question::merge::{Merged, Merger};
-use tallymesh_protocol::question::wire::{
+use tallymesh_protocol::query::merge::{Merged, Merger};
+use tallymesh_protocol::query::wire::{
     ShardResult, decode_answers, decode_query, encode_answers, encode_query,
 };
 
@@ -87,7 +87,7 @@ fn merged(answers: &[(ShardId, ShardResult)]) -> Merged {
 #[cfg(test)]
 mod tests {
     use tallymesh_protocol::aggregate::Accumulator;
-    use tallymesh_protocol::question::answer::{Cell, PartialAnswer};
+    use tallymesh_protocol::query::answer::{Cell, PartialAnswer};
 
     use super::*;
 

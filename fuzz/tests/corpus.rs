@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use tallymesh_fuzz::mutate::{Random, mutate};
 use tallymesh_fuzz::{INPUT_BYTES_MAX, TARGETS};
 use tallymesh_protocol::event::batch::{BATCH_MAGIC, BATCH_VERSION};
-use tallymesh_protocol::question::wire::decode_answers;
+use tallymesh_protocol::query::wire::decode_answers;
 
 /// Number of mutations for each target, which take some seconds without optimisation.
 /// `TALLYMESH_FUZZ_FACTOR` multiplies it.

@@ -124,7 +124,7 @@ impl RunningNode {
         if let Some(why) = objection(may_have_keys) {
             return Err(BootError::Unguarded(why));
         }
-        let mesh = match config.cluster_options()? {
+        let router = match config.cluster_options()? {
             None => ShardRouter::start(options).await?,
             Some(fleet) => {
                 let (waiting, why) = watch::channel(String::new());
@@ -133,29 +133,30 @@ impl RunningNode {
                 let starting = ShardRouter::start_cluster(options, fleet, &waiting);
                 tokio::select! {
                     biased;
-                    mesh = starting => mesh?,
+                    router = starting => router?,
                     never = refuse_while_waiting(&listener, tls.as_ref(), patience, why) => match never {},
                 }
             }
         };
-        if let Some(why) = objection(!mesh.agreed().state().keys.is_empty()) {
-            mesh.shutdown().await;
+        if let Some(why) = objection(!router.agreed().state().keys.is_empty()) {
+            router.shutdown().await;
             return Err(BootError::Unguarded(why));
         }
-        let history = History::open(&config, &data_dir, machine.disk.clone(), &mesh)
+        let history = History::open(&config, &data_dir, machine.disk.clone(), &router)
             .map_err(|problem| ConfigError::Invalid { key: "lake.url", problem })?;
         let dead_letters = open_dead_letters(&config, data_dir.join("dead-letters")).await?;
         let letters = dead_letters.clone();
-        mesh.supervisor()
+        router
+            .supervisor()
             .spawn(DEAD_LETTERS, move |context| dead_letters::write(letters.clone(), context));
-        let clickhouse = Export::new(&config.clickhouse, mesh.clone())?;
+        let clickhouse = Export::new(&config.clickhouse, router.clone())?;
         let disk = machine.disk.clone();
-        let tables = Tables::new(history.clone(), mesh.clone(), &data_dir, config.lake_tables()?);
-        let current = Current::new(history.clone(), mesh.clone(), &data_dir);
+        let tables = Tables::new(history.clone(), router.clone(), &data_dir, config.lake_tables()?);
+        let current = Current::new(history.clone(), router.clone(), &data_dir);
         let app = App::new(
             config,
             machine,
-            mesh,
+            router,
             dead_letters,
             clickhouse,
             (tables, current),
@@ -183,33 +184,35 @@ impl RunningNode {
             .map_err(|source| BootError::Listen { addr: address, source })?;
         let (space, live) = (app.clone(), app.clone());
         let keyring = app.auth.keyring.clone();
-        app.mesh.supervisor().spawn(KEYS, move |context| keyring.clone().follow(context));
-        app.mesh
+        app.router.supervisor().spawn(KEYS, move |context| keyring.clone().follow(context));
+        app.router
             .supervisor()
             .spawn(DISK_SPACE, move |context| look_after(space.clone(), tls.clone(), context));
-        app.mesh.supervisor().spawn(LIVE_QUERIES, move |context| keep_live(live.clone(), context));
+        app.router
+            .supervisor()
+            .spawn(LIVE_QUERIES, move |context| keep_live(live.clone(), context));
         let (judging, sending) = (app.clone(), app.clone());
-        app.mesh
+        app.router
             .supervisor()
             .spawn(ALERT_MESSAGES, move |context| alerts::outbox::run(sending.clone(), context));
-        app.mesh
+        app.router
             .supervisor()
             .spawn(ALERTS, move |context| alerts::judge::run(judging.clone(), context));
         let shown = app.clone();
-        app.mesh
+        app.router
             .supervisor()
             .spawn(SHOWN, move |context| panel_metrics::run(shown.clone(), context));
         if let Some(export) = app.clickhouse.clone() {
             if app.config.clickhouse.events {
                 let export = export.clone();
-                app.mesh
+                app.router
                     .supervisor()
                     .spawn(CLICKHOUSE_EVENTS, move |context| export.clone().send_events(context));
             }
-            app.mesh.supervisor().spawn(CLICKHOUSE, move |context| export.clone().run(context));
+            app.router.supervisor().spawn(CLICKHOUSE, move |context| export.clone().run(context));
         }
         let auditor = Arc::new(Auditor {
-            mesh: app.mesh.clone(),
+            router: app.router.clone(),
             clickhouse: app.clickhouse.clone(),
             history: history.clone(),
             tables: app.tables.clone(),
@@ -218,19 +221,19 @@ impl RunningNode {
             node: app.config.node.name.clone(),
             every: app.config.audit.every.duration(),
         });
-        app.mesh.supervisor().spawn(AUDIT, move |context| auditor.clone().run(context));
+        app.router.supervisor().spawn(AUDIT, move |context| auditor.clone().run(context));
         let backups = app.backups.clone();
-        app.mesh.supervisor().spawn(BACKUPS, move |context| backups.clone().run(context));
+        app.router.supervisor().spawn(BACKUPS, move |context| backups.clone().run(context));
         let tables = app.tables.clone();
-        app.mesh.supervisor().spawn(TABLES, move |context| tables.clone().run(context));
+        app.router.supervisor().spawn(TABLES, move |context| tables.clone().run(context));
         let sql = app.sql.clone();
-        app.mesh.supervisor().spawn(SQL, move |context| sql.clone().run(context));
-        let replays = Replays::new(app.mesh.clone(), history.clone(), app.ids.clone());
-        app.mesh.supervisor().spawn(REPLAYS, move |context| replays.clone().run(context));
-        let mesh = app.mesh.clone();
-        app.mesh
+        app.router.supervisor().spawn(SQL, move |context| sql.clone().run(context));
+        let replays = Replays::new(app.router.clone(), history.clone(), app.ids.clone());
+        app.router.supervisor().spawn(REPLAYS, move |context| replays.clone().run(context));
+        let router = app.router.clone();
+        app.router
             .supervisor()
-            .spawn(HISTORY, move |context| history.clone().run(mesh.clone(), context));
+            .spawn(HISTORY, move |context| history.clone().run(router.clone(), context));
         tracing::info!(url = %format!("{}://{}", app.config.http.scheme(), server.address()), node = app.config.node.name, data_dir = %data_dir.display(), "ready");
         if let Some(port) = &kafka {
             tracing::info!(address = %port.address(), "listening for Kafka producers");
@@ -239,7 +242,7 @@ impl RunningNode {
             tracing::info!(address = %port.address(), "listening for PostgreSQL clients");
         }
         let warnings = app.config.warnings().into_iter().map(|warning| warning.0);
-        for warning in warnings.chain(app.config.drift(&app.mesh.agreed())) {
+        for warning in warnings.chain(app.config.drift(&app.router.agreed())) {
             tracing::warn!("{warning}");
         }
         Ok(Self { app, server, kafka, postgres })
@@ -275,7 +278,7 @@ impl RunningNode {
         app.life.drain();
         // Leadership is transferred first, so that other nodes accept writes while this one still
         // answers.
-        app.mesh.leave().await;
+        app.router.leave().await;
         // Load balancers notice that `/ready` has changed before the port closes.
         tokio::time::sleep(app.config.shutdown_grace()).await;
         let drain_timeout = app.config.node.drain_timeout.duration();
@@ -304,9 +307,9 @@ impl RunningNode {
             TABLES,
             HISTORY,
         ] {
-            app.mesh.supervisor().stop_actor(actor).await;
+            app.router.supervisor().stop_actor(actor).await;
         }
-        app.mesh.shutdown().await;
+        app.router.shutdown().await;
         let dead_letters = app.dead_letters.clone();
         // A panic has been logged already, and there is nothing left to do about it here.
         let _ = tokio::task::spawn_blocking(move || dead_letters.close()).await;
@@ -339,7 +342,7 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
         app.space.measure();
         let is_full = app.space.is_read_only();
         if std::mem::replace(&mut was_full, is_full) && !is_full {
-            match app.mesh.local().log_works() {
+            match app.router.local().log_works() {
                 Ok(()) => tracing::info!("disk space is sufficient again: writes are accepted"),
                 // A full disk can cut off the last record. Whether the log is intact is known only
                 // after it has been read again.
@@ -348,7 +351,7 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
                 ),
             }
         }
-        app.mesh.services().say_read_only(app.space.is_read_only());
+        app.router.services().say_read_only(app.space.is_read_only());
         app.clients.forget_idle();
         if let Some(visitors) = &app.visitors {
             visitors.log_new_finding();

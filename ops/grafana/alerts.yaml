@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} for other nodes ends in less than two weeks. A new file is taken up without a restart."
       - alert: TallymeshRefusedEventsLost
-        expr: increase(tallymesh_dead_letters_lost_total[15m]) > 0
+        expr: increase(tallymesh_dead_letters_not_stored_total[15m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} could not keep events that it refused."

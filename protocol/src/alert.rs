@@ -23,7 +23,7 @@ mod watched;
 use std::collections::BTreeMap;
 
 use crate::error::{ErrorCode, Problem};
-use crate::question::query::MetricQuery;
+use crate::query::request::MetricQuery;
 pub use cause::{Cause, Outlier, SearchSpan, Shares, Side, Suspect};
 pub use condition::unusual::unusual_from;
 pub use condition::{Condition, Finding, Look, Part, Seen, Verdict};

@@ -9,7 +9,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::error::{ErrorCode, Problem};
-use crate::question::query::{MetricQuery, Period, QueryParams};
+use crate::query::request::{MetricQuery, Period, QueryParams};
 use crate::time::DAY_MS;
 
 /// Kind of the documents in which dashboards are stored.

@@ -25,12 +25,12 @@ pub mod limits;
 mod log;
 mod metric;
 pub mod profile;
-pub mod question;
+pub mod query;
 mod settings;
 pub mod time;
 
 pub use caller::{access, tenant};
 pub use log::{command, history, log_format, replay};
 pub use metric::{aggregate, cardinality, definition, key, weight};
-pub use question::sql;
+pub use query::sql;
 pub use settings::{completeness, hot, retention, sampling, schema, shard_settings};

@@ -13,10 +13,10 @@ use tallymesh_protocol::command::{encode_batches, encode_configure, encode_tick}
 use tallymesh_protocol::event::batch::ShardBatch;
 use tallymesh_protocol::hash::{event_hash, key_hash, shard_of, text_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::merge::Merger;
-use tallymesh_protocol::question::plan::plan;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::merge::Merger;
+use tallymesh_protocol::query::plan::plan;
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ShardQuery, Step, StepWidth, TimeRange, Zone,
 };
 use tallymesh_protocol::retention::Retention;

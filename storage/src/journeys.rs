@@ -21,9 +21,9 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::encode_dimension;
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, TextsRead};
-use tallymesh_protocol::question::journeys::{FoundRows, Kind, Named, Others, RowsAsked};
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, TextsRead};
+use tallymesh_protocol::query::journeys::{FoundRows, Kind, Named, Others, RowsAsked};
 
 use crate::raw::{OpenRaw, PinnedRaw};
 use crate::windows::ScanStopped;

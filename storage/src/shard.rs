@@ -5,7 +5,7 @@
 //!
 //! Where to begin reading:
 //! - an entry of the log: [`ShardState::apply`]
-//! - a query: [`ShardState::prepare`] under a read lock, then [`PreparedQuery::run`] without it
+//! - a query: [`ShardState::prepare`] under a read lock, then [`PinnedQuery::run`] without it
 //! - a snapshot: [`ShardState::save_plan`] under a read lock, [`ShardSave::write`] without it, then
 //!   [`ShardState::mark_saved`] under a write lock
 
@@ -37,7 +37,7 @@ pub use apply::requests;
 pub use apply::running_checksum::Mark;
 pub use apply::{Applied, ApplyError, PartCounts, PartError};
 pub use late::{LateChanges, LateWindows, MetricMark};
-pub use query::{PreparedQuery, QueryFailed};
+pub use query::{PinnedQuery, QueryFailed};
 pub use snapshot::backup;
 pub use snapshot::{SavedShard, ShardSave};
 

@@ -106,7 +106,7 @@ impl Cluster {
             }
             RpcKind::Query | RpcKind::FollowerQuery => {
                 let (shards, query) = messages::decode_query(&request.body)?;
-                let query = tallymesh_protocol::question::wire::decode_query(&query)
+                let query = tallymesh_protocol::query::wire::decode_query(&query)
                     .map_err(|e| Refusal::new(RefusalCode::Invalid, e.to_string()))?;
                 let as_follower = request.kind == RpcKind::FollowerQuery;
                 let answers = self
@@ -122,7 +122,7 @@ impl Cluster {
                     .await
                     .answers;
                 let encode = |answers: &[(ShardId, ShardAnswer)]| {
-                    tallymesh_protocol::question::wire::encode_answers(answers)
+                    tallymesh_protocol::query::wire::encode_answers(answers)
                 };
                 encode(&answers).or_else(|error| {
                     // An answer that exceeds a message would also be too large for the client.

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_peer::{Refusal, RefusalCode};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::SHARDS_MAX;
-use tallymesh_protocol::question::events::EventsAsked;
-use tallymesh_protocol::question::journeys::RowsAsked;
+use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::journeys::RowsAsked;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 
@@ -104,10 +104,10 @@ pub enum Ask {
     /// [`tallymesh_storage::shard::changes::Changes`].
     Changes { shard: u16, since: u64 },
     /// Searches the events of a shard. Answered by
-    /// [`tallymesh_protocol::question::events::FoundEvents`] or a problem.
+    /// [`tallymesh_protocol::query::events::FoundEvents`] or a problem.
     Events { shard: u16, asked: Box<EventsAsked> },
     /// Asks for the events of a shard, ordered by person. Answered by
-    /// [rows](tallymesh_protocol::question::journeys::encode_rows) or a problem.
+    /// [rows](tallymesh_protocol::query::journeys::encode_rows) or a problem.
     Journeys { shard: u16, asked: Box<RowsAsked> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
@@ -355,7 +355,7 @@ pub fn decode_outcomes(
     Ok(shards.iter().zip(read).map(outcome).collect())
 }
 
-/// Encodes a query ([`tallymesh_protocol::question::wire`]) with the shards that are to answer it:
+/// Encodes a query ([`tallymesh_protocol::query::wire`]) with the shards that are to answer it:
 /// count `u32`, shard numbers `u16`, zeros to a multiple of 16, the query.
 pub fn encode_query(shards: &[ShardId], query: &[u8]) -> Bytes {
     let mut out = AlignedVec::<ALIGN>::with_capacity(2 * ALIGN + 2 * shards.len() + query.len());

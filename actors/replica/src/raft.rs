@@ -1,7 +1,7 @@
 //! The replicated log of a shard, on `openraft`: its types, log storage in the node's write-ahead
 //! log, and a state machine around the shard's state.
 
-mod log;
+pub(crate) mod log;
 pub mod peers;
 pub mod recovery;
 mod replica;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::question::answer::PartialAnswer;
+use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_storage::raw::RawStats;
 use tallymesh_storage::shard::ShardStats;
 use tallymesh_storage::windows::{HistoryStats, WindowStats};

@@ -19,10 +19,10 @@ use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_peer::RpcKind;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::query::ShardQuery;
+use tallymesh_protocol::query::request::ShardQuery;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::backoff::Backoff;
-use tallymesh_replica::local::read::Gathered;
+use tallymesh_replica::local::read::ShardAnswers;
 use tallymesh_replica::status::ShardAnswer;
 use tokio::time::Instant;
 
@@ -57,7 +57,7 @@ impl ShardRouter {
         query: Arc<ShardQuery>,
         timeout: Duration,
         partial: PartialResults,
-    ) -> Gathered {
+    ) -> ShardAnswers {
         self.query_counted(query, timeout, partial, Arc::default()).await
     }
 
@@ -68,7 +68,7 @@ impl ShardRouter {
         timeout: Duration,
         partial: PartialResults,
         answered: Arc<AtomicU32>,
-    ) -> Gathered {
+    ) -> ShardAnswers {
         let shards: Vec<ShardId> = (0..self.shards()).map(ShardId).collect();
         match self.cluster() {
             None => self.local().query(self, &shards, query, timeout, false, answered).await,
@@ -87,7 +87,7 @@ impl ShardRouter {
         timeout: Duration,
         partial: PartialResults,
         answered: Arc<AtomicU32>,
-    ) -> Gathered {
+    ) -> ShardAnswers {
         let (began, deadline) = (Instant::now(), Instant::now() + timeout);
         let give_up = began + partial.leader_wait().min(timeout);
         let requests = shards.into_iter().map(|shard| (shard, shard));
@@ -112,7 +112,7 @@ impl ShardRouter {
             rounds.answers.extend(mine.answers.into_iter().chain(theirs.into_iter().flatten()));
         }
         // The answers show the state at the start of the query or later.
-        Gathered { answers: rounds.answers.into_iter().collect(), freshness: began.elapsed() }
+        ShardAnswers { answers: rounds.answers.into_iter().collect(), freshness: began.elapsed() }
     }
 
     /// Queries the leader and, if it is slow, also followers that are up to date.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tallymesh_peer::{Lane, PeerError, RefusalCode, RpcKind};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::query::ShardQuery;
-use tallymesh_protocol::question::wire;
 use tokio::time::Instant;
 
 use tallymesh_cluster::{Cluster, Route, messages};
+use tallymesh_protocol::query::request::ShardQuery;
+use tallymesh_protocol::query::wire;
 use tallymesh_replica::status::ShardAnswer;
 use tallymesh_replica::{AppendError, AppendOutcome, SentPart};
 

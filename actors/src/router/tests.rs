@@ -18,7 +18,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::event::batch::{NO_IDENTITY, NO_VALUE, ShardBatch};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId, event_hash, key_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::query::{MetricSelector, ScanPlan, ShardQuery, Slice};
+use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;

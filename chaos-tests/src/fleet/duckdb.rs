@@ -21,8 +21,8 @@ use super::{Fleet, LOOK_EVERY};
 use crate::patience::Patience;
 use crate::process::tool;
 
-const ATTACH: &str = include_str!("attach.py");
-const MACROS: &str = include_str!("../../../../ops/lake/duckdb.sql");
+const ATTACH: &str = include_str!("duckdb/attach.py");
+const MACROS: &str = include_str!("../../../ops/lake/duckdb.sql");
 const HOUR_MS: i64 = 3_600_000;
 /// Time-out for one query, generous enough for a busy machine.
 const ASK_TIME_MAX: Duration = Duration::from_secs(90);

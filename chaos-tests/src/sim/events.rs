@@ -13,7 +13,7 @@ use tallymesh_protocol::hash::{
     DEFAULT_TENANT, ShardId, event_hash, key_hash, shard_of, text_hash,
 };
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::query::{MetricSelector, ScanPlan, ShardQuery, Slice};
+use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_protocol::weight::WEIGHT_ONE;

@@ -13,8 +13,8 @@ mod replicas;
 use std::collections::{BTreeMap, VecDeque};
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::query::ShardQuery;
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::request::ShardQuery;
 use tallymesh_replica::AppendOutcome;
 use tallymesh_replica::raft::runtime::{ChangedBy, StateChange};
 

@@ -6,7 +6,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::event::batch::{NO_IDENTITY, ShardBatch};
 use tallymesh_protocol::hash::DEFAULT_TENANT;
 use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::time::{DAY_MS, Grain};

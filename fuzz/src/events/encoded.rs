@@ -18,7 +18,7 @@ use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::odd::number_in_text;
-use super::oracle::{self, Facts, members};
+use super::oracle::{Facts, members};
 
 const NOW_MS: i64 = 1_767_268_800_000;
 const SHARDS: u16 = 4;

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use tallymesh_protocol::aggregate::{Accumulator, Wants};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::answer::{Answer, Cell, PartialAnswer, Row};
-use tallymesh_protocol::question::prepared::{PreparedQuery, QueryRange};
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams, TimeRange};
+use tallymesh_protocol::query::answer::{Answer, Cell, PartialAnswer, Row};
+use tallymesh_protocol::query::prepared::{PreparedQuery, QueryRange};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams, TimeRange};
 
 use super::{DEFINITIONS, Setting};
 use crate::mutate::Random;

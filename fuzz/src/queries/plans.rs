@@ -2,9 +2,9 @@
 //! complete windows.
 
 use tallymesh_protocol::limits::POINTS_PER_GROUP_MAX;
-use tallymesh_protocol::question::plan::QueryPlan;
-use tallymesh_protocol::question::prepared::PreparedQuery;
-use tallymesh_protocol::question::query::StepWidth;
+use tallymesh_protocol::query::plan::QueryPlan;
+use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::StepWidth;
 use tallymesh_protocol::time::DAY_MS;
 
 /// A step consists of days, and of hours and minutes at both of its edges.

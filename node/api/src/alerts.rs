@@ -51,11 +51,11 @@ fn check_name(name: &str) -> Result<(), Problem> {
 }
 
 fn find(app: &App, caller: &Caller, kind: &str, name: &str) -> Option<Arc<Document>> {
-    app.mesh.agreed().state().documents.get(caller.tenant.as_str(), kind, name).cloned()
+    app.router.agreed().state().documents.get(caller.tenant.as_str(), kind, name).cloned()
 }
 
 fn no_such(app: &App, caller: &Caller, (kind, what): (&str, &str), name: &str) -> Problem {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let names = agreed.state().documents.of(caller.tenant.as_str(), kind).map(|(name, _)| name);
     let shown: String = name.chars().take(200).collect();
     Problem::new(ErrorCode::NotFound, format!("there is no {what} `{shown}`"))
@@ -100,13 +100,13 @@ async fn change(
         by: author.key.clone(),
         at_ms: app.now_ms(),
     };
-    app.mesh.change(&author, MetaCommand::Document(change)).await.map_err(|why| {
+    app.router.change(&author, MetaCommand::Document(change)).await.map_err(|why| {
         let code =
             if why.contains(CONFLICT) { ErrorCode::Conflict } else { ErrorCode::BadParameter };
         Problem::new(code, why)
     })?;
     let version = |document: &Arc<Document>| document.newest.version;
-    app.mesh
+    app.router
         .has_heard(|state| {
             state.documents.get(caller.tenant.as_str(), kind, name).map_or(0, version) != from
         })

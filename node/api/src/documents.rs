@@ -63,7 +63,7 @@ fn check_name(name: &str) -> Result<(), Problem> {
 }
 
 pub(crate) fn find(app: &App, caller: &Caller, kind: &str, name: &str) -> Option<Arc<Document>> {
-    app.mesh.agreed().state().documents.get(caller.tenant.as_str(), kind, name).cloned()
+    app.router.agreed().state().documents.get(caller.tenant.as_str(), kind, name).cloned()
 }
 
 /// The version that a change replaces, from `If-Match`. Without the header it is 0: the document
@@ -106,13 +106,13 @@ pub(crate) async fn change(
         by,
         at_ms,
     };
-    app.mesh.change(&author, MetaCommand::Document(change)).await.map_err(|why| {
+    app.router.change(&author, MetaCommand::Document(change)).await.map_err(|why| {
         let code =
             if why.contains(CONFLICT) { ErrorCode::Conflict } else { ErrorCode::BadParameter };
         Problem::new(code, why)
     })?;
     let version = |document: &Arc<Document>| document.newest.version;
-    app.mesh
+    app.router
         .has_heard(|state| {
             state.documents.get(caller.tenant.as_str(), kind, name).map_or(0, version) != from
         })
@@ -122,7 +122,7 @@ pub(crate) async fn change(
 
 /// When a version was saved, and the name or id of the key that saved it.
 pub(crate) fn signed(app: &App, written: &Written) -> (String, Option<String>) {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let name = |id: &String| {
         let known = agreed.state().keys.get(id).map(|key| key.name.clone());
         known.filter(|name| !name.is_empty()).unwrap_or_else(|| id.clone())

@@ -10,9 +10,9 @@ use std::path::Path;
 use comfy_table::presets::{NOTHING, UTF8_FULL_CONDENSED};
 use comfy_table::{Cell, CellAlignment, ContentArrangement};
 use serde_json::Value;
-use tallymesh_protocol::question::answer::{csv_field, no_formula};
 
 pub use tallymesh_config::units::grouped;
+use tallymesh_protocol::query::answer::{csv_field, no_formula};
 
 use crate::client::CliError;
 

@@ -8,7 +8,7 @@ pub mod query;
 pub mod sql;
 pub mod tail;
 
-use tallymesh_protocol::question::query::Zone;
+use tallymesh_protocol::query::request::Zone;
 
 /// Formats the start of a step of time in the time zone of the query, so that a day has its own
 /// date.

@@ -6,9 +6,9 @@ mod windows;
 use std::collections::BTreeMap;
 
 use tallymesh_protocol::aggregate::Accumulator;
-use tallymesh_protocol::question::answer::Cell;
-use tallymesh_protocol::question::merge::{Merged, value_of};
-use tallymesh_protocol::question::query::{Aggregate, TimeRange};
+use tallymesh_protocol::query::answer::Cell;
+use tallymesh_protocol::query::merge::{Merged, value_of};
+use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::weight::events_of;
 
 pub use self::resolve::{Dimension, Fetch, Resolved, dimensions, resolve};

@@ -26,7 +26,7 @@ use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_promql::expression::metrics_in;
 use tallymesh_protocol::alert::{Rule, Terms};
 
-pub use crate::alert_documents::{RULES, SILENCES, channels, rule, silences, standing};
+pub use crate::documents::alerts::{RULES, SILENCES, channels, rule, silences, standing};
 
 /// Description for the list of running queries.
 fn question(terms: &Terms) -> (QueryKind, Arc<dyn Display + Send + Sync>) {

@@ -34,7 +34,7 @@ use crate::request::clients::Clients;
 pub struct App {
     pub config: Config,
     pub machine: Machine,
-    pub mesh: ShardRouter,
+    pub router: ShardRouter,
     pub life: Life,
     pub metrics: Arc<Metrics>,
     pub space: Arc<SpaceGate>,
@@ -70,7 +70,7 @@ impl App {
     pub fn new(
         config: Config,
         machine: Machine,
-        mesh: ShardRouter,
+        router: ShardRouter,
         dead_letters: DeadLetters,
         clickhouse: Option<Arc<Export>>,
         (tables, current): (Arc<Tables>, Arc<Current>),
@@ -79,7 +79,7 @@ impl App {
         let thresholds = config.disk.thresholds();
         // The cluster's agreed clock replaces this machine's: nodes must judge events and resolve
         // relative time ranges alike.
-        let machine = Machine { clock: mesh.clock(), ..machine };
+        let machine = Machine { clock: router.clock(), ..machine };
         let ids = Arc::new(IdGenerator::new()?);
         let services = SharedServices {
             dead_letters,
@@ -99,7 +99,7 @@ impl App {
         let clients = Arc::new(Clients::new(&config.clients, machine.clock.clone()));
         let visitors = Visitors::new(&config.visitors, machine.clock.clone());
         let keyring = Arc::new(Keyring::new(
-            mesh.clone(),
+            router.clone(),
             machine.clock.clone(),
             admin_key,
             &config.auth.own_key.0,
@@ -110,12 +110,12 @@ impl App {
             config.auth.open,
             &config.http.cors_origins,
         );
-        let quotas = Arc::new(Quotas::new(mesh.clone(), machine.clock.clone()));
+        let quotas = Arc::new(Quotas::new(router.clone(), machine.clock.clone()));
         let gates = Gates { clients: clients.clone(), quotas: quotas.clone() };
         let ingest = Ingest::new(
             &config,
             machine.clock.clone(),
-            mesh.clone(),
+            router.clone(),
             gates.clone(),
             services.clone(),
         );
@@ -123,7 +123,7 @@ impl App {
         let queries = QueryService::new(
             &config,
             machine.clock.clone(),
-            mesh.clone(),
+            router.clone(),
             gates,
             metrics.clone(),
             ids.clone(),
@@ -134,15 +134,15 @@ impl App {
             topics_max: config.live.queries_max,
             memory_bytes_max: config.live.memory.as_usize(),
         };
-        let sql = Sql::new(&config, mesh.clone(), current, queries.clone());
-        let named = QueryLibrary::new(&config.query.named_dir, mesh.clone());
+        let sql = Sql::new(&config, router.clone(), current, queries.clone());
+        let named = QueryLibrary::new(&config.query.named_dir, router.clone());
         // The lower half of an id starts at random as well, so it tells runs of the node apart.
-        let live = Arc::new(LiveHub::new(live, ids.next() as u64, mesh.queries().clone()));
-        let backups = Arc::new(Backups::new(&config, mesh.clone(), tables.history().clone()));
+        let live = Arc::new(LiveHub::new(live, ids.next() as u64, router.queries().clone()));
+        let backups = Arc::new(Backups::new(&config, router.clone(), tables.history().clone()));
         Ok(Arc::new(Self {
             config,
             machine,
-            mesh,
+            router,
             life: Life::default(),
             metrics,
             space,
@@ -167,7 +167,7 @@ impl App {
 
     /// Name of this node in the cluster.
     pub fn node_name(&self) -> String {
-        self.mesh
+        self.router
             .cluster()
             .map_or_else(|| self.config.node.name.clone(), |cluster| cluster.name_of(cluster.me()))
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::services::audits::AuditOrder;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::audit::{AuditProgress, Layer, LayerAudit, NodeAudit, add_layer};
+use tallymesh_protocol::query::audit::{AuditProgress, Layer, LayerAudit, NodeAudit, add_layer};
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
@@ -37,7 +37,7 @@ const SCHEDULE_TICK: Duration = Duration::from_secs(1);
 const DAYS_DEFAULT: i64 = 30;
 
 pub struct Auditor {
-    pub mesh: ShardRouter,
+    pub router: ShardRouter,
     pub clickhouse: Option<Arc<Export>>,
     pub history: Arc<History>,
     pub tables: Arc<Tables>,
@@ -70,13 +70,13 @@ pub fn order_of_now(now_ms: i64) -> AuditOrder {
 impl Auditor {
     /// Runs audits until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
-        let clock = self.mesh.clock();
+        let clock = self.router.clock();
         let began = clock.monotonic();
         let mut is_in_doubt = self.remember().await && !self.every.is_zero();
         loop {
             let next = async {
                 tokio::select! {
-                    order = self.mesh.audits().next() => Some(order),
+                    order = self.router.audits().next() => Some(order),
                     () = tokio::time::sleep(SCHEDULE_TICK) => None,
                 }
             };
@@ -92,7 +92,7 @@ impl Auditor {
                         tracing::info!(
                             "starting an audit, because the last one before the restart found differences"
                         );
-                        self.mesh.begin_audit(order_of_now(clock.wall_ms())).await;
+                        self.router.begin_audit(order_of_now(clock.wall_ms())).await;
                     }
                     None => {
                         self.keep_schedule(&*clock, clock.monotonic().saturating_sub(began)).await
@@ -113,12 +113,12 @@ impl Auditor {
             .ok()
             .flatten();
         let differs = kept.as_ref().is_some_and(|audit| audit.differences.total > 0);
-        kept.is_some_and(|audit| self.mesh.audits().remember(audit)) && differs
+        kept.is_some_and(|audit| self.router.audits().remember(audit)) && differs
     }
 
     /// Starts an audit on all nodes if one is due. Only the leader of the metadata group does this.
     async fn keep_schedule(&self, clock: &dyn Clock, up: Duration) {
-        if self.every.is_zero() || !self.mesh.leads_metadata() {
+        if self.every.is_zero() || !self.router.leads_metadata() {
             return;
         }
         let (now_ms, every_ms) = (clock.wall_ms().unsigned_abs(), self.every.as_millis() as u64);
@@ -134,13 +134,13 @@ impl Auditor {
             );
             running.max(last)
         };
-        let mine = run_of(&self.mesh.audits().state());
+        let mine = run_of(&self.router.audits().state());
         if !is_due(mine) {
             return;
         }
         // Other nodes may remember a more recent audit.
         let theirs = self
-            .mesh
+            .router
             .audits_elsewhere()
             .await
             .iter()
@@ -148,7 +148,7 @@ impl Auditor {
             .max();
         if is_due(mine.max(theirs)) {
             tracing::info!("starting a scheduled audit");
-            self.mesh.begin_audit(order_of_now(clock.wall_ms())).await;
+            self.router.begin_audit(order_of_now(clock.wall_ms())).await;
         }
     }
 
@@ -158,9 +158,9 @@ impl Auditor {
         let took = || clock.monotonic().saturating_sub(began);
         let AuditOrder { run, from_ms, to_ms } = order;
         let mut found = NodeAudit { run, from_ms, to_ms, ..NodeAudit::default() };
-        let copies = self.mesh.local().copies();
+        let copies = self.router.local().copies();
         let mut progress = AuditProgress { run, copies: copies.len() as u64, done: 0 };
-        self.mesh.audits().progress(progress);
+        self.router.audits().progress(progress);
         let led: Vec<ShardId> =
             copies.iter().filter(|(_, leads)| *leads).map(|(shard, _)| *shard).collect();
         for (shard, leads) in copies {
@@ -180,7 +180,7 @@ impl Auditor {
                 return;
             }
             progress.done += 1;
-            self.mesh.audits().progress(progress);
+            self.router.audits().progress(progress);
         }
         match tokio::time::timeout(
             TIME_MAX.saturating_sub(took()),
@@ -201,7 +201,7 @@ impl Auditor {
         if should_stop.load(Ordering::Relaxed) {
             return;
         }
-        let replicas = self.mesh.audit_replicas().await;
+        let replicas = self.router.audit_replicas().await;
         replicas.layers.into_iter().for_each(|layer| add_layer(&mut found.layers, layer));
         found.differences.extend(replicas.differences);
         found.took_ms = took().as_millis() as u64;
@@ -221,7 +221,7 @@ impl Auditor {
             ),
         }
         let (disk, dir, kept) = (self.disk.clone(), self.data_dir.clone(), found.clone());
-        if self.mesh.audits().done(found) {
+        if self.router.audits().done(found) {
             // A panic has been logged. The next audit writes the file again.
             let _ =
                 tokio::task::spawn_blocking(move || saved_audit::write(&*disk, &dir, kept)).await;
@@ -230,7 +230,7 @@ impl Auditor {
 
     fn take(&self, found: &mut NodeAudit, shard: ShardId, mut copy: CopyAudit) {
         let node = self
-            .mesh
+            .router
             .cluster()
             .map_or_else(|| self.node.clone(), |cluster| cluster.name_of(cluster.me()));
         for difference in &mut copy.differences.told {
@@ -250,15 +250,15 @@ impl Auditor {
         should_stop: Arc<AtomicBool>,
     ) -> CopyAudit {
         let period = order.from_ms..order.to_ms;
-        let mut found = match self.mesh.audit_copy(shard, period.clone(), should_stop.clone()).await
-        {
-            Ok(found) => found,
-            Err(why) => {
-                let layers = [Layer::Log, Layer::Memory, Layer::Snapshot]
-                    .map(|layer| LayerAudit::unknown(layer, why.clone()));
-                CopyAudit { layers: layers.to_vec(), ..CopyAudit::default() }
-            }
-        };
+        let mut found =
+            match self.router.audit_copy(shard, period.clone(), should_stop.clone()).await {
+                Ok(found) => found,
+                Err(why) => {
+                    let layers = [Layer::Log, Layer::Memory, Layer::Snapshot]
+                        .map(|layer| LayerAudit::unknown(layer, why.clone()));
+                    CopyAudit { layers: layers.to_vec(), ..CopyAudit::default() }
+                }
+            };
         // If tables are shared by all nodes, each shard's leader audits its part.
         if (leads || self.tables.is_here())
             && let Some(tables) = self.tables.audit(shard, &should_stop).await
@@ -274,7 +274,8 @@ impl Auditor {
             }
         }
         if leads
-            && let Some(stored) = self.history.audit(&self.mesh, shard, &period, &should_stop).await
+            && let Some(stored) =
+                self.history.audit(&self.router, shard, &period, &should_stop).await
         {
             found.layers.extend(stored.layers);
             found.differences.extend(stored.differences);
@@ -291,7 +292,7 @@ impl Auditor {
         should_stop: &AtomicBool,
     ) -> Vec<(ShardId, CopyAudit)> {
         let Some(export) = &self.clickhouse else { return Vec::new() };
-        let lateness_ms = self.mesh.agreed().settings().lateness_ms;
+        let lateness_ms = self.router.agreed().settings().lateness_ms;
         // Allows a minute for closed windows to be written.
         let closed_ms =
             Grain::Hour.floor(clock.wall_ms().saturating_sub_unsigned(lateness_ms) - MINUTE_MS);

@@ -92,7 +92,7 @@ impl JobState {
 
 /// The backup service of a node.
 pub struct Backups {
-    mesh: ShardRouter,
+    router: ShardRouter,
     history: Arc<History>,
     config: config::Backup,
     cluster: String,
@@ -103,9 +103,9 @@ pub struct Backups {
 }
 
 impl Backups {
-    pub fn new(config: &config::Config, mesh: ShardRouter, history: Arc<History>) -> Self {
+    pub fn new(config: &config::Config, router: ShardRouter, history: Arc<History>) -> Self {
         Self {
-            mesh,
+            router,
             history,
             config: config.backup.clone(),
             cluster: config.cluster.name.clone(),
@@ -152,7 +152,7 @@ impl Backups {
         }
         jobs.asked += 1;
         let (number, (cancel, cancelled)) = (jobs.asked, oneshot::channel());
-        let (dry_run, began_ms) = (order.dry_run, self.mesh.clock().wall_ms());
+        let (dry_run, began_ms) = (order.dry_run, self.router.clock().wall_ms());
         jobs.running = Some(Running {
             number,
             dry_run,
@@ -183,9 +183,9 @@ impl Backups {
         self.jobs.lock().forget_interrupted();
         if self.record().running.is_some_and(|running| running.node == self.node) {
             let told = record::end(
-                &self.mesh,
+                &self.router,
                 &self.node,
-                self.mesh.clock().wall_ms(),
+                self.router.clock().wall_ms(),
                 Err("its node stopped before the backup was complete"),
             );
             if let Some(Err(why)) = context.wait(told).await {
@@ -243,9 +243,9 @@ impl Backups {
                     Err(why) => tracing::error!(why, "backup failed"),
                 }
                 let told = record::end(
-                    &self.mesh,
+                    &self.router,
                     &self.node,
-                    self.mesh.clock().wall_ms(),
+                    self.router.clock().wall_ms(),
                     made.as_ref().map_err(String::as_str),
                 );
                 if let Some(Err(why)) = context.wait(told).await {
@@ -264,13 +264,13 @@ impl Backups {
         let every_ms = self.config.every.as_ms() as i64;
         if every_ms == 0
             || self.config.url.is_empty()
-            || !self.mesh.is_on_duty(DUTY)
+            || !self.router.is_on_duty(DUTY)
             || self.jobs.lock().running.is_some()
         {
             return false;
         }
         let (record, now_ms) =
-            (Record::of(self.mesh.agreed().state()), self.mesh.clock().wall_ms());
+            (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
         let has_rest =
             record.failure.is_some_and(|failure| now_ms - failure.at_ms < RETRY_MS.min(every_ms));
         !has_rest && record.last.is_none_or(|last| now_ms - last.made_ms >= every_ms)
@@ -284,13 +284,13 @@ impl Backups {
         began_ms: i64,
         progress: &Progress,
     ) -> Result<(Made, usize, Option<String>), String> {
-        let clock = self.mesh.clock();
+        let clock = self.router.clock();
         let began = clock.monotonic();
         let place = Place::open(&order.url)?;
         let seal = Seal::read(&self.config.key_file)?;
         let is_encrypted = seal.is_some();
-        let vault = Vault::new(&place, self.mesh.cluster_id()).with_key(seal);
-        let taken = take_all(&self.mesh).await?;
+        let vault = Vault::new(&place, self.router.cluster_id()).with_key(seal);
+        let taken = take_all(&self.router).await?;
         let events: u64 = taken.iter().map(|(_, contents)| contents.events).sum();
         let made = |id: String, bytes: u64, new_bytes: u64| Made {
             id,
@@ -305,11 +305,13 @@ impl Backups {
         };
         if order.dry_run {
             let (bytes, new_bytes) =
-                BackupWriter::new(&self.mesh, &self.history, &vault, progress).await?.sizes(&taken);
+                BackupWriter::new(&self.router, &self.history, &vault, progress)
+                    .await?
+                    .sizes(&taken);
             return Ok((made(String::new(), bytes, new_bytes), 0, None));
         }
-        record::begin(&self.mesh, &self.node, began_ms).await?;
-        let writer = BackupWriter::new(&self.mesh, &self.history, &vault, progress).await?;
+        record::begin(&self.router, &self.node, began_ms).await?;
+        let writer = BackupWriter::new(&self.router, &self.history, &vault, progress).await?;
         progress.total.store(writer.sizes(&taken).0.max(1), Ordering::Relaxed);
         let mut shards = Vec::with_capacity(taken.len());
         for shard in taken {
@@ -319,17 +321,17 @@ impl Backups {
         let mut ids = (began_ms / 1_000..).map(|second| rfc3339(second * 1_000).replace(':', "-"));
         // Several backups within a second can only come from tests or scripts.
         let id = ids.find(|id| !others.contains(id)).unwrap_or_default();
-        record::confirm(&self.mesh, &self.node, began_ms).await?;
+        record::confirm(&self.router, &self.node, began_ms).await?;
         // The metadata must be newer than all shards: a shard that uses a metric definition which
         // its cluster does not know refuses events.
-        let state = self.mesh.agreed().state().clone();
+        let state = self.router.agreed().state().clone();
         let metadata = writer
             .copy_metadata(serde_json::to_vec(&*state).map_err(|e| e.to_string())?.into())
             .await?;
         let manifest = Manifest {
             id,
             made_ms: began_ms,
-            cluster_id: self.mesh.cluster_id().to_owned(),
+            cluster_id: self.router.cluster_id().to_owned(),
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             new_bytes: progress.new.load(Ordering::Relaxed),
@@ -357,7 +359,7 @@ impl Backups {
     /// A message for operators in `/health`, if something is wrong.
     pub fn warning(&self) -> Option<String> {
         let (record, now_ms) =
-            (Record::of(self.mesh.agreed().state()), self.mesh.clock().wall_ms());
+            (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
         if let Some(failure) = record.failure {
             return Some(format!(
                 "the backup of {} failed: {}",
@@ -379,7 +381,7 @@ impl Backups {
     }
 
     pub fn record(&self) -> Record {
-        Record::of(self.mesh.agreed().state())
+        Record::of(self.router.agreed().state())
     }
 }
 

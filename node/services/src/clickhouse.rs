@@ -62,7 +62,7 @@ pub struct Export {
     /// The configured server. If ClickHouse is a cluster, queries through it read all shards.
     server: Server,
     target: Target,
-    mesh: ShardRouter,
+    router: ShardRouter,
     clock: Arc<dyn Clock>,
     grains: Vec<Grain>,
     options: Options,
@@ -84,7 +84,7 @@ impl Export {
     ///
     /// # Errors
     /// The password cannot be read.
-    pub fn new(config: &ClickHouse, mesh: ShardRouter) -> Result<Option<Arc<Self>>, ConfigError> {
+    pub fn new(config: &ClickHouse, router: ShardRouter) -> Result<Option<Arc<Self>>, ConfigError> {
         let Some(target) = config.target()? else { return Ok(None) };
         let options = Options {
             open_every_ms: config.open_every.as_ms() as i64,
@@ -92,8 +92,8 @@ impl Export {
         };
         Ok(Some(Arc::new(Self {
             server: Server::new(&target),
-            clock: mesh.clock(),
-            mesh,
+            clock: router.clock(),
+            router,
             grains: Grain::ALL
                 .into_iter()
                 .filter(|grain| *grain != Grain::Minute || config.minutes)
@@ -183,7 +183,7 @@ impl Export {
     }
 
     fn led(&self) -> Vec<ShardId> {
-        self.mesh
+        self.router
             .status()
             .iter()
             .filter(|shard| shard.leads && shard.stopped.is_none())
@@ -206,7 +206,7 @@ impl Export {
                     .collect();
                 Input::Saved(match self.prepare().await {
                     Ok(replicas) => {
-                        replicas.of(0).save_flushed(self.mesh.cluster_id(), &versions).await
+                        replicas.of(0).save_flushed(self.router.cluster_id(), &versions).await
                     }
                     Err(failure) => Err(failure),
                 })
@@ -229,7 +229,7 @@ impl Export {
 
     /// The epoch for everything that is read from now on.
     fn epoch(&self) -> u32 {
-        self.mesh.agreed().state().epoch.saturating_add(self.taken_over.load(Ordering::Relaxed))
+        self.router.agreed().state().epoch.saturating_add(self.taken_over.load(Ordering::Relaxed))
     }
 
     /// Checks the server and creates the schema. Does nothing once that has succeeded.
@@ -245,7 +245,7 @@ impl Export {
                 "ClickHouse lacks views of this version; create them as an administrator with `tallymesh clickhouse migrate`: {refused}"
             );
         }
-        replicas.of(0).claim(self.mesh.cluster_id()).await?;
+        replicas.of(0).claim(self.router.cluster_id()).await?;
         if self.target.place.cluster.is_some() {
             self.agree_on(hosts.len() as u16).await?;
         }
@@ -279,7 +279,7 @@ impl Export {
             code: None,
             text: format!("the cluster could not agree on ClickHouse's shards: {why}"),
         };
-        self.mesh.decide(command).await.map_err(refused)?;
+        self.router.decide(command).await.map_err(refused)?;
         if self.spreads().over() != Some(over) {
             // Without the agreement, all rows would go to the first shard.
             return Err(Failure {
@@ -298,11 +298,11 @@ impl Export {
     }
 
     fn spreads(&self) -> Spreads {
-        self.mesh.agreed().state().clickhouse.get(&self.place()).cloned().unwrap_or_default()
+        self.router.agreed().state().clickhouse.get(&self.place()).cloned().unwrap_or_default()
     }
 
     async fn progress(&self, shards: Vec<ShardId>) -> Result<Vec<(ShardId, Known)>, Failure> {
-        let progress = self.prepare().await?.of(0).progress(self.mesh.cluster_id()).await?;
+        let progress = self.prepare().await?.of(0).progress(self.router.cluster_id()).await?;
         self.taken_over.store(progress.taken_over, Ordering::Relaxed);
         let (epoch, mut known) = (self.epoch(), Vec::with_capacity(shards.len()));
         let first = version(epoch, 0);
@@ -310,7 +310,7 @@ impl Export {
             if let Some(newest) = progress.written.get(&shard).filter(|written| **written >= first)
             {
                 let Some(applied) =
-                    read::look(&self.mesh, shard, |state| state.applied_index()).await
+                    read::look(&self.router, shard, |state| state.applied_index()).await
                 else {
                     continue;
                 };
@@ -330,9 +330,9 @@ impl Export {
     }
 
     async fn changes(&self, shard: ShardId, since: u64) -> Option<Changes> {
-        let changes = self.mesh.changes_since(shard, since, SHARD_TIMEOUT).await.ok()?;
+        let changes = self.router.changes_since(shard, since, SHARD_TIMEOUT).await.ok()?;
         // Rows of replaced windows have to be found and withdrawn.
-        let swapped = read::look(&self.mesh, shard, |state| state.swapped_index()).await?;
+        let swapped = read::look(&self.router, shard, |state| state.swapped_index()).await?;
         let hours = changes.hours.iter().map(|hour| Wanted {
             hour: MetricHour { metric: hour.metric, hour_ms: hour.hour_ms },
             keys: hour.keys().map(|keys| keys.iter().copied().collect()),
@@ -426,7 +426,12 @@ impl Export {
             self.bytes.get() as f64,
         );
         let help = "Hours that were missing or different in ClickHouse and were written again, counted for each metric.";
-        out.single("tallymesh_clickhouse_repaired_total", Counter, help, status.repaired as f64);
+        out.single(
+            "tallymesh_clickhouse_repaired_hours_total",
+            Counter,
+            help,
+            status.repaired as f64,
+        );
         let help = "Rows marked as gone in ClickHouse, because the restored cluster does not have their windows.";
         out.single(
             "tallymesh_clickhouse_withdrawn_rows_total",

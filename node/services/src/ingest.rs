@@ -33,7 +33,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::body::{BodyFormat, BodyLimits};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::JSON_DEPTH_MAX;
-use tallymesh_protocol::question::token::{WriteToken, cluster_mark};
+use tallymesh_protocol::query::token::{WriteToken, cluster_mark};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome};
 use tallymesh_storage::clock::Clock;
@@ -66,7 +66,7 @@ pub struct Ingest {
 }
 
 struct Shared {
-    mesh: ShardRouter,
+    router: ShardRouter,
     clock: Arc<dyn Clock>,
     gates: Gates,
     admission: Admission,
@@ -135,7 +135,7 @@ impl Ingest {
     pub fn new(
         config: &Config,
         clock: Arc<dyn Clock>,
-        mesh: ShardRouter,
+        router: ShardRouter,
         gates: Gates,
         services: SharedServices,
     ) -> Self {
@@ -143,7 +143,7 @@ impl Ingest {
         let SharedServices { dead_letters, tail, metrics, space, ids, schemas } = services;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let shared = Shared {
-            mesh,
+            router,
             clock,
             gates,
             admission: Admission::new(AdmissionLimits {
@@ -199,7 +199,7 @@ impl Ingest {
             Some(ref key) => GeneratedIds::Idempotency(key.clone()),
             None => GeneratedIds::Random(shared.ids.next()),
         };
-        let agreed = shared.mesh.agreed();
+        let agreed = shared.router.agreed();
         let definitions = agreed.definitions_of(tenant).clone();
         let (rules, version) =
             (Rules::of(&agreed, tenant, shared.clock.wall_ms())?, definitions.version());
@@ -292,7 +292,7 @@ impl Ingest {
         .await;
         drop(permit);
         let token =
-            WriteToken::new(cluster_mark(shared.mesh.cluster_id()), appended.positions.clone());
+            WriteToken::new(cluster_mark(shared.router.cluster_id()), appended.positions.clone());
         Ok(Ack::new(&read, &appended, notes, refusals, kept, &token))
     }
 
@@ -306,13 +306,13 @@ impl Ingest {
         let shared = &self.shared;
         let profiles = definitions
             .uses_profiles()
-            .then(|| shared.mesh.profiles_at_hand(&request.caller.tenant));
+            .then(|| shared.router.profiles_at_hand(&request.caller.tenant));
         DecodeContext {
             format: request.format,
             encoding: request.encoding,
             limits: shared.limits.body,
             letter_bytes_max: shared.limits.letter_bytes_max,
-            shards: shared.mesh.shards(),
+            shards: shared.router.shards(),
             definitions,
             profiles,
             ids,
@@ -348,7 +348,7 @@ impl Shared {
             return Ok(AppendTotals::default());
         }
         let started = self.clock.monotonic();
-        let number = self.mesh.request_number();
+        let number = self.router.request_number();
         let (mut shards, mut outcomes) =
             self.append_in_rounds(number, parts, self.limits.append_timeout).await;
         while let (Some(reencoder), Some(stale)) =
@@ -365,13 +365,12 @@ impl Shared {
             if left().is_zero() {
                 break;
             }
-            let settled =
-                shards.into_iter().zip(outcomes).filter(|(shard, _)| !stale.contains(shard));
-            let (settled_shards, settled_outcomes): (Vec<_>, Vec<_>) = settled.unzip();
+            let done = shards.into_iter().zip(outcomes).filter(|(shard, _)| !stale.contains(shard));
+            let (done_shards, done_outcomes): (Vec<_>, Vec<_>) = done.unzip();
             let (retried_shards, retried_outcomes) =
                 self.append_in_rounds(number, parts, left()).await;
-            shards = settled_shards.into_iter().chain(retried_shards).collect();
-            outcomes = settled_outcomes.into_iter().chain(retried_outcomes).collect();
+            shards = done_shards.into_iter().chain(retried_shards).collect();
+            outcomes = done_outcomes.into_iter().chain(retried_outcomes).collect();
         }
         let now = self.clock.monotonic();
         self.metrics.appended(now, now.saturating_sub(started));
@@ -402,7 +401,7 @@ impl Shared {
             match failed {
                 Some(error) => outcomes.extend(round.iter().map(|_| Err(error.clone()))),
                 None => outcomes.extend(
-                    self.mesh
+                    self.router
                         .append_as(
                             number,
                             as_bytes(round),

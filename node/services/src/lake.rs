@@ -93,9 +93,9 @@ impl History {
         config: &config::Config,
         data_dir: &Path,
         disk: Arc<dyn Disk>,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
     ) -> Result<Arc<Self>, String> {
-        let store = Store::open(&config.lake, data_dir, disk.clone(), mesh.cluster_id())?;
+        let store = Store::open(&config.lake, data_dir, disk.clone(), router.cluster_id())?;
         let mut classes: Vec<(i64, String)> = config
             .lake
             .storage_class
@@ -103,7 +103,7 @@ impl History {
             .map(|(age, class)| (age.as_ms() as i64, class.clone()))
             .collect();
         classes.sort_unstable_by(|one, other| other.cmp(one));
-        let shards = u64::from(mesh.shards().max(1));
+        let shards = u64::from(router.shards().max(1));
         let history = Arc::new(Self {
             open: Arc::default(),
             open_events: Arc::default(),
@@ -118,34 +118,34 @@ impl History {
             damaged: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
         });
-        mesh.local().read_history_with(history.clone());
+        router.local().read_history_with(history.clone());
         Ok(history)
     }
 
     /// Maintains the shards that this node leads until the node stops. If work is cut off, the next
     /// leader of the shard does it.
-    pub async fn run(self: Arc<Self>, mesh: ShardRouter, context: Context) {
+    pub async fn run(self: Arc<Self>, router: ShardRouter, context: Context) {
         let signing = async {
             match &self.store {
-                Some(store) => self.users.sign_periodically(store, &mesh).await,
+                Some(store) => self.users.sign_periodically(store, &router).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = self.run_tiering(&mesh, context) => {}
+            () = self.run_tiering(&router, context) => {}
             () = signing => {}
         }
     }
 
-    async fn run_tiering(&self, mesh: &ShardRouter, mut context: Context) {
+    async fn run_tiering(&self, router: &ShardRouter, mut context: Context) {
         self.tiering.lock().begin_again();
-        let clock = mesh.clock();
+        let clock = router.clock();
         let mut failure = None;
         while context.pause(TICK).await {
-            let mut input = Input::Leads(led(mesh));
+            let mut input = Input::Leads(led(router));
             loop {
                 // In the inner loop, as the work may never run out.
-                if context.wait(self.disk_budget.enforce(mesh, clock.wall_ms())).await.is_none() {
+                if context.wait(self.disk_budget.enforce(router, clock.wall_ms())).await.is_none() {
                     return;
                 }
                 let (effect, now) = {
@@ -162,7 +162,7 @@ impl History {
                     failure = now;
                 }
                 let Some(effect) = effect else { break };
-                let Some(done) = context.wait(self.perform(mesh, effect, clock.wall_ms())).await
+                let Some(done) = context.wait(self.perform(router, effect, clock.wall_ms())).await
                 else {
                     return;
                 };
@@ -171,15 +171,17 @@ impl History {
         }
     }
 
-    async fn perform(&self, mesh: &ShardRouter, effect: Effect, now_ms: i64) -> Input {
+    async fn perform(&self, router: &ShardRouter, effect: Effect, now_ms: i64) -> Input {
         match effect {
             Effect::Tend(shard) => {
-                Input::Tended { shard, did: self.maintain(mesh, shard, now_ms).await }
+                Input::Tended { shard, did: self.maintain(router, shard, now_ms).await }
             }
             Effect::Store(shard) => {
-                Input::Stored { shard, did: self.store_one_file(mesh, shard, now_ms).await }
+                Input::Stored { shard, did: self.store_one_file(router, shard, now_ms).await }
             }
-            Effect::Sweep(shard) => Input::Swept { shard, unnamed: self.sweep(mesh, shard).await },
+            Effect::Sweep(shard) => {
+                Input::Swept { shard, unnamed: self.sweep(router, shard).await }
+            }
             Effect::Delete { shard, names } => {
                 Input::Deleted { shard, done: self.delete(names).await }
             }
@@ -187,52 +189,53 @@ impl History {
     }
 
     /// Does the most urgent work on a shard. Returns whether there was any.
-    async fn maintain(&self, mesh: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
+    async fn maintain(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
         // Nodes with older versions would stop at such log entries.
-        if !mesh.knows_history() || !mesh.local().has_room_for(0) {
+        if !router.knows_history() || !router.local().has_room_for(0) {
             return false;
         }
-        let given_up = mesh.agreed().state().evicted;
-        if let Some(Some(entry)) = look(mesh, shard, move |state| state.given_up(&given_up)).await {
-            return apply(mesh, shard, &entry, &[]).await;
+        let given_up = router.agreed().state().evicted;
+        if let Some(Some(entry)) = look(router, shard, move |state| state.given_up(&given_up)).await
+        {
+            return apply(router, shard, &entry, &[]).await;
         }
         // Whatever is moved or merged is in the log and in a new file before its old copy is
         // deleted, which takes disk space.
-        if !mesh.local().has_room_for(2 * ENTRY_FILES_BYTES_MAX as u64) {
+        if !router.local().has_room_for(2 * ENTRY_FILES_BYTES_MAX as u64) {
             return false;
         }
-        if self.apply_own_retention(mesh, shard, now_ms).await
-            || self.offload_raw_events(mesh, shard, now_ms).await
-            || self.rewrite_overdue(mesh, shard).await
+        if self.apply_own_retention(router, shard, now_ms).await
+            || self.offload_raw_events(router, shard, now_ms).await
+            || self.rewrite_overdue(router, shard).await
         {
             return true;
         }
         let bytes_max = self.shard_bytes_max;
-        if self.offload_windows(mesh, shard, move |state| state.leaving(bytes_max)).await {
+        if self.offload_windows(router, shard, move |state| state.leaving(bytes_max)).await {
             return true;
         }
         if self.is_due(shard, KEYS, now_ms) {
             // Old windows are moved out first, so that keys only have to be searched once.
-            if self.offload_windows(mesh, shard, ShardState::leaving_for_keys).await {
+            if self.offload_windows(router, shard, ShardState::leaving_for_keys).await {
                 self.recheck_at(shard, KEYS, 0);
                 return true;
             }
-            match look(mesh, shard, ShardState::keys_in_use).await {
+            match look(router, shard, ShardState::keys_in_use).await {
                 Some(Err(first)) => {
                     self.recheck_at(shard, KEYS, 0);
-                    return apply(mesh, shard, &first, &[]).await;
+                    return apply(router, shard, &first, &[]).await;
                 }
                 Some(Ok(Some(in_use))) => {
                     let entry =
                         tokio::task::spawn_blocking(move || in_use.entry()).await.ok().flatten();
                     if let Some(entry) = entry {
-                        return apply(mesh, shard, &entry, &[]).await;
+                        return apply(router, shard, &entry, &[]).await;
                     }
                 }
                 Some(Ok(None)) | None => {}
             }
         }
-        self.is_due(shard, FILES, now_ms) && self.merge_small_files(mesh, shard).await
+        self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard).await
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.
@@ -257,12 +260,12 @@ impl History {
     /// Moves the windows selected by `which` to files. Returns whether any were moved.
     async fn offload_windows(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         which: impl FnOnce(&ShardState) -> Option<LeavingShard> + Send + 'static,
     ) -> bool {
-        let Some(mut leaving) = look(mesh, shard, which).await.flatten() else { return false };
-        for (tenant, record) in mesh
+        let Some(mut leaving) = look(router, shard, which).await.flatten() else { return false };
+        for (tenant, record) in router
             .agreed()
             .state()
             .tenants
@@ -292,7 +295,7 @@ impl History {
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
             written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
         let windows: u64 = files.iter().map(|file| file.windows).sum();
-        let has_left = apply(mesh, shard, &leaving.entry(files), &contents).await;
+        let has_left = apply(router, shard, &leaving.entry(files), &contents).await;
         if has_left {
             tracing::info!(%shard, windows, bytes, "moved windows to a history file");
         }
@@ -300,15 +303,15 @@ impl History {
     }
 
     /// Merges small files into one. Returns whether there were any.
-    async fn merge_small_files(&self, mesh: &ShardRouter, shard: ShardId) -> bool {
-        let found = look(mesh, shard, |state| {
+    async fn merge_small_files(&self, router: &ShardRouter, shard: ShardId) -> bool {
+        let found = look(router, shard, |state| {
             state.mergeable().map(|(number, files)| (state.applied_index(), number, files))
         })
         .await;
         let Some((applied_index, number, kept)) = found.flatten() else { return false };
         let mut open = Vec::with_capacity(kept.len());
         for kept in &kept {
-            match self.read(mesh, kept).await {
+            match self.read(router, kept).await {
                 Ok(file) => open.push(file),
                 Err(error) => {
                     tracing::warn!(%shard, error, "cannot read small history files to merge them; retrying later");
@@ -325,7 +328,7 @@ impl History {
         match merged.await {
             Ok(Ok(Written { bytes, file })) if bytes.len() <= ENTRY_FILES_BYTES_MAX => {
                 let entry = HistoryEntry { number, what: Move::Merge { names, file } };
-                let has_merged = apply(mesh, shard, &entry, &[bytes]).await;
+                let has_merged = apply(router, shard, &entry, &[bytes]).await;
                 if has_merged {
                     self.recheck_at(shard, FILES, 0);
                 }
@@ -343,15 +346,15 @@ impl History {
     /// Returns whether there was one.
     async fn store_one_file(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         now_ms: i64,
     ) -> Result<bool, String> {
         let Some(store) = &self.store else { return Ok(false) };
-        if !mesh.knows_history() || !mesh.local().has_room_for(0) {
+        if !router.knows_history() || !router.local().has_room_for(0) {
             return Ok(false);
         }
-        if let Some(node) = self.users.absent(store, mesh).await? {
+        if let Some(node) = self.users.absent(store, router).await? {
             return Err(format!(
                 "{node} does not see the same store: `lake.url` has to be the same place for all nodes"
             ));
@@ -362,7 +365,7 @@ impl History {
             damaged.retain(|_, next_ms| now_ms < *next_ms);
             damaged.clone()
         };
-        let found = look(mesh, shard, move |state| {
+        let found = look(router, shard, move |state| {
             let files = state
                 .kept_files()
                 .filter(|kept| !damaged.contains_key(&kept.file.name))
@@ -375,7 +378,7 @@ impl History {
         let content = if kept.is_stored() {
             store.fetch(&kept.file).await
         } else {
-            self.whole_content(mesh, &kept).await
+            self.whole_content(router, &kept).await
         };
         let content = match content {
             Err(error) if !kept.is_stored() => {
@@ -396,17 +399,17 @@ impl History {
         }
         let what = Move::Store { name: kept.file.name.clone(), class };
         // If the shard has no majority, that is no fault of the store.
-        Ok(apply(mesh, shard, &HistoryEntry { number, what }, &[]).await)
+        Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
     }
 
-    async fn sweep(&self, mesh: &ShardRouter, shard: ShardId) -> Result<Vec<String>, String> {
+    async fn sweep(&self, router: &ShardRouter, shard: ShardId) -> Result<Vec<String>, String> {
         let Some(store) = &self.store else { return Ok(Vec::new()) };
         if self.users.have_duplicate() {
             return Ok(Vec::new());
         }
         let listed = store.list(shard).await?;
         // Read after the listing, so that files added meanwhile are never deleted.
-        let named = look(mesh, shard, |state| {
+        let named = look(router, shard, |state| {
             state.kept_files().map(|kept| kept.file.name.clone()).collect::<BTreeSet<String>>()
         })
         .await;
@@ -478,16 +481,17 @@ fn class_of(classes: &[(i64, String)], file: &HistoryFile, now_ms: i64) -> Optio
 /// Proposes a log entry that moves history. Returns whether it was applied. A missing majority is
 /// reported elsewhere.
 async fn apply(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     shard: ShardId,
     entry: &HistoryEntry,
     contents: &[Vec<u8>],
 ) -> bool {
-    mesh.local().move_history(shard, entry, contents).await.unwrap_or(false)
+    router.local().move_history(shard, entry, contents).await.unwrap_or(false)
 }
 
-fn led(mesh: &ShardRouter) -> Vec<ShardId> {
-    mesh.status()
+fn led(router: &ShardRouter) -> Vec<ShardId> {
+    router
+        .status()
         .iter()
         .filter(|shard| shard.leads && shard.stopped.is_none())
         .map(|shard| ShardId(shard.shard))
@@ -495,11 +499,11 @@ fn led(mesh: &ShardRouter) -> Vec<ShardId> {
 }
 
 async fn look<T: Send + 'static>(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     shard: ShardId,
     look: impl FnOnce(&ShardState) -> T + Send + 'static,
 ) -> Option<T> {
-    mesh.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
+    router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
 }
 
 impl HistoryReader for History {

@@ -2,19 +2,18 @@
 //! backups and alerts. [`App`] holds them all. `node/api` calls them on behalf of clients;
 //! `node/src/boot.rs` starts and stops them.
 
-mod alert_documents;
 pub mod alerts;
 mod app;
 pub mod audit;
 pub mod backup;
 pub mod clickhouse;
+pub mod documents;
 pub mod ingest;
 pub mod lake;
 pub mod node;
 pub mod panel_metrics;
 pub mod query;
 pub mod replay;
-pub mod replay_documents;
 pub mod request;
 
 use tallymesh_config::{self as config, limits};

@@ -16,8 +16,8 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::dashboard::{DASHBOARDS, question};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::prepared::metric_for;
-use tallymesh_protocol::question::query::{MetricQuery, Period};
+use tallymesh_protocol::query::prepared::metric_for;
+use tallymesh_protocol::query::request::{MetricQuery, Period};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_supervision::Context;
@@ -66,8 +66,8 @@ pub async fn run(app: Arc<App>, mut context: Context) {
 impl PanelMetrics {
     /// Checks once what dashboards show.
     pub async fn run_once(&mut self, app: &App) {
-        let agreed = app.mesh.agreed();
-        if !agreed.settings().keeps_raw() || !app.mesh.knows_replays() {
+        let agreed = app.router.agreed();
+        if !agreed.settings().keeps_raw() || !app.router.knows_replays() {
             return;
         }
         let watched = app.live.watched();
@@ -101,7 +101,7 @@ impl PanelMetrics {
         tenant: &Tenant,
         asked: &MetricQuery,
     ) -> Result<(), Problem> {
-        let (caller, agreed) = (Caller::node(tenant.clone()), app.mesh.agreed());
+        let (caller, agreed) = (Caller::node(tenant.clone()), app.router.agreed());
         let (state, definitions) = (agreed.state(), agreed.definitions_of(tenant));
         if asked.formula.is_some() {
             return Ok(());
@@ -171,17 +171,18 @@ impl PanelMetrics {
         // Record the metric before it is defined. If metrics could not be recorded, their number
         // would not be limited.
         if let Err(why) =
-            app.mesh.change(&caller.author(), MetaCommand::Document(note.clone())).await
+            app.router.change(&caller.author(), MetaCommand::Document(note.clone())).await
         {
             self.rejected.insert(key, self.rounds);
             return Err(Problem::new(ErrorCode::BadParameter, why));
         }
-        if let Err(problem) = define_with_past(&app.mesh, &app.ids, &caller, &definition).await {
+        if let Err(problem) = define_with_past(&app.router, &app.ids, &caller, &definition).await {
             self.rejected.insert(key, self.rounds);
-            if app.mesh.definitions_of(tenant).get(&definition.name).is_none() {
+            if app.router.definitions_of(tenant).get(&definition.name).is_none() {
                 // Allows another attempt on another day.
                 let taken_back = DocumentChange { from: 1, body: None, ..note };
-                let _ = app.mesh.change(&caller.author(), MetaCommand::Document(taken_back)).await;
+                let _ =
+                    app.router.change(&caller.author(), MetaCommand::Document(taken_back)).await;
             }
             return Err(problem);
         }
@@ -194,7 +195,7 @@ impl PanelMetrics {
 fn saved(app: &App, state: &MetaState) -> Vec<(Tenant, MetricQuery)> {
     let all = state.documents.everywhere(DASHBOARDS);
     let mine =
-        all.filter(|(tenant, name, _)| app.mesh.is_on_duty(&format!("kept/{tenant}/{name}")));
+        all.filter(|(tenant, name, _)| app.router.is_on_duty(&format!("kept/{tenant}/{name}")));
     let asked = mine.flat_map(|(tenant, _, document)| {
         questions(&document.newest.body).into_iter().map(|query| (tenant.clone(), query))
     });

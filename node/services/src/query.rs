@@ -32,9 +32,9 @@ pub use tallymesh_cluster::services::queries::Ended;
 use tallymesh_cluster::services::queries::{Query, QueryInfo, QueryKind};
 use tallymesh_protocol::definition::DEFAULT_URL;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::prepared::PreparedQuery;
-use tallymesh_protocol::question::query::MetricQuery;
+use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::MetricQuery;
 use tallymesh_protocol::retention::Retention;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::MetricMark;
@@ -66,7 +66,7 @@ pub struct QueryService {
 }
 
 struct Shared {
-    mesh: ShardRouter,
+    router: ShardRouter,
     clock: Arc<dyn Clock>,
     gates: Gates,
     metrics: Arc<Metrics>,
@@ -83,7 +83,7 @@ impl QueryService {
     pub fn new(
         config: &Config,
         clock: Arc<dyn Clock>,
-        mesh: ShardRouter,
+        router: ShardRouter,
         gates: Gates,
         metrics: Arc<Metrics>,
         ids: Arc<IdGenerator>,
@@ -95,7 +95,7 @@ impl QueryService {
             journeys: journeys::JourneyState::default(),
             timeout: config.query.timeout.duration(),
             url: config.local_url(),
-            mesh,
+            router,
             clock,
             gates,
             metrics,
@@ -115,7 +115,7 @@ impl QueryService {
 
     /// The agreed settings and metric definitions of the cluster.
     pub fn agreed(&self) -> Arc<Agreed> {
-        self.shared.mesh.agreed()
+        self.shared.router.agreed()
     }
 
     pub fn cache(&self) -> &AnswerCache {
@@ -248,7 +248,7 @@ impl QueryService {
         now_ms: i64,
     ) -> Result<Arc<PreparedQuery>, Problem> {
         if let Some(token) = &query.token {
-            write_token::check_origin(&self.shared.mesh, token)?;
+            write_token::check_origin(&self.shared.router, token)?;
         }
         let (agreed, query) = (self.agreed(), caller.narrowed(query)?);
         let definitions = agreed.definitions_of(&caller.tenant);
@@ -310,7 +310,7 @@ impl QueryService {
             kind,
             question,
         };
-        let query = self.shared.mesh.queries().begin(about);
+        let query = self.shared.router.queries().begin(about);
         self.run_as(&query, caller, timeout, work).await
     }
 
@@ -388,7 +388,7 @@ impl QueryService {
         };
         let answer = self.shared.cache.answer(
             question,
-            |ranges| self.shared.mesh.late_changes(ranges, &metrics),
+            |ranges| self.shared.router.late_changes(ranges, &metrics),
             evaluate,
         );
         tokio::time::timeout(self.timeout_of(prepared) + OVERTIME, answer)

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::array::ArrayRef;
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::arrow::ipc::writer::StreamWriter;
 use datafusion::arrow::record_batch::RecordBatch;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tallymesh_protocol::sql::Format;
 
 use crate::functions::sketches::shown;
-use crate::functions::value::{Cells, outer, value};
+use crate::functions::value::{Cells, outer};
 use crate::types::type_name;
 
 /// Largest encoded answer, in bytes.

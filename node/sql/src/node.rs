@@ -10,9 +10,9 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde::Serialize;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::wire::decode_answers;
-use tallymesh_protocol::sql::{COUNT, Count, FIND, Find, Found, READ, Read};
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::sql::{COUNT, Count, FIND, Find, Found, READ, Read};
+use tallymesh_protocol::query::wire::decode_answers;
 use tokio::net::UnixStream;
 
 /// Flow control: bytes in flight per request, and for all of them together.

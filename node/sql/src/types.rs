@@ -1,6 +1,6 @@
 //! Types of columns that Arrow does not have: JSON, and the sketches of windows.
 
-use datafusion::arrow::datatypes::{Field, Fields, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, Fields, TimeUnit};
 
 /// Marks a text column that contains JSON.
 pub const JSON: &str = "tallymesh.json";

@@ -109,7 +109,7 @@ async fn a_restored_node_answers_the_same_counts_nothing_twice_and_touches_nothi
     assert!(
         restored.is_silent
             && restored.events == 40_000
-            && restored.cluster_id != node.node().app().mesh.cluster_id()
+            && restored.cluster_id != node.node().app().router.cluster_id()
     );
     send(&node, 40_000, 40_010).await;
     node.stop().await;

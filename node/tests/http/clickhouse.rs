@@ -160,7 +160,7 @@ async fn clickhouse_has_what_the_node_answers_through_late_events_outages_and_de
     })
     .await;
     assert_eq!(
-        node.metric("tallymesh_clickhouse_repaired_total").await,
+        node.metric("tallymesh_clickhouse_repaired_hours_total").await,
         0.0,
         "nothing was lost there"
     );
@@ -174,7 +174,7 @@ async fn clickhouse_has_what_the_node_answers_through_late_events_outages_and_de
         server.run(mistake).await.expect("it is done");
     }
     until_equal(&node, &server, "after a deletion").await;
-    node.until("tallymesh_clickhouse_repaired_total", |repaired| repaired > 0.0).await;
+    node.until("tallymesh_clickhouse_repaired_hours_total", |repaired| repaired > 0.0).await;
 
     // And the table that is read before any rows are written.
     server.run("DROP TABLE analytics.tallymesh_writes SYNC").await.expect("it is done");

@@ -12,7 +12,7 @@ use tallymesh_node::ingest::{Ack, IngestRequest, decode::Encoding};
 use tallymesh_node::live::{Kind, Message, Watcher};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::event::body::BodyFormat;
-use tallymesh_protocol::question::query::{MetricQuery, Period};
+use tallymesh_protocol::query::request::{MetricQuery, Period};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::harness::{Answer, TestNode, answer, in_time};
@@ -70,7 +70,7 @@ async fn nothing_of_a_tenant_comes_out_to_another() {
         .await
         .expect_err("there is no such tenant yet");
     assert!(refused.status == 403 && refused.detail.contains("`other`"), "{refused:?}");
-    app.mesh.add_tenant(&Author::default(), other.tenant.clone()).await.expect("added");
+    app.router.add_tenant(&Author::default(), other.tenant.clone()).await.expect("added");
     let (mut live, mut live_other) = (watch(&node, &one), watch(&node, &other));
     let mut tail_other = app.tail.watch(other.tenant.clone()).expect("a place");
     assert_eq!(told(&in_time("a snapshot", live_other.next()).await), (Kind::Snapshot, 0.into()));

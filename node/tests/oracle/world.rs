@@ -60,7 +60,7 @@ pub async fn settle(node: &TestNode, clock: &TestClock, horizon: i64) {
             clock.advance(6);
             tokio::time::sleep(std::time::Duration::from_millis(6)).await;
             let open: u64 =
-                node.node().app().mesh.status().iter().map(|shard| shard.open_rows).sum();
+                node.node().app().router.status().iter().map(|shard| shard.open_rows).sum();
             if open == 0 {
                 return;
             }
@@ -153,7 +153,7 @@ impl World {
                         .node
                         .node()
                         .app()
-                        .mesh
+                        .router
                         .status()
                         .iter()
                         .any(|shard| shard.snapshot_index > 0);
@@ -162,7 +162,7 @@ impl World {
                 _ => {}
             }
             self.from_blocks |=
-                self.node.node().app().mesh.status().iter().any(|shard| shard.blocks > 0);
+                self.node.node().app().router.status().iter().any(|shard| shard.blocks > 0);
             for _ in 0..1 + self.random.below(4) {
                 self.ask().await?;
             }

@@ -102,7 +102,7 @@ impl Blocks {
         }
         for (at, source) in sources.iter().enumerate().filter(|(at, _)| !is_in_block[*at]) {
             if source.run.is_of(from_ms, to_ms) {
-                if source.is_settled {
+                if source.is_final {
                     days.entry(day_of(&source.run))
                         .or_default()
                         .single

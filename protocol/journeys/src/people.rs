@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use hashbrown::HashMap;
 
 use crate::run::{
-    Lane, Link, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, part_of, since_begin,
+    DecodedPart, Link, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, part_of, since_begin,
 };
 use crate::{Row, Stop};
 use joined::Joined;
@@ -55,7 +55,7 @@ pub struct Source {
     pub meanings: Arc<[Meaning]>,
     /// The run will not be merged with newer ones any more, so it may become part of a
     /// [block](crate::Blocks).
-    pub is_settled: bool,
+    pub is_final: bool,
     /// Identifies the run to other nodes; 0 if it has no identity.
     pub number: u64,
     /// The runs that a [block](crate::Blocks) was merged from; none for other runs.
@@ -144,7 +144,7 @@ struct Desk {
     staged: Vec<(u64, Key)>,
     placed: Vec<(u64, Key)>,
     ends: Vec<u32>,
-    lanes: Vec<Lane>,
+    decoded: Vec<DecodedPart>,
     keys: Vec<Key>,
     seen: Seen,
 }
@@ -315,14 +315,14 @@ impl People {
     /// Passes the events of each person of a part to `see`. Returns false if `see` did.
     fn part(&self, part: usize, desk: &mut Desk, mut see: impl FnMut(Packed<'_>) -> bool) -> bool {
         self.gather(part, desk);
-        let Desk { staged, placed, lanes, keys, seen, .. } = desk;
+        let Desk { staged, placed, decoded, keys, seen, .. } = desk;
         let mut placed = &placed[..staged.len()];
-        lanes.resize_with(self.large, Lane::default);
-        for (lane, Chosen { run, kinds, .. }) in lanes.iter_mut().zip(&self.sources) {
-            lane.read(run, part, self.keys_of(kinds));
+        decoded.resize_with(self.large, DecodedPart::default);
+        for (own, Chosen { run, kinds, .. }) in decoded.iter_mut().zip(&self.sources) {
+            own.read(run, part, self.keys_of(kinds));
         }
         let (joined, from_ms) = (self.joined.ids_of(part), from_begin(self.from));
-        let mut upcoming = lanes.iter().map(Lane::person).fold(NOBODY, u64::min);
+        let mut upcoming = decoded.iter().map(DecodedPart::person).fold(NOBODY, u64::min);
         loop {
             let person = placed.first().map_or(upcoming, |(person, _)| upcoming.min(*person));
             if person == NOBODY {
@@ -331,15 +331,15 @@ impl People {
             keys.clear();
             upcoming = NOBODY;
             let is_linked = !joined.is_empty() && joined.binary_search(&person).is_ok();
-            for lane in lanes.iter_mut() {
-                while lane.person() == person {
-                    if is_linked && lane.is_unnamed() {
-                        lane.skip();
+            for own in decoded.iter_mut() {
+                while own.person() == person {
+                    if is_linked && own.is_unnamed() {
+                        own.skip();
                     } else {
-                        lane.take(keys);
+                        own.take(keys);
                     }
                 }
-                upcoming = upcoming.min(lane.person());
+                upcoming = upcoming.min(own.person());
             }
             while let [(next, key), rest @ ..] = placed
                 && *next == person

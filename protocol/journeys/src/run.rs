@@ -10,8 +10,7 @@ mod wire;
 use std::sync::Arc;
 
 pub use build::RunBuilder;
-pub(crate) use cursor::{Cursor, Lane, NOBODY};
-
+pub(crate) use cursor::{Cursor, DecodedPart, NOBODY};
 
 /// Bits of a hash that identify a person. Among ten million people, no two are expected to share
 /// them.
@@ -76,7 +75,7 @@ struct KeptLink {
 /// it is the first of its person.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Run {
-    /// Where each part ends: among people, rows and links.
+    /// For each part, the index at which it ends in `people`, `rows` and `links`.
     ends: Vec<[u32; 3]>,
     people: Vec<u8>,
     rows: Vec<u8>,

@@ -8,8 +8,8 @@ pub(super) mod unusual;
 use std::fmt;
 
 use super::Terms;
-use crate::question::query::formula::Figure;
-use crate::question::query::{Aggregate, MetricQuery};
+use crate::query::request::formula::Figure;
+use crate::query::request::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, HOUR_MS};
 
 const WEEK_MS: i64 = 7 * DAY_MS;

@@ -9,7 +9,7 @@ use super::watched::funnel::Followed;
 use super::watched::{Asked, Watched, five_minutes, one_or_several};
 use super::{Terms, bad};
 use crate::error::Problem;
-use crate::question::query::{Aggregate, MetricQuery};
+use crate::query::request::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, MINUTE_MS};
 
 /// Limit for `over`, `for` and `keep`, because that much data is read for every minute.

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use super::Group;
 use crate::error::{ErrorCode, Problem};
-use crate::question::query::Zone;
+use crate::query::request::Zone;
 
 /// Stands for every rule.
 pub const EVERY_RULE: &str = "*";

@@ -10,7 +10,7 @@ use super::bad;
 use super::condition::Condition;
 use super::span::Span;
 use crate::error::Problem;
-use crate::question::query::{Aggregate, MetricQuery, Period, QueryParams};
+use crate::query::request::{Aggregate, MetricQuery, Period, QueryParams};
 use funnel::Followed;
 
 /// Longest expression of a rule, in bytes. Messages contain it.

@@ -9,7 +9,7 @@ pub const FORMAT_NUMBERED: u16 = 3;
 pub const FORMAT_SETTINGS: u16 = 4;
 /// 5: batches with weights, keyed identity hashes, and ids that contain routing bits. Builds that
 /// only read older formats cannot join a cluster that uses them.
-pub const FORMAT_SETTLED: u16 = 5;
+pub const FORMAT_WEIGHTS: u16 = 5;
 /// 6: windows can be moved to history files. Only proposed if the builds of all members know it.
 pub const FORMAT_HISTORY: u16 = 6;
 /// 7: no new entries for shards, but a cluster can have API keys, limits of tenants and an audit

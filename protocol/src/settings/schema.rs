@@ -17,7 +17,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Number, Value};
 
-use crate::event::parse::property::Type;
+use crate::event::parse::Type;
 
 /// A version such as `1.2.0`. A new major version may break compatibility, a new minor version only
 /// adds to the schema. 0.0.0 stands for no version yet.
@@ -136,7 +136,7 @@ pub struct Rule {
 mod one_or_many {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use crate::event::parse::property::Type;
+    use crate::event::parse::Type;
 
     #[derive(Deserialize)]
     #[serde(untagged)]

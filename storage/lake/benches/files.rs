@@ -18,7 +18,7 @@ use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::parse::parse_event;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
-use tallymesh_protocol::question::events::TextsRead;
+use tallymesh_protocol::query::events::TextsRead;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::HOUR_MS;

@@ -20,9 +20,9 @@ use tallymesh_protocol::event::batch::ShardBatch;
 use tallymesh_protocol::hash::{ShardId, event_hash, key_hash, text_hash};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};

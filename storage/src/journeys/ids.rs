@@ -3,7 +3,7 @@
 use tallymesh_journeys::person_of;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
-use tallymesh_protocol::question::journeys::Kind;
+use tallymesh_protocol::query::journeys::Kind;
 
 /// What programs print where an id is missing. Taken as ids, they would make one person of
 /// strangers.

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use hashbrown::HashMap;
 use tallymesh_journeys::RUN_KINDS_MAX;
 use tallymesh_protocol::key::encode_dimension;
-use tallymesh_protocol::question::journeys::KindSaid;
+use tallymesh_protocol::query::journeys::KindSaid;
 
 /// Limit of the texts of all kinds of one table, in bytes.
 const BYTES_MAX: usize = 32 << 20;

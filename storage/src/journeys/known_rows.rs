@@ -15,8 +15,8 @@ use tallymesh_journeys::{Meaning, Run, RunBuilder, Source, person_of};
 use tallymesh_protocol::event::raw::RawText;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
-use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, Place, TextsRead};
-use tallymesh_protocol::question::journeys::{FoundRows, Kind, Meant, RowsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, Place, TextsRead};
+use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, RowsAsked};
 
 use super::ids::{self, Id, Placeholders};
 use super::kinds::Kinds;
@@ -225,20 +225,20 @@ impl KnownRows {
 
         let Meant { meanings, groups, is_cut } = asked.meant(self.kinds.all(), &self.properties);
         let meanings: Arc<[Meaning]> = meanings.into();
-        let source = |known: &Known, is_settled| {
+        let source = |known: &Known, is_final| {
             let Known { run, number, .. } = known;
             Source {
                 run: run.clone(),
                 meanings: meanings.clone(),
-                is_settled,
+                is_final,
                 number: *number,
                 members: Vec::new(),
             }
         };
         // Also runs outside the range: a block of several runs is only valid while all of them
         // exist.
-        let settled = self.settled();
-        let runs = self.runs.iter().map(|(first, known)| source(known, *first < settled));
+        let final_before = self.final_before();
+        let runs = self.runs.iter().map(|(first, known)| source(known, *first < final_before));
         let kept = runs
             .chain(self.files.values().map(|known| source(known, true)))
             .filter(|source| !source.run.is_empty())
@@ -258,7 +258,7 @@ impl KnownRows {
 
     /// Runs that start before this number are final: [`Self::join_small`] leaves them alone,
     /// because they or a later one are too large to be joined.
-    fn settled(&self) -> u64 {
+    fn final_before(&self) -> u64 {
         let is_large = |known: &Known| known.run.rows() > RUN_ROWS / 3 * 2;
         self.runs.iter().rfind(|(_, known)| is_large(known)).map_or(0, |(_, known)| known.end)
     }

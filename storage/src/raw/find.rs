@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::question::events::{
+use tallymesh_protocol::query::events::{
     EventMatcher, EventRecord, EventsAsked, FoundEvent, FoundEvents, PAGE_BYTES_MAX,
     SCAN_BYTES_MAX, TextsRead,
 };

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::question::events::EventsAsked;
+use tallymesh_protocol::query::events::EventsAsked;
 use tallymesh_protocol::retention::{FOREVER, OwnRetention};
 use tallymesh_protocol::time::HOUR_MS;
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tallymesh_protocol::event::batch::{ArchivedShardBatch, check_but_keys, raw_section};
 use tallymesh_protocol::event::raw::{RawRow, RawSection, RawText};
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::question::events::TextsRead;
+use tallymesh_protocol::query::events::TextsRead;
 
 use super::RawEvent;
 use crate::windows::ScanStopped;

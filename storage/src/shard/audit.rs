@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::rfc3339;
 
 pub use in_memory::InMemory;

@@ -10,7 +10,7 @@ use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::{MetricDefinition, ready_made};
 use tallymesh_protocol::hash::DEFAULT_TENANT;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
-use tallymesh_protocol::question::events::EventsAsked;
+use tallymesh_protocol::query::events::EventsAsked;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::query::{MetricSelector, ShardQuery, TimeRange};
+use tallymesh_protocol::query::request::{MetricSelector, ShardQuery, TimeRange};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 /// Number of pairs of metric and day that are tracked. Further changes count for all metrics of

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::history::{HistoryEntry, Move, OfMetric};
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::question::query::{MetricSelector, ScanPlan, ShardQuery};
+use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery};
 use tallymesh_protocol::retention::{OwnRetention, Times};
 use tallymesh_protocol::time::Grain;
 

@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::question::query::{ScanPlan, Slice};
+use tallymesh_protocol::query::request::{ScanPlan, Slice};
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 
 use super::ShardState;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::IdentityKeys;
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::answer::{OtherEvents, PartialAnswer};
-use tallymesh_protocol::question::query::{ScanPlan, ShardQuery, Slice};
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
+use tallymesh_protocol::query::request::{ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::time::Grain;
 
 use super::ShardState;
@@ -24,7 +24,7 @@ use ad_hoc::EventsRead;
 use select::{Judged, judge, select, told_apart};
 
 /// A query with references to everything that it reads. The shard can go on meanwhile.
-pub struct PreparedQuery {
+pub struct PinnedQuery {
     view: WindowView,
     /// The history files to read, and how their keys are selected. The shard may no longer know
     /// these keys.
@@ -76,12 +76,12 @@ const UNJUDGED: u32 = 1;
 
 impl ShardState {
     /// Selects the keys and pins the windows that a query reads.
-    pub fn prepare(&self, query: &ShardQuery) -> PreparedQuery {
+    pub fn prepare(&self, query: &ShardQuery) -> PinnedQuery {
         let selection = select(&self.keys, query);
         let (events, nothing) = (self.events_of(query).map(Box::new), ScanPlan::default());
         let plan = if events.is_some() { &nothing } else { &query.plan };
         let history = self.windows.view_history(Some(&query.tenant), &plan.slices);
-        PreparedQuery {
+        PinnedQuery {
             view: self.windows.view(plan, selection.keys),
             asked: (!history.is_empty())
                 .then(|| ShardQuery { plan: ScanPlan::default(), ..query.clone() }),
@@ -125,7 +125,7 @@ impl ShardState {
         self.windows.view(&ScanPlan { slices, buckets: 1 }, KeyGroups::pairs(groups))
     }
 
-    /// [`Self::prepare`] and [`PreparedQuery::run`] in one call.
+    /// [`Self::prepare`] and [`PinnedQuery::run`] in one call.
     ///
     /// # Errors
     /// The answer has more cells than the query allows.
@@ -169,7 +169,7 @@ impl Groups {
 /// Stands for no group.
 const NONE: u32 = u32::MAX;
 
-impl PreparedQuery {
+impl PinnedQuery {
     /// Opens the history files that are needed, and returns those that are not on this machine.
     /// They have to be fetched, and the query prepared again.
     pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {

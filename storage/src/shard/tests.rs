@@ -21,7 +21,7 @@ use tallymesh_protocol::command::{encode_batches, encode_configure, encode_reque
 use tallymesh_protocol::event::batch::{BatchError, ShardBatch};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::shard_settings::ShardSettings;

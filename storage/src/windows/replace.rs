@@ -33,8 +33,8 @@ impl WindowStore {
         blocks.map(|stored| stored.block.bytes().len() as u64).sum()
     }
 
-    /// Removes the windows and open rows of some keys and days, and collects the hours that had
-    /// any.
+    /// Removes the windows and open rows of some keys and days, and collects the hours in which
+    /// something was removed.
     pub fn take_out(
         &mut self,
         is_gone: &dyn Fn(u32) -> bool,

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tallymesh_protocol::aggregate::{Accumulator, Distinct, Extra, Wants};
-use tallymesh_protocol::question::answer::{Cell, StepCounts};
-use tallymesh_protocol::question::query::{ScanPlan, Slice};
+use tallymesh_protocol::query::answer::{Cell, StepCounts};
+use tallymesh_protocol::query::request::{ScanPlan, Slice};
 use tallymesh_protocol::time::{Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 

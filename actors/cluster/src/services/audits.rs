@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tallymesh_protocol::question::audit::{AuditProgress, NodeAudit};
+use tallymesh_protocol::query::audit::{AuditProgress, NodeAudit};
 use tokio::sync::Notify;
 
 /// An audit that runs on all nodes.

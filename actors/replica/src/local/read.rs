@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::query::{MetricSelector, ShardQuery};
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::raw::OpenRaw;
@@ -39,7 +39,7 @@ pub const QUERIES_PER_THREAD: usize = 2;
 
 /// The answers of all shards that were queried.
 #[derive(Debug)]
-pub struct Gathered {
+pub struct ShardAnswers {
     pub answers: Vec<(ShardId, ShardAnswer)>,
     /// Age of the oldest state that was read.
     pub freshness: Duration,
@@ -166,7 +166,7 @@ impl LocalShards {
         timeout: Duration,
         as_follower: bool,
         answered: Arc<AtomicU32>,
-    ) -> Gathered {
+    ) -> ShardAnswers {
         let (inner, clock) = (&self.inner, self.options().clock.clone());
         let began = clock.monotonic();
         let until = Instant::now() + timeout;
@@ -246,7 +246,7 @@ impl LocalShards {
         }
         answers.sort_by_key(|(shard, _)| *shard);
         let freshness = clock.monotonic().saturating_sub(oldest.unwrap_or(began));
-        Gathered { answers, freshness }
+        ShardAnswers { answers, freshness }
     }
 
     /// Waits until the shard's state includes every write that was acknowledged before the call.

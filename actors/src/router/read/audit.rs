@@ -14,7 +14,7 @@ use tallymesh_cluster::replicas::compare::Verdict;
 use tallymesh_cluster::services::audits::{AuditOrder, AuditQueue, AuditState};
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::audit::{Difference, Layer, LayerAudit, add_layer};
+use tallymesh_protocol::query::audit::{Difference, Layer, LayerAudit, add_layer};
 use tallymesh_storage::shard::audit::CopyAudit;
 
 use super::super::ShardRouter;

@@ -8,7 +8,7 @@ use tallymesh_cluster::Cluster;
 use tallymesh_cluster::messages::{self, Ask};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::events::{EventsAsked, FoundEvents};
+use tallymesh_protocol::query::events::{EventsAsked, FoundEvents};
 use tallymesh_replica::local::unavailable;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::KeptFile;

@@ -11,7 +11,7 @@ use tallymesh_cluster::Cluster;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::journeys::{
+use tallymesh_protocol::query::journeys::{
     FoundRows, Gathering, ROW_BYTES, RowsAsked, TheirRuns, decode_rows,
 };
 use tallymesh_protocol::time::MINUTE_MS;

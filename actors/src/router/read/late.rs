@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::query::TimeRange;
+use tallymesh_protocol::query::request::TimeRange;
 use tallymesh_replica::local::replicas::Slot;
 use tallymesh_replica::raft::ReplicaRuntime;
 use tallymesh_storage::shard::changes::Changes;

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use tallymesh_cluster::Route;
 use tallymesh_protocol::command::{encode_batches, encode_configure};
-use tallymesh_protocol::question::audit::{Difference, Layer};
+use tallymesh_protocol::query::audit::{Difference, Layer};
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::RealDisk;
 use tallymesh_storage::shard::{ShardOptions, ShardState};

@@ -7,7 +7,7 @@ use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::settings::SettingsChange;
 use tallymesh_cluster::{Cluster, ClusterOptions, Route};
-use tallymesh_protocol::question::query::TimeRange;
+use tallymesh_protocol::query::request::TimeRange;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::{RealDisk, SimDisk};

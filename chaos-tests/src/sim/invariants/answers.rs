@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::query::{MetricSelector, ShardQuery};
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_replica::raft::CommandOutcome;
 use tallymesh_replica::raft::runtime::StateChange;
 
@@ -59,7 +59,7 @@ pub fn check(
             figures.max = figures.max.max(value);
         }
     }
-    let of_cell = |cell: &tallymesh_protocol::question::answer::Cell| {
+    let of_cell = |cell: &tallymesh_protocol::query::answer::Cell| {
         let v = &cell.values;
         (
             cell.bucket,

@@ -2,7 +2,7 @@
 //! write that the token names.
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::answer::PartialAnswer;
+use tallymesh_protocol::query::answer::PartialAnswer;
 
 pub fn check(
     node: u64,

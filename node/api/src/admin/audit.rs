@@ -8,10 +8,10 @@ use axum::http::Uri;
 use serde::Serialize;
 use tallymesh_cluster::services::audits::{AuditOrder, AuditState};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::audit::{
+use tallymesh_protocol::query::audit::{
     Difference, Differences, Layer, LayerAudit, NodeAudit, add_layer,
 };
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::time::{Grain, rfc3339};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -180,8 +180,8 @@ fn progress_of(state: &AuditState, run: u64) -> Option<(u64, u64)> {
 }
 
 async fn shown(app: &App) -> Json<Audit> {
-    let mut nodes: Vec<(String, Option<AuditState>)> = app.mesh.audits_elsewhere().await;
-    nodes.push((app.node_name(), Some(app.mesh.audits().state())));
+    let mut nodes: Vec<(String, Option<AuditState>)> = app.router.audits_elsewhere().await;
+    nodes.push((app.node_name(), Some(app.router.audits().state())));
     Json(combined(nodes, app.config.audit.every.as_ms()))
 }
 
@@ -205,7 +205,7 @@ async fn get_audit(State(app): State<AppState>) -> Json<Audit> {
 async fn begin_audit(State(app): State<AppState>, uri: Uri) -> Result<Json<Audit>, HttpProblem> {
     let pairs = query_pairs(&uri)?;
     check_names(&pairs, AUDIT_PARAMETERS)?;
-    app.mesh.begin_audit(order(pairs, app.now_ms())?).await;
+    app.router.begin_audit(order(pairs, app.now_ms())?).await;
     Ok(shown(&app).await)
 }
 
@@ -214,7 +214,7 @@ async fn begin_audit(State(app): State<AppState>, uri: Uri) -> Result<Json<Audit
     responses((status = 200, description = "The result of the previous audit.", body = Audit), PageProblems))]
 async fn cancel_audit(State(app): State<AppState>) -> Json<Audit> {
     if let Some(running) = shown(&app).await.0.running {
-        app.mesh.cancel_audit(running.run).await;
+        app.router.cancel_audit(running.run).await;
     }
     shown(&app).await
 }
@@ -242,7 +242,7 @@ fn order(mut pairs: Vec<(String, String)>, now_ms: i64) -> Result<AuditOrder, Pr
 /// For `/health`: a message if the last audit of this node found differences, and whether these
 /// affect answers.
 pub(super) fn trouble(app: &App) -> Option<(String, bool)> {
-    let last = app.mesh.audits().state().last?;
+    let last = app.router.audits().state().last?;
     let layer = last.differences.first()?;
     let (layer_name, when) = (layer.as_str(), rfc3339(last.run as i64));
     let told = format!(
@@ -252,7 +252,7 @@ pub(super) fn trouble(app: &App) -> Option<(String, bool)> {
 }
 
 pub(super) fn expose(app: &App, out: &mut Exposition) {
-    let Some(last) = app.mesh.audits().state().last else { return };
+    let Some(last) = app.router.audits().state().last else { return };
     let help = "1 if the last audit of this node compared everything and found no differences.";
     out.single("tallymesh_audit_agrees", Kind::Gauge, help, f64::from(u8::from(last.agrees())));
     let differences = "tallymesh_audit_differences";

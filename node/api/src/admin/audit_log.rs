@@ -69,7 +69,7 @@ async fn get_log(State(app): State<AppState>, uri: Uri) -> Result<Response, Http
                 .into());
         }
     };
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let log = &agreed.state().audit;
     let first = log.total - log.entries.len() as u64 + 1;
     if is_lines {

@@ -114,8 +114,8 @@ struct Changed {
 #[utoipa::path(get, path = "/v1/catalogue", operation_id = "get_metrics", tag = "catalogue",
     responses((status = 200, description = "All metrics.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let events = app.mesh.event_names(&caller.tenant).await;
-    let agreed = app.mesh.agreed();
+    let events = app.router.event_names(&caller.tenant).await;
+    let agreed = app.router.agreed();
     let (state, tenant) = (agreed.state(), caller.tenant.as_str());
     let definitions = agreed.definitions_of(&caller.tenant);
     let defined = definitions.iter().map(|compiled| compiled.definition.clone());
@@ -205,7 +205,7 @@ async fn describe(
 }
 
 async fn save(app: &App, caller: &Caller, name: String, words: &Words) -> Result<(), Problem> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let there = agreed
         .state()
         .documents
@@ -228,11 +228,11 @@ async fn save(app: &App, caller: &Caller, name: String, words: &Words) -> Result
         by,
         at_ms,
     };
-    app.mesh
+    app.router
         .change(&author, MetaCommand::Document(change))
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
-    app.mesh
+    app.router
         .has_heard(|state| {
             state
                 .documents

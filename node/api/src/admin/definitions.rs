@@ -35,7 +35,7 @@ struct Definitions {
 }
 
 fn current(app: &App, caller: &Caller) -> Definitions {
-    let set = app.mesh.definitions_of(&caller.tenant);
+    let set = app.router.definitions_of(&caller.tenant);
     Definitions {
         version: set.version(),
         definitions: set.iter().map(|compiled| compiled.definition.clone()).collect(),
@@ -47,8 +47,10 @@ async fn change(
     caller: &Caller,
     wanted: Definitions,
 ) -> Result<Json<Definitions>, HttpProblem> {
-    let defined =
-        app.mesh.define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions).await;
+    let defined = app
+        .router
+        .define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions)
+        .await;
     defined.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     Ok(Json(current(app, caller)))
 }
@@ -87,7 +89,7 @@ async fn replace(
     let refused = |why: String| Problem::new(ErrorCode::BadParameter, why);
     DefinitionSet::compile(wanted.version, wanted.definitions.clone())
         .map_err(|error| refused(error.to_string()))?;
-    app.mesh.can_define(&caller.tenant, &wanted.definitions).await.map_err(refused)?;
+    app.router.can_define(&caller.tenant, &wanted.definitions).await.map_err(refused)?;
     Ok(Json(current(&app, &caller)))
 }
 

@@ -11,8 +11,8 @@ use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::IDENTITY_BYTES_MAX;
 use tallymesh_protocol::log_format::FORMAT_TAKEN;
-use tallymesh_protocol::question::events::{EventsAsked, Place};
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::events::{EventsAsked, Place};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use utoipa::ToSchema;
@@ -24,8 +24,8 @@ use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::Caller;
 use crate::metrics::{Exposition, Kind};
 use crate::replay::deletion::{ByDay, Plan, plan};
-use crate::replay::order::{self, EventDeletion, ForgottenPerson, Order, Stage};
-use crate::replay::unreadable_files::{self, FileWait};
+use crate::replay::order::{self, EventDeletion, FileWait, ForgottenPerson, Order, Stage};
+use crate::replay::unreadable_files;
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
@@ -276,7 +276,7 @@ fn which(app: &App, caller: &Caller, asked: &Asked) -> Result<(EventsAsked, Stri
 }
 
 fn all_can(app: &App) -> Result<(), Problem> {
-    if app.mesh.agreed().state().all_read(FORMAT_TAKEN) {
+    if app.router.agreed().state().all_read(FORMAT_TAKEN) {
         return Ok(());
     }
     let detail = "some nodes of the cluster are of an older version, which cannot do this: upgrade them first";
@@ -291,9 +291,9 @@ fn running(
     name: &str,
     is_same: impl Fn(&EventDeletion) -> bool,
 ) -> Option<Deletion> {
-    let order = order::find(app.mesh.agreed().state(), &caller.tenant, name)?;
+    let order = order::find(app.router.agreed().state(), &caller.tenant, name)?;
     (order.is_running() && order.back.as_ref().is_some_and(is_same))
-        .then(|| Deletion::of(&order, app.mesh.shards()))?
+        .then(|| Deletion::of(&order, app.router.shards()))?
 }
 
 /// The order for all nodes. Its definition has the name of the deletion, and the events that have
@@ -309,7 +309,7 @@ fn order_of(
 ) -> Order {
     Order {
         number: app.ids.next() as u64,
-        definitions_version: app.mesh.definitions_of(&caller.tenant).version(),
+        definitions_version: app.router.definitions_of(&caller.tenant).version(),
         definition: MetricDefinition {
             name,
             event: names,
@@ -333,7 +333,7 @@ fn order_of(
 }
 
 fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
-    Deletion::of(order, app.mesh.shards())
+    Deletion::of(order, app.router.shards())
         .ok_or_else(|| Problem::new(ErrorCode::Internal, "it takes nothing back"))
 }
 
@@ -352,7 +352,7 @@ async fn delete(
 ) -> Result<Json<Deletion>, HttpProblem> {
     let asked: Asked = json_body(body).await?;
     let (which, name) = which(&app, &caller, &asked)?;
-    if !app.mesh.agreed().settings().keeps_raw() {
+    if !app.router.agreed().settings().keeps_raw() {
         return Err(bad(
             "event",
             "raw events are not stored (`retention.raw`), so their counts cannot be corrected",
@@ -366,10 +366,10 @@ async fn delete(
         return Ok(Json(same));
     }
     let Plan { by_day: all, back, days, names, to_read } =
-        plan(&app.mesh, &caller.tenant, which).await?;
+        plan(&app.router, &caller.tenant, which).await?;
     let order = order_of(&app, &caller, name, names, days, to_read, back);
     if !asked.dry_run {
-        order::begin(&app.mesh, &caller.author(), &caller.tenant, &order)
+        order::begin(&app.router, &caller.author(), &caller.tenant, &order)
             .await
             .map_err(|why| bad("event", why))?;
     }
@@ -382,10 +382,10 @@ async fn delete(
 #[utoipa::path(get, path = "/v1/events/deletions", operation_id = "list_deletions", tag = "ingest",
     responses((status = 200, description = "Deletions and their progress, newest first.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let mut orders = order::all(app.mesh.agreed().state(), &caller.tenant);
+    let mut orders = order::all(app.router.agreed().state(), &caller.tenant);
     orders.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
     Json(List {
-        data: orders.iter().filter_map(|order| Deletion::of(order, app.mesh.shards())).collect(),
+        data: orders.iter().filter_map(|order| Deletion::of(order, app.router.shards())).collect(),
     })
 }
 
@@ -430,7 +430,7 @@ async fn give_up(
     body: Body,
 ) -> Result<Json<LostFileGivenUp>, HttpProblem> {
     let LostFile { file } = json_body(body).await?;
-    let go_on = unreadable_files::give_up(&app.mesh, &caller.author(), &file)
+    let go_on = unreadable_files::give_up(&app.router, &caller.author(), &file)
         .await
         .map_err(|why| bad("file", why))?;
     if go_on == 0 {
@@ -443,7 +443,7 @@ async fn give_up(
 }
 
 pub(super) fn expose(app: &App, out: &mut Exposition) {
-    let waiting = unreadable_files::warnings(app.mesh.agreed().state()).len() as f64;
+    let waiting = unreadable_files::warnings(app.router.agreed().state()).len() as f64;
     out.single(
         "tallymesh_replays_waiting",
         Kind::Gauge,
@@ -464,7 +464,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
     }
     all_can(app)?;
     let gone = || Problem::new(ErrorCode::Forbidden, "this tenant no longer exists");
-    let identities = app.mesh.agreed().identities(&caller.tenant).ok_or_else(gone)?;
+    let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;
     let people: Vec<ForgottenPerson> =
         users.iter().map(|user| ForgottenPerson::new(user, &identities)).collect();
     for user in users {
@@ -500,7 +500,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
     // No windows are recomputed, but an order needs a day.
     let days = vec![Days { from_ms: today_ms, to_ms: today_ms + DAY_MS }];
     let order = order_of(app, caller, name, Vec::new(), days, 0, back);
-    order::begin(&app.mesh, &caller.author(), &caller.tenant, &order)
+    order::begin(&app.router, &caller.author(), &caller.tenant, &order)
         .await
         .map_err(|why| bad("users", why))?;
     told(app, &order)

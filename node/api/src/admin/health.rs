@@ -127,13 +127,13 @@ fn stopped(shards: &[ShardStatus]) -> Vec<String> {
 
 impl Health {
     fn of(app: &App) -> Self {
-        let shards = app.mesh.status();
-        let lost = app.mesh.without_leader();
+        let shards = app.router.status();
+        let lost = app.router.without_leader();
         let leading = shards.len().saturating_sub(lost.len());
-        let can_write = app.mesh.can_write();
+        let can_write = app.router.can_write();
         let mut reasons: Vec<String> = can_write.clone().err().into_iter().collect();
         // If the log has failed, that is reported already, and all shards stopped because of it.
-        if app.mesh.local().log_works().is_ok() {
+        if app.router.local().log_works().is_ok() {
             reasons.extend(stopped(&shards));
         }
         let orphans: Vec<u16> = lost
@@ -149,7 +149,7 @@ impl Health {
             ));
         }
         reasons.extend(unequal(app));
-        reasons.extend(app.mesh.troubles());
+        reasons.extend(app.router.troubles());
         if app.space.is_read_only() {
             reasons.push(format!(
                 "the disk is nearly full ({} bytes free): writes are refused",
@@ -185,10 +185,10 @@ impl Health {
                 .chain(of_history(app))
                 .chain(visitors)
                 .chain(app.backups.warning())
-                .chain(unreadable_files::warnings(app.mesh.agreed().state()))
+                .chain(unreadable_files::warnings(app.router.agreed().state()))
                 .chain(over_budget(app))
                 .collect(),
-            unreached: app.mesh.cluster().map(|cluster| cluster.unreached()).unwrap_or_default(),
+            unreached: app.router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default(),
             buffered_events: Some(shards.iter().map(|s| s.unsaved_events).sum()),
             last_flush: shards.iter().filter_map(|s| s.last_snapshot_ms).max().map(rfc3339),
             node: app.config.node.name.clone(),
@@ -205,7 +205,7 @@ impl Health {
 /// A message about shards with a replica here whose replicas differ.
 fn unequal(app: &App) -> Option<String> {
     let (mut healing, mut unclear) = (Vec::new(), Vec::new());
-    for (shard, difference) in app.mesh.cluster()?.unequal() {
+    for (shard, difference) in app.router.cluster()?.unequal() {
         if difference.right.is_empty() { unclear.push(shard.0) } else { healing.push(shard.0) }
     }
     let told = [
@@ -227,7 +227,7 @@ fn unequal(app: &App) -> Option<String> {
 }
 
 fn clock_is_off(app: &App) -> Option<String> {
-    let offset = app.mesh.cluster()?.clock_offset();
+    let offset = app.router.cluster()?.clock_offset();
     let (seconds, which) = (
         offset.ms().unsigned_abs() as f64 / 1e3,
         if offset.ms() > 0 { "behind" } else { "ahead of" },
@@ -242,22 +242,22 @@ fn clock_is_off(app: &App) -> Option<String> {
 
 /// Messages about history files that cannot be stored, and about data that was deleted too early.
 fn of_history(app: &App) -> Vec<String> {
-    let status = app.mesh.local().history_status().unwrap_or_default();
+    let status = app.router.local().history_status().unwrap_or_default();
     let stays = status.failure.map(|failure| {
-        let shards = app.mesh.status();
+        let shards = app.router.status();
         let bytes: u64 =
             shards.iter().filter(|shard| shard.is_open).map(|shard| shard.history.here.bytes + shard.history.raw_here.bytes).sum();
         let waits = format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
         format!("history files cannot be written to {} and stay on this disk, {waits} of them now: {failure}", status.place)
     });
     let given_up: u64 = app
-        .mesh
+        .router
         .status()
         .iter()
         .filter(|shard| shard.leads)
         .map(|shard| shard.history.given_up)
         .sum();
-    let since = app.mesh.agreed().state().evicted;
+    let since = app.router.agreed().state().evicted;
     let gone = (given_up > 0).then(|| {
         let since = [("minutes", since.minute_ms), ("hours", since.hour_ms)];
         let since: Vec<String> = since.into_iter().filter_map(|(grain, ms)| Some(format!("{grain} before {}", rfc3339(ms?)))).collect();
@@ -272,12 +272,12 @@ fn of_history(app: &App) -> Vec<String> {
 
 /// Raw events that were deleted too early, until they would have expired anyway.
 fn raw_events_gone(app: &App) -> Option<String> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let before_ms = agreed.state().evicted_raw_ms?;
     let would_be_gone_ms = agreed
         .settings()
         .retention_raw_ms
-        .map(|kept_ms| app.mesh.clock().wall_ms().saturating_sub_unsigned(kept_ms));
+        .map(|kept_ms| app.router.clock().wall_ms().saturating_sub_unsigned(kept_ms));
     (would_be_gone_ms < Some(before_ms)).then(|| {
         let before = rfc3339(before_ms);
         format!(
@@ -291,7 +291,7 @@ fn raw_events_gone(app: &App) -> Option<String> {
 const NAMED_MAX: usize = 10;
 
 fn over_budget(app: &App) -> Vec<String> {
-    let metrics = app.mesh.local().metrics_over_budget();
+    let metrics = app.router.local().metrics_over_budget();
     let warning = |m: &MetricInfo| {
         let which = if m.metric == OTHER {
             "event names are".to_owned()
@@ -338,9 +338,9 @@ async fn ready(State(app): State<AppState>, uri: Uri) -> Result<&'static str, Ht
         .into());
     }
     let unavailable = |why: String| Problem::new(ErrorCode::ShardUnavailable, why);
-    app.mesh.readiness().map_err(unavailable)?;
+    app.router.readiness().map_err(unavailable)?;
     if with_copies {
-        app.mesh.replicas_caught_up().await.map_err(unavailable)?;
+        app.router.replicas_caught_up().await.map_err(unavailable)?;
     }
     app.space.admit()?;
     Ok("ready\n")

@@ -133,7 +133,7 @@ struct List {
 /// Returns the keys of the tenant, or of all tenants for keys that may administer the cluster.
 #[utoipa::path(get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", responses((status = 200, description = "The keys.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let mut keys: Vec<(&String, &KeyRecord)> =
         agreed.state().keys.iter().filter(|(_, key)| sees(&caller, &key.tenant)).collect();
     keys.sort_by_key(|(id, key)| (key.created_ms, *id));
@@ -240,7 +240,7 @@ async fn create(
     let public_key = public_key.map(|pem| signer(scopes, &pem)).transpose()?;
     let created_ms = app.now_ms();
     let expires_ms = expires_in.map(|text| after(created_ms, "expires_in", &text)).transpose()?;
-    let is_first = !app.mesh.agreed().state().has_admin_key(None)
+    let is_first = !app.router.agreed().state().has_admin_key(None)
         && !app.auth.keyring.is_configured()
         && !app.config.auth.open;
     if is_first
@@ -313,7 +313,7 @@ async fn check_queries(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Res
 
 /// Checks the dashboards of a key. With a misspelled name, its link would show nothing.
 fn check_dashboards(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Result<(), Problem> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let is_there =
         |name: &&str| agreed.state().documents.get(tenant.as_str(), DASHBOARDS, name).is_some();
     match narrowing
@@ -361,12 +361,12 @@ async fn make(
     let record = record(digest);
     let about = shown(app, &id, &record);
     let command = MetaCommand::AddKey { id: id.clone(), record, at_ms: app.now_ms(), ends };
-    app.mesh
+    app.router
         .change(&caller.author(), command)
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     // From the next request on, this node has to know the key, and whether one is needed.
-    app.mesh.has_heard(|state| state.keys.contains_key(&id)).await;
+    app.router.has_heard(|state| state.keys.contains_key(&id)).await;
     app.auth.keyring.refresh();
     Ok(KeyMade { key: text, about })
 }
@@ -374,7 +374,7 @@ async fn make(
 /// The key with this id, if the caller may see it.
 fn find(app: &App, caller: &Caller, id: &str) -> Result<KeyRecord, Problem> {
     let found =
-        app.mesh.agreed().state().keys.get(id).filter(|key| sees(caller, &key.tenant)).cloned();
+        app.router.agreed().state().keys.get(id).filter(|key| sees(caller, &key.tenant)).cloned();
     let shown: String = id.chars().take(NAME_CHARS_MAX).collect();
     found.ok_or_else(|| {
         Problem::new(
@@ -396,7 +396,7 @@ async fn revoke(
     Path(id): Path<String>,
 ) -> Result<Json<Shown>, HttpProblem> {
     let record = find(&app, &caller, &id)?;
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let is_last_way_in = !agreed.state().has_admin_key(Some(&id))
         && agreed.state().has_admin_key(None)
         && !app.auth.keyring.is_configured();
@@ -408,9 +408,9 @@ async fn revoke(
     }
     let about = shown(&app, &id, &record);
     let revoked =
-        app.mesh.change(&caller.author(), MetaCommand::RemoveKey { id: id.clone() }).await;
+        app.router.change(&caller.author(), MetaCommand::RemoveKey { id: id.clone() }).await;
     revoked.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
-    app.mesh.has_heard(|state| !state.keys.contains_key(&id)).await;
+    app.router.has_heard(|state| !state.keys.contains_key(&id)).await;
     app.auth.keyring.refresh();
     Ok(Json(about))
 }

@@ -56,7 +56,7 @@ async fn metrics(
     expose_clients(&app, &mut out).await;
     expose_live(&app.live, &mut out);
     if let Some(history) =
-        app.mesh.local().history_status().filter(|history| !history.place.is_empty())
+        app.router.local().history_status().filter(|history| !history.place.is_empty())
     {
         expose_history(&history, &mut out);
     }
@@ -66,16 +66,16 @@ async fn metrics(
     super::audit::expose(&app, &mut out);
     super::backups::expose(&app, &mut out);
     super::deletions::expose(&app, &mut out);
-    expose_log(&app.mesh.local().log_stats(), &mut out);
+    expose_log(&app.router.local().log_stats(), &mut out);
     let help = "Duration of the current write to the write-ahead log. Grows if the disk hangs.";
     out.single(
         "tallymesh_log_write_pending_seconds",
         Kind::Gauge,
         help,
-        app.mesh.local().log_at_work_for().as_secs_f64(),
+        app.router.local().log_at_work_for().as_secs_f64(),
     );
-    expose_shards(&app.mesh.status(), &mut out);
-    expose_metrics(&app.mesh.local().metrics_by_keys(), &mut out);
+    expose_shards(&app.router.status(), &mut out);
+    expose_metrics(&app.router.local().metrics_by_keys(), &mut out);
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], out.finish()).into_response())
 }
 
@@ -83,21 +83,21 @@ fn expose_node(app: &App, out: &mut Exposition) {
     use Kind::{Counter, Gauge};
     out.family("tallymesh_build_info", Gauge, "The running version, as a label.");
     out.sample("tallymesh_build_info", &[("version", env!("CARGO_PKG_VERSION"))], 1.0);
-    let lost = app.mesh.without_leader().len() as f64;
+    let lost = app.router.without_leader().len() as f64;
     out.single(
         "tallymesh_shards_without_leader",
         Gauge,
         "Shards without a reachable leader. Writes to them fail.",
         lost,
     );
-    let faults = app.mesh.troubles().len() as f64;
+    let faults = app.router.troubles().len() as f64;
     out.single(
         "tallymesh_faults",
         Gauge,
         "Components of this node that stopped or keep failing, as listed by `/health`.",
         faults,
     );
-    if let Some(cluster) = app.mesh.cluster() {
+    if let Some(cluster) = app.router.cluster() {
         expose_members(cluster, out);
         let unequal =
             cluster.unequal().values().map(|difference| difference.odd.len()).sum::<usize>() as f64;
@@ -140,7 +140,7 @@ fn expose_node(app: &App, out: &mut Exposition) {
         Gauge,
         "Number of shards that count the events of one name, for frequent names that are spread over several shards.",
     );
-    let (hot, now_ms) = (app.mesh.hot_events(), app.now_ms());
+    let (hot, now_ms) = (app.router.hot_events(), app.now_ms());
     for event in hot.widths.keys() {
         out.sample(
             "tallymesh_hot_event_shards",
@@ -228,7 +228,7 @@ fn expose_node(app: &App, out: &mut Exposition) {
         Gauge,
         "1 if this node accepts writes.",
         f64::from(u8::from(
-            app.mesh.is_ready() && !app.life.is_draining() && !app.space.is_read_only(),
+            app.router.is_ready() && !app.life.is_draining() && !app.space.is_read_only(),
         )),
     );
     let process = ProcessUse::read();
@@ -350,7 +350,7 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
         "tallymesh_journey_rows_bytes",
         Gauge,
         "Memory of events ordered by person, from which funnels, sessions, retention and paths are computed. `query.people_memory` limits it.",
-        app.mesh.local().row_cache().bytes() as f64,
+        app.router.local().row_cache().bytes() as f64,
     );
     out.single(
         "tallymesh_clients",
@@ -427,7 +427,7 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
         log.disk_bytes as f64,
     );
     out.single(
-        "tallymesh_log_held_bytes",
+        "tallymesh_log_awaiting_snapshot_bytes",
         Gauge,
         "Size of the log that can be deleted once every shard has written a snapshot. Does not include what stopped shards keep.",
         log.held_bytes as f64,

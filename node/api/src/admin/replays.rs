@@ -8,8 +8,8 @@ use axum::http::Uri;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::prepared::metric_for;
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::prepared::metric_for;
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use utoipa::ToSchema;
@@ -23,8 +23,7 @@ use super::super::{AppState, HttpProblem, json_body};
 use crate::caller::Caller;
 use crate::replay::begin::{bad, days_of, define_with_past, no_complete_day, plan, start};
 use crate::replay::days::{DaySurvey, LeftOut};
-use crate::replay::order::{self, Order, Stage};
-use crate::replay::unreadable_files::FileWait;
+use crate::replay::order::{self, FileWait, Order, Stage};
 use crate::request::query_pairs;
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -190,9 +189,9 @@ impl Replay {
 #[utoipa::path(get, path = "/v1/replays", operation_id = "list_replays", tag = "catalogue",
     responses((status = 200, description = "The last replay of each metric, with its progress.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let orders = order::all(app.mesh.agreed().state(), &caller.tenant);
+    let orders = order::all(app.router.agreed().state(), &caller.tenant);
     let orders = orders.iter().filter(|order| order.back.is_none());
-    Json(List { data: orders.map(|order| Replay::of(order, app.mesh.shards())).collect() })
+    Json(List { data: orders.map(|order| Replay::of(order, app.router.shards())).collect() })
 }
 
 /// Start a replay
@@ -208,7 +207,7 @@ async fn begin(
     body: Body,
 ) -> Result<Json<Replay>, HttpProblem> {
     let Asked { metric, from, to, dry_run } = json_body(body).await?;
-    let definitions = app.mesh.definitions_of(&caller.tenant);
+    let definitions = app.router.definitions_of(&caller.tenant);
     let Some(definition) = definitions
         .iter()
         .find(|known| known.definition.name == metric)
@@ -219,16 +218,16 @@ async fn begin(
         );
         return Err(bad("metric", detail).into());
     };
-    let days = days_of(&app.mesh, &caller, &metric, from, to)?;
-    let looked = plan(&app.mesh, &caller, &definition, days).await?;
+    let days = days_of(&app.router, &caller, &metric, from, to)?;
+    let looked = plan(&app.router, &caller, &definition, days).await?;
     if dry_run {
         return Ok(Json(Replay::new(&metric, &looked)));
     }
     if looked.whole.is_empty() {
         return Err(no_complete_day(&looked).into());
     }
-    let order = start(&app.mesh, &app.ids, &caller, definition, false, looked).await?;
-    Ok(Json(Replay::of(&order, app.mesh.shards())))
+    let order = start(&app.router, &app.ids, &caller, definition, false, looked).await?;
+    Ok(Json(Replay::of(&order, app.router.shards())))
 }
 
 /// Cancel or delete a replay
@@ -239,7 +238,7 @@ async fn remove(
     caller: Caller,
     Path(metric): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
-    let removed = order::remove(&app.mesh, &caller.author(), &caller.tenant, &metric)
+    let removed = order::remove(&app.router, &caller.author(), &caller.tenant, &metric)
         .await
         .map_err(|why| bad("metric", why))?;
     if !removed {
@@ -265,11 +264,11 @@ async fn keep(
     let mut pairs = query_pairs(&uri)?;
     let name = pairs.extract_if(.., |(name, _)| name == "as").last().map(|(_, name)| name);
     let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;
-    let set = app.mesh.definitions_of(&caller.tenant);
+    let set = app.router.definitions_of(&caller.tenant);
     let mut definition = metric_for(&query, &set)?;
     if let Some(name) = name {
         definition.name = name;
     }
-    let order = define_with_past(&app.mesh, &app.ids, &caller, &definition).await?;
-    Ok(Json(Kept { definition, replay: Replay::of(&order, app.mesh.shards()) }))
+    let order = define_with_past(&app.router, &app.ids, &caller, &definition).await?;
+    Ok(Json(Kept { definition, replay: Replay::of(&order, app.router.shards()) }))
 }

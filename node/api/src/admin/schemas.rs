@@ -108,7 +108,7 @@ struct Suggested {
 /// a schema.
 #[utoipa::path(get, path = "/v1/schemas", operation_id = "list_schemas", tag = "catalogue", responses((status = 200, description = "All event names, with their schemas.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let (agreed, tenant) = (app.mesh.agreed(), &caller.tenant);
+    let (agreed, tenant) = (app.router.agreed(), &caller.tenant);
     let mut events: BTreeMap<String, OfEvent> = BTreeMap::new();
     let of = |event: &str| OfEvent { event: event.to_owned(), schemas: Vec::new(), samples: 0 };
     let schemas =
@@ -129,7 +129,7 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 }
 
 fn known(app: &App, caller: &Caller, event: &str) -> Vec<Schema> {
-    app.mesh.agreed().schemas_of(&caller.tenant).of_event(event).cloned().collect()
+    app.router.agreed().schemas_of(&caller.tenant).of_event(event).cloned().collect()
 }
 
 /// Replaces the schemas of an event in the whole cluster, if they are still those in `before`.
@@ -144,14 +144,14 @@ async fn change(
     let wanted = schemas.clone();
     let command =
         MetaCommand::SetSchemas { tenant: tenant.clone(), event: event.to_owned(), from, schemas };
-    app.mesh
+    app.router
         .change(&caller.author(), command)
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     let is_there = |record: &tallymesh_cluster::meta::tenants::TenantRecord| {
         record.schemas.iter().filter(|schema| schema.event == event).eq(&wanted)
     };
-    app.mesh.has_heard(|state| state.tenants.get(&tenant).is_none_or(is_there)).await;
+    app.router.has_heard(|state| state.tenants.get(&tenant).is_none_or(is_there)).await;
     app.schemas.forget(&tenant, event);
     Ok(())
 }

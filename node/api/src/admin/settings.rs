@@ -80,7 +80,7 @@ struct SettingsChanged {
 }
 
 fn current(app: &App) -> Settings {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let state = agreed.state();
     let value = match state.asked_copies {
         Copies::Auto => "auto".to_owned(),
@@ -129,7 +129,7 @@ fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, Str
     if set.is_empty() {
         return Ok(change);
     }
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let config = Config::of_cluster(&agreed).with_shared(&set).map_err(|e| e.to_string())?;
     Ok(SettingsChange {
         // The new values were checked together with those of this version.
@@ -166,7 +166,7 @@ async fn change_settings(
     let change =
         change_of(&app, &request).map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     let steps = app
-        .mesh
+        .router
         .change_settings(&caller.author(), change, request.dry_run)
         .await
         .map_err(|why| refused(&app, why))?;

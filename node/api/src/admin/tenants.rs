@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::tenants::{TenantLimits, TenantRecord};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::{Receipt, Row, Rows};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::answer::{Receipt, Row, Rows};
+use tallymesh_protocol::query::request::{
     Aggregate, Fill, MetricQuery, Period, QueryParams, Step, StepWidth,
 };
 use tallymesh_protocol::tenant::Tenant;
@@ -82,7 +82,7 @@ struct TenantRequest {
 }
 
 fn shown(app: &AppState, name: &Tenant, record: &TenantRecord) -> Shown {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let TenantLimits { events_per_s, queries_max } = record.limits;
     Shown {
         name: name.to_string(),
@@ -95,7 +95,7 @@ fn shown(app: &AppState, name: &Tenant, record: &TenantRecord) -> Shown {
 /// List tenants
 #[utoipa::path(get, path = "/v1/tenants", operation_id = "list_tenants", tag = "keys", responses((status = 200, description = "All tenants.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>) -> Json<List> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     Json(List {
         data: agreed
             .state()
@@ -131,7 +131,7 @@ async fn create(
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("name").into());
     }
     let tenant = Tenant::new(&name);
-    app.mesh
+    app.router
         .add_tenant(&caller.author(), tenant.clone())
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
@@ -144,7 +144,7 @@ fn found(app: &AppState, tenant: &Tenant) -> Result<Json<Shown>, HttpProblem> {
 }
 
 fn known(app: &AppState, tenant: &Tenant) -> Result<TenantRecord, Problem> {
-    app.mesh.agreed().state().tenants.get(tenant).cloned().ok_or_else(|| unknown(tenant))
+    app.router.agreed().state().tenants.get(tenant).cloned().ok_or_else(|| unknown(tenant))
 }
 
 fn unknown(tenant: &Tenant) -> Problem {
@@ -178,11 +178,11 @@ async fn limit(
     }
     let limits = TenantLimits { events_per_s, queries_max };
     let command = MetaCommand::LimitTenant { tenant: tenant.clone(), limits };
-    app.mesh
+    app.router
         .change(&caller.author(), command)
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
-    app.mesh
+    app.router
         .has_heard(|state| state.tenants.get(&tenant).is_none_or(|record| record.limits == limits))
         .await;
     found(&app, &tenant)

@@ -53,7 +53,7 @@ async fn find(
 }
 
 fn incident(app: &App, caller: &Caller, id: &str) -> Option<(String, Rule, Incident)> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let (state, tenant) = (agreed.state(), caller.tenant.as_str());
     state.documents.of(tenant, RULES).find_map(|(name, document)| {
         let (_, mut standing) = standing(state, tenant, name);

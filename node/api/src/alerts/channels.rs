@@ -69,7 +69,7 @@ fn read(document: &Document) -> Option<Channel> {
 }
 
 fn all(app: &App, caller: &Caller) -> List {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let (state, tenant) = (agreed.state(), caller.tenant.as_str());
     let shown = |(name, document): (&str, &Arc<Document>)| {
         let channel =

@@ -221,7 +221,7 @@ pub struct ShownGroup {
 
 /// All rules of a tenant, except those that only a newer build understands.
 pub fn all(app: &App, caller: &Caller) -> Vec<Alert> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let (state, tenant, now_ms) = (agreed.state(), caller.tenant.as_str(), app.now_ms());
     let silences = silences(state, tenant);
     state

@@ -105,7 +105,7 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
     } else {
         wanted.terms()?;
     }
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let known: Vec<&str> = channels(agreed.state(), caller.tenant.as_str()).collect();
     if let Some(channel) = wanted.to.iter().find(|channel| !known.contains(&channel.as_str())) {
         let detail = format!(
@@ -160,7 +160,7 @@ async fn remove(
 /// Returns the open incidents of all rules, and the last ones that are over.
 #[utoipa::path(get, path = "/v1/incidents", operation_id = "list_incidents", tag = "alerts", responses((status = 200, description = "The incidents, newest first.", body = IncidentList), PageProblems))]
 async fn incidents(State(app): State<AppState>, caller: Caller) -> Json<IncidentList> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let (state, tenant, now_ms) = (agreed.state(), caller.tenant.as_str(), app.now_ms());
     let silences = silences(state, tenant);
     let mut found = Vec::new();

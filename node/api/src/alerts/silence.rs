@@ -76,7 +76,7 @@ struct List {
 }
 
 fn all(app: &App, caller: &Caller) -> List {
-    let (agreed, now_ms) = (app.mesh.agreed(), app.now_ms());
+    let (agreed, now_ms) = (app.router.agreed(), app.now_ms());
     let shown = |silence: Silence| Shown {
         rule: silence.rule,
         labels: silence.labels,
@@ -136,7 +136,7 @@ async fn silence(
             .into());
     }
     // Silences that have ended are deleted, to make room.
-    let (agreed, now_ms) = (app.mesh.agreed(), app.now_ms());
+    let (agreed, now_ms) = (app.router.agreed(), app.now_ms());
     for (old, _) in silences(agreed.state(), caller.tenant.as_str())
         .into_iter()
         .filter(|(_, silence)| silence.is_over(now_ms))
@@ -167,7 +167,7 @@ async fn lift(
 
 /// Deletes all silences of a rule.
 pub(super) async fn lift_all(app: &App, caller: &Caller, name: &str) -> Result<(), Problem> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     for (key, _) in silences(agreed.state(), caller.tenant.as_str())
         .into_iter()
         .filter(|(_, silence)| silence.rule == name)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tallymesh_cluster::meta::documents::{ANNOTATIONS, ANNOTATIONS_MAX};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::query::{Zone, moment};
+use tallymesh_protocol::query::request::{Zone, moment};
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -140,7 +140,7 @@ impl AnnotationRequest {
 
 /// All annotations, in order of time.
 fn all(app: &App, caller: &Caller) -> Vec<(Kept, Annotation)> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let read =
         |(id, document): (&str, &std::sync::Arc<tallymesh_cluster::meta::documents::Document>)| {
             let kept: Kept = serde_json::from_str(&document.newest.body).ok()?;

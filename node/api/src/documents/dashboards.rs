@@ -113,7 +113,7 @@ fn held(app: &App, name: &str, written: &Written) -> Result<Answered, Problem> {
 
 fn existing(app: &App, caller: &Caller, name: &str) -> Result<Arc<Document>, Problem> {
     find(app, caller, DASHBOARDS, name).ok_or_else(|| {
-        let agreed = app.mesh.agreed();
+        let agreed = app.router.agreed();
         let names =
             agreed.state().documents.of(caller.tenant.as_str(), DASHBOARDS).map(|(name, _)| name);
         // Restricted keys must not learn the names of other dashboards.
@@ -140,7 +140,7 @@ fn version_of(document: &Document, version: u64) -> Result<&Written, Problem> {
 #[utoipa::path(get, path = "/v1/dashboards", operation_id = "list_dashboards", tag = "dashboards",
     responses((status = 200, description = "All dashboards, by name.", body = List), PageProblems))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let all = agreed.state().documents.of(caller.tenant.as_str(), DASHBOARDS);
     Json(List { data: all.map(|(name, document)| listed(&app, name, &document.newest)).collect() })
 }

@@ -40,7 +40,7 @@ pub struct Connection {
     peer: SocketAddr,
     /// The address of this node for the client.
     this_node: Broker,
-    /// Holds the key as an `Authorization` header, where `Door` looks for it.
+    /// Holds the key as an `Authorization` header, where `Authenticator` looks for it.
     headers: HeaderMap,
     /// Whether the next frame is a bare SASL token. Clients that use version 0 of the handshake
     /// send it without a request header.
@@ -342,7 +342,7 @@ impl Connection {
         messages::metadata_response(
             head,
             &brokers,
-            self.shared.app.mesh.cluster_id(),
+            self.shared.app.router.cluster_id(),
             i32::from(partitions),
             &topics,
         )

@@ -9,6 +9,7 @@ use tallymesh_protocol::event::{Event, RejectCode};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::limits::EVENT_ID_BYTES_MAX;
 
+pub use super::batch::is_of_interest;
 use super::batch::{CLOUD_EVENT, Sequence};
 use crate::ingest::Envelope;
 use crate::ingest::decode::Encoding;

@@ -8,7 +8,7 @@ use tallymesh_protocol::limits::{
     DIMENSION_BYTES_MAX, EVENT_ID_BYTES_MAX, EVENT_NAME_BYTES_MAX, IDENTITY_BYTES_MAX,
     PROFILE_PROPERTIES_MAX, QUERIES_MAX,
 };
-use tallymesh_protocol::question::answer::Answer;
+use tallymesh_protocol::query::answer::Answer;
 use utoipa::openapi::schema::Schema;
 use utoipa::openapi::{Object, RefOr};
 use utoipa::{PartialSchema, ToSchema};

@@ -9,10 +9,8 @@ use tallymesh_protocol::limits::{
     AGGREGATES_MAX, DIMENSION_BYTES_MAX, FILTERS_MAX, FORMULA_BYTES_MAX, GROUP_BY_MAX,
     GROUPS_APART_MAX, QUERY_TIMEOUT_MS_MAX, ROWS_DEFAULT, ROWS_MAX,
 };
-use tallymesh_protocol::question::events::{
-    EVENTS_DEFAULT, EVENTS_MAX, PARAMETERS, SEARCH_BYTES_MAX,
-};
-use tallymesh_protocol::question::token::TOKEN_CHARS_MAX;
+use tallymesh_protocol::query::events::{EVENTS_DEFAULT, EVENTS_MAX, PARAMETERS, SEARCH_BYTES_MAX};
+use tallymesh_protocol::query::token::TOKEN_CHARS_MAX;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 

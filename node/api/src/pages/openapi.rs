@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::RejectCode;
-use tallymesh_protocol::question::answer::Answer;
+use tallymesh_protocol::query::answer::Answer;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -184,7 +184,7 @@ mod tests {
             .filter_map(|p| p["name"].as_str())
             .collect();
         let mut taken: Vec<&str> =
-            tallymesh_protocol::question::query::PARAMETERS.into_iter().chain(["format"]).collect();
+            tallymesh_protocol::query::request::PARAMETERS.into_iter().chain(["format"]).collect();
         documented.sort_unstable();
         taken.sort_unstable();
         assert_eq!(documented, taken);

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Notify;
 
 use super::Shared;

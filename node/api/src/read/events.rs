@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
-use tallymesh_protocol::question::events::{EventsPage, EventsQuery};
+use tallymesh_protocol::query::events::{EventsPage, EventsQuery};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

@@ -4,7 +4,7 @@
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
-use tallymesh_protocol::question::journeys::{
+use tallymesh_protocol::query::journeys::{
     ExplainQuery, Explained, FunnelAnswer, FunnelQuery, PathsAnswer, PathsQuery, RetentionAnswer,
     RetentionQuery, SessionsAnswer, SessionsQuery,
 };

@@ -16,9 +16,9 @@ use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::{EMPTY_TEXT, Filter};
 use tallymesh_protocol::limits::ROWS_MAX;
-use tallymesh_protocol::question::answer::{Answer, Row};
-use tallymesh_protocol::question::prepared::{PreparedQuery, unknown_metric};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::answer::{Answer, Row};
+use tallymesh_protocol::query::prepared::{PreparedQuery, unknown_metric};
+use tallymesh_protocol::query::request::{
     Aggregate, Fill, MetricQuery, Order, Period, QueryParams, Step, StepWidth, TimeRange,
 };
 use utoipa::ToSchema;
@@ -102,7 +102,7 @@ fn with_filters(
     caller: &Caller,
     pairs: Vec<(String, String)>,
 ) -> Result<Vec<(String, String)>, Problem> {
-    let definitions = app.mesh.definitions_of(&caller.tenant);
+    let definitions = app.router.definitions_of(&caller.tenant);
     let asked = pairs
         .iter()
         .find(|(name, _)| name == "name")

@@ -21,8 +21,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::Stream;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams, ResponseFormat};
+use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams, ResponseFormat};
 use tallymesh_supervision::Context;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -53,7 +53,7 @@ struct Node(AppState);
 
 impl Source for Node {
     fn changes(&self) -> u64 {
-        self.0.mesh.local().revision()
+        self.0.router.local().revision()
     }
 
     fn now_ms(&self) -> i64 {

@@ -17,8 +17,8 @@ use tallymesh_protocol::definition::{
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{POINTS_PER_GROUP_MAX, ROWS_MAX};
-use tallymesh_protocol::question::answer::{Answer, Receipt, Row, Rows};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::answer::{Answer, Receipt, Row, Rows};
+use tallymesh_protocol::query::request::{
     Aggregate, Fill, MetricQuery, Order, Period, QueryParams, Step, StepWidth,
 };
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};

@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use serde::Serialize;
 use tallymesh_cluster::services::queries::{QueryKind, QueryStatus};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::ShardsAnswered;
+use tallymesh_protocol::query::answer::ShardsAnswered;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -90,8 +90,8 @@ async fn list(
     caller: Caller,
 ) -> Result<Json<RunningQueries>, HttpProblem> {
     caller.may(Scope::Query)?;
-    let here = (app.node_name(), app.mesh.queries().list(&caller.tenant));
-    let all = app.mesh.queries_elsewhere(&caller.tenant).await.into_iter().chain([here]);
+    let here = (app.node_name(), app.router.queries().list(&caller.tenant));
+    let all = app.router.queries_elsewhere(&caller.tenant).await.into_iter().chain([here]);
     let mut data: Vec<RunningQuery> = all
         .flat_map(|(node, listed)| {
             listed.into_iter().map(move |query| RunningQuery::new(&node, query))
@@ -125,10 +125,10 @@ async fn cancel(
         match id.rsplit_once('-').and_then(|(node, number)| Some((node, number.parse().ok()?))) {
             None => false,
             Some((node, number)) if node == app.node_name() => {
-                app.mesh.queries().cancel(&caller.tenant, number)
+                app.router.queries().cancel(&caller.tenant, number)
             }
             Some((node, number)) => {
-                app.mesh.cancel_elsewhere(&caller.tenant, node, number).await.unwrap_or_default()
+                app.router.cancel_elsewhere(&caller.tenant, node, number).await.unwrap_or_default()
             }
         };
     if ended {

@@ -18,9 +18,9 @@ use serde::Serialize;
 use serde_json::Value;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERIES_MAX;
-use tallymesh_protocol::question::answer::{Answer, CURSOR_HEADER, RECEIPT_HEADER, Receipt};
-use tallymesh_protocol::question::prepared::too_many_rows;
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams, ResponseFormat};
+use tallymesh_protocol::query::answer::{Answer, CURSOR_HEADER, RECEIPT_HEADER, Receipt};
+use tallymesh_protocol::query::prepared::too_many_rows;
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams, ResponseFormat};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

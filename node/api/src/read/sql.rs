@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde_json::Value;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::Format;
+use tallymesh_protocol::query::sql::Format;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;

@@ -119,7 +119,7 @@ const LOCATION: &str = "tallymesh.location";
 /// A command for each program. `places` is what the catalogue reports about the location of files.
 fn lines(url: &str, places: &Value, needs_key: bool) -> [String; 3] {
     let text = |name: &str| places[name].as_str();
-    let (door, token, header) = match needs_key {
+    let (authorization, token, header) = match needs_key {
         true => (
             "TOKEN 'YOUR_KEY'",
             ", token='YOUR_KEY'",
@@ -157,7 +157,7 @@ fn lines(url: &str, places: &Value, needs_key: bool) -> [String; 3] {
     };
     [
         format!(
-            "DuckDB      {secret}ATTACH 'tallymesh' AS tallymesh (TYPE iceberg, ENDPOINT '{url}/iceberg', {door});"
+            "DuckDB      {secret}ATTACH 'tallymesh' AS tallymesh (TYPE iceberg, ENDPOINT '{url}/iceberg', {authorization});"
         ),
         format!(
             "ClickHouse  SET allow_database_iceberg = 1; CREATE DATABASE tallymesh ENGINE = DataLakeCatalog('{url}/iceberg/v1', {files}) SETTINGS catalog_type = 'rest', warehouse = 'tallymesh'{endpoint}{header};"

@@ -30,7 +30,7 @@ pub struct MemoryArgs {
 }
 
 /// Later measurements are compared with the fifth, when memory has stabilised.
-const SETTLED_LOOKS: usize = 5;
+const WARM_UP_LOOKS: usize = 5;
 
 pub async fn run(args: MemoryArgs) -> Result<(), CliError> {
     let target = Target::open(&args.stream, Vec::new()).await?;
@@ -52,7 +52,7 @@ pub async fn run(args: MemoryArgs) -> Result<(), CliError> {
             _ = looking.tick() => {
                 let resident = target.usage().map_or(0.0, |u| u.resident_bytes as f64 / f64::from(1 << 20));
                 looks.push(resident);
-                let share = looks.get(SETTLED_LOOKS - 1).map_or(json!(null), |fifth| rounded(resident / fifth));
+                let share = looks.get(WARM_UP_LOOKS - 1).map_or(json!(null), |fifth| rounded(resident / fifth));
                 eprintln!("{} s: {resident:.0} MiB", began.elapsed().as_secs());
                 table.row(vec![json!(began.elapsed().as_secs()), rounded(resident), share]);
             }

@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tallymesh_protocol::question::events::{EVENTS_MAX, EventRecord, EventsPage, EventsReceipt};
+use tallymesh_protocol::query::events::{EVENTS_MAX, EventRecord, EventsPage, EventsReceipt};
 
 use super::tail::event_text;
 use crate::client::{CliError, Client, ServerArgs};
@@ -247,7 +247,7 @@ fn footer(shown: u64, has_more: bool, receipt: &EventsReceipt) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tallymesh_protocol::question::answer::ShardsAnswered;
+    use tallymesh_protocol::query::answer::ShardsAnswered;
 
     use super::*;
 

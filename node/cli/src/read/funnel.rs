@@ -8,7 +8,7 @@ pub(super) use picture::percent;
 use std::io::IsTerminal;
 
 use serde_json::{Value, json};
-use tallymesh_protocol::question::journeys::{Explained, FunnelAnswer, JourneyReceipt};
+use tallymesh_protocol::query::journeys::{Explained, FunnelAnswer, JourneyReceipt};
 
 use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};

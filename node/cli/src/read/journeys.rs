@@ -4,7 +4,7 @@
 use std::io::IsTerminal;
 
 use serde_json::{Value, json};
-use tallymesh_protocol::question::journeys::{PathsAnswer, RetentionAnswer, SessionsAnswer};
+use tallymesh_protocol::query::journeys::{PathsAnswer, RetentionAnswer, SessionsAnswer};
 
 use super::funnel::{footer, percent};
 use super::local_time;

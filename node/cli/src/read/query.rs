@@ -7,10 +7,10 @@ use reqwest::{Method, Response};
 use serde_json::Value;
 use tallymesh_protocol::filter::EMPTY_TEXT;
 use tallymesh_protocol::limits::ROWS_MAX;
-use tallymesh_protocol::question::answer::{
+use tallymesh_protocol::query::answer::{
     Answer, CURSOR_HEADER, LateOpen, RECEIPT_HEADER, Receipt, Row,
 };
-use tallymesh_protocol::question::query::formula::Formula;
+use tallymesh_protocol::query::request::formula::Formula;
 
 use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};
@@ -399,7 +399,7 @@ fn footer(receipt: &Receipt) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use tallymesh_protocol::question::answer::{Compared, ShardsAnswered};
+    use tallymesh_protocol::query::answer::{Compared, ShardsAnswered};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use promql_parser::label::{MatchOp, Matcher};
 use promql_parser::parser::{Call, Expr, MatrixSelector, Offset, VectorSelector};
-use tallymesh_protocol::question::query::Aggregate;
+use tallymesh_protocol::query::request::Aggregate;
 
 use super::durations::{format_duration, whole_minutes};
 use super::{Aggregation, Labels, excerpt, unsupported, without_parens};

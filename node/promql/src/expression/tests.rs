@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use tallymesh_protocol::question::query::Aggregate;
+use tallymesh_protocol::query::request::Aggregate;
 
 use super::*;
 

@@ -7,7 +7,7 @@ use promql_parser::label::{MatchOp, Matcher};
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{FILTER_VALUES_MAX, FILTERS_MAX, GROUP_BY_MAX};
-use tallymesh_protocol::question::GroupKey;
+use tallymesh_protocol::query::GroupKey;
 
 use crate::Failure;
 use crate::expression::{Leaf, LeafMatcher, alternatives};

@@ -1,7 +1,7 @@
 //! Determines the time range for each point of a leaf.
 
-use tallymesh_protocol::question::plan::nearest_kept;
-use tallymesh_protocol::question::query::TimeRange;
+use tallymesh_protocol::query::plan::nearest_kept;
+use tallymesh_protocol::query::request::TimeRange;
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 

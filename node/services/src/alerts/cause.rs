@@ -15,8 +15,8 @@ use tallymesh_protocol::alert::{
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::ROWS_MAX;
-use tallymesh_protocol::question::events::EventsQuery;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::events::EventsQuery;
+use tallymesh_protocol::query::request::{
     Aggregate, MetricQuery, Period, Step, StepWidth, TimeRange,
 };
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
@@ -279,7 +279,7 @@ impl Search<'_> {
 /// Stores the result with its incident. If that fails, the next request searches again.
 pub async fn store(app: &App, caller: &Caller, rule: &str, incident: &str, cause: &Cause) {
     for _ in 0..KEEP_TRIES {
-        let agreed = app.mesh.agreed();
+        let agreed = app.router.agreed();
         let (state, tenant) = (agreed.state(), caller.tenant.as_str());
         let Some(rule_version) =
             state.alerts.standing(tenant, rule).map(|known| known.rule_version)
@@ -302,10 +302,11 @@ pub async fn store(app: &App, caller: &Caller, rule: &str, incident: &str, cause
             messages: BTreeMap::new(),
         };
         // Only succeeds if the record has not changed since it was read.
-        if app.mesh.decide(MetaCommand::Alerts(AlertsChange::Judged(vec![judged]))).await.is_err() {
+        if app.router.decide(MetaCommand::Alerts(AlertsChange::Judged(vec![judged]))).await.is_err()
+        {
             return;
         }
-        app.mesh
+        app.router
             .has_heard(|state| {
                 state.alerts.standing(tenant, rule).is_none_or(|known| known.version > from)
             })

@@ -24,7 +24,7 @@ fn group(app: &App, fact: Fact) -> Group {
 
 /// `None` if there is nothing to measure, for example certificates without TLS.
 fn value(app: &App, fact: Fact) -> Option<f64> {
-    let cluster = app.mesh.cluster();
+    let cluster = app.router.cluster();
     match fact {
         Fact::DiskFree => {
             let space = app.space.space();
@@ -34,7 +34,7 @@ fn value(app: &App, fact: Fact) -> Option<f64> {
             Some(cluster?.clock_offset().ms().unsigned_abs() as f64 / SECOND_MS as f64)
         }
         Fact::Lag => app
-            .mesh
+            .router
             .status()
             .iter()
             .filter(|shard| shard.is_open)
@@ -44,13 +44,13 @@ fn value(app: &App, fact: Fact) -> Option<f64> {
             cluster?.peers().certificate_ends()? as f64 - app.now_ms() as f64 / SECOND_MS as f64,
         ),
         Fact::NodesDown => Some(cluster.map_or(0, |cluster| cluster.unreached().len()) as f64),
-        Fact::ShardsWithoutMajority => Some(app.mesh.without_leader().len() as f64),
+        Fact::ShardsWithoutMajority => Some(app.router.without_leader().len() as f64),
     }
 }
 
 /// Whether this node has to judge the rule.
 pub fn is_responsible(app: &App, fact: Fact, work: &str) -> bool {
-    fact.is_of_node() || app.mesh.is_on_duty(work)
+    fact.is_of_node() || app.router.is_on_duty(work)
 }
 
 pub fn judge(

@@ -3,8 +3,8 @@
 
 use tallymesh_protocol::alert::Terms;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::plan::nearest_kept;
-use tallymesh_protocol::question::query::{MetricQuery, TimeRange};
+use tallymesh_protocol::query::plan::nearest_kept;
+use tallymesh_protocol::query::request::{MetricQuery, TimeRange};
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 
 use super::read::kept_of;

@@ -71,7 +71,7 @@ pub async fn run(app: Arc<App>, mut context: Context) {
 /// Judges rules of one kind until the node stops.
 async fn judge_periodically(app: &App, about: RuleKind) {
     let every = app.config.alerts.every.duration();
-    let mut changes = app.mesh.agreed_changes();
+    let mut changes = app.router.agreed_changes();
     let mut done = JudgedUntil::new();
     let mut held = fleet::HeldSince::new();
     let mut which = Selection::All;
@@ -121,7 +121,7 @@ fn assigned_rules<'a>(
     let rules = state.documents.everywhere(RULES);
     let is_mine = move |tenant: &Tenant, name: &str, document: &Document| {
         // Every node judges facts about itself.
-        app.mesh.is_on_duty(&format!("{tenant}/{name}"))
+        app.router.is_on_duty(&format!("{tenant}/{name}"))
             || (which == Selection::All && document.newest.body.contains("\"fleet\":"))
     };
     rules.filter(move |(tenant, name, document)| {
@@ -135,7 +135,7 @@ async fn judge_due(
     done: &mut JudgedUntil,
     held: &mut fleet::HeldSince,
 ) {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let state = agreed.state();
     if !state.all_read(FORMAT_DOCUMENTS) {
         // Older nodes could not read the outcome.
@@ -186,7 +186,7 @@ async fn judge_due(
         if !write_down(app, &news).await {
             return;
         }
-        let agreed = app.mesh.agreed();
+        let agreed = app.router.agreed();
         // An outcome that was not stored is judged again, or nobody would learn of it.
         let is_known = |outcome: &Outcome| {
             outcome.news.as_ref().is_none_or(|news| is_written(agreed.state(), news))
@@ -203,7 +203,7 @@ async fn judge_due(
 async fn write_down(app: &App, news: &[Judged]) -> bool {
     for some in news.chunks(ALERT_RULES_PROPOSED) {
         if let Err(why) =
-            app.mesh.decide(MetaCommand::Alerts(AlertsChange::Judged(some.to_vec()))).await
+            app.router.decide(MetaCommand::Alerts(AlertsChange::Judged(some.to_vec()))).await
         {
             tracing::warn!(why, "cannot store the states of alert rules; evaluating them again");
             return false;
@@ -450,7 +450,7 @@ fn removed(app: &App, state: &MetaState) -> Vec<Judged> {
     let is_gone =
         |tenant: &Tenant, name: &str| state.documents.get(tenant.as_str(), RULES, name).is_none();
     let gone = state.alerts.standings().filter(|(tenant, name, _)| {
-        is_gone(tenant, name) && app.mesh.is_on_duty(&format!("{tenant}/{name}"))
+        is_gone(tenant, name) && app.router.is_on_duty(&format!("{tenant}/{name}"))
     });
     let close = |(tenant, name, _): (&Tenant, &String, _)| {
         let (from, mut standing) = standing(state, tenant.as_str(), name);

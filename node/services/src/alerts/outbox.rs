@@ -27,13 +27,13 @@ type Backoffs = HashMap<(Tenant, String, u64), (Instant, Duration)>;
 
 pub async fn run(app: Arc<App>, mut context: Context) {
     let me = app.ids.next() as u64;
-    let mut changes = app.mesh.agreed_changes();
+    let mut changes = app.router.agreed_changes();
     let mut notifier: Option<Notifier> = None;
     let mut backoffs = Backoffs::new();
     loop {
         let state = changes.borrow_and_update().clone();
         let is_busy = !state.alerts.outbox().is_empty();
-        if is_busy && app.mesh.leads_metadata() {
+        if is_busy && app.router.leads_metadata() {
             if notifier.is_none() {
                 // Created when first needed, as it reads the system's certificates.
                 let made = Notifier::of(&app.config.alerts);
@@ -85,7 +85,7 @@ async fn send(
     waiting: Vec<(String, Arc<Intent>)>,
     backoffs: &mut Backoffs,
 ) {
-    let (now, agreed) = (Instant::now(), app.mesh.agreed());
+    let (now, agreed) = (Instant::now(), app.router.agreed());
     // Old entries belong to channels that have changed since.
     backoffs.retain(|_, (until, _)| *until + CHANNEL_PAUSE_MAX > now);
     let version = |intent: &Intent| {
@@ -131,7 +131,7 @@ async fn send_one(
     id: &str,
     intent: &Intent,
 ) -> Option<Option<Duration>> {
-    let decide = |change: AlertsChange| app.mesh.decide(MetaCommand::Alerts(change));
+    let decide = |change: AlertsChange| app.router.decide(MetaCommand::Alerts(change));
     let take = |failed: Option<String>| {
         decide(AlertsChange::Take { id: id.to_owned(), by: me, at_ms: app.now_ms(), failed })
     };
@@ -140,7 +140,7 @@ async fn send_one(
         return Some(Some(LOOK_EVERY));
     }
     let is_in_doubt = app
-        .mesh
+        .router
         .agreed()
         .state()
         .alerts
@@ -176,7 +176,7 @@ async fn deliver(
     intent: &Intent,
     is_in_doubt: bool,
 ) -> Result<(), DeliveryError> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let document = agreed.state().documents.get(intent.tenant.as_str(), CHANNELS, &intent.channel);
     let document = document.ok_or_else(|| {
         DeliveryError::Permanent(format!("there is no channel `{}` any more", intent.channel))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tallymesh_protocol::alert::{Finding, Group, Incident, Rule, Standing, Terms, Watch};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::plan::minutes_from;
+use tallymesh_protocol::query::plan::minutes_from;
 use tallymesh_protocol::time::{Grain, HOUR_MS, MINUTE_MS};
 
 use super::read::{Minutes, kept_of, minutes_per_read, read};
@@ -59,7 +59,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
     }
     let terms = rule.terms()?;
     let now_ms = app.now_ms();
-    let lateness_ms = i64::try_from(app.mesh.agreed().settings().lateness_ms).unwrap_or(0);
+    let lateness_ms = i64::try_from(app.router.agreed().settings().lateness_ms).unwrap_or(0);
     let to_ms = Grain::Minute.floor(now_ms - lateness_ms);
     let asked_ms = to_ms - range_ms.clamp(MINUTE_MS, TRIAL_MS_MAX) / MINUTE_MS * MINUTE_MS;
     let from_ms = asked_ms.max(known_from(app, caller, &terms, now_ms)).min(to_ms - MINUTE_MS);
@@ -118,7 +118,7 @@ fn known_from(app: &App, caller: &Caller, terms: &Terms, now_ms: i64) -> i64 {
         .into_iter()
         .filter(|look| is_of_minutes && (look.from_ms - look.to_ms) % HOUR_MS != 0);
     let Some(longest_ms) = looks.map(|look| look.from_ms).max() else { return i64::MIN };
-    let kept = kept_of(&app.mesh.agreed(), &caller.tenant, terms);
+    let kept = kept_of(&app.router.agreed(), &caller.tenant, terms);
     minutes_from(kept, now_ms)
         .saturating_add(longest_ms + i64::from(terms.warm_up_minutes()) * MINUTE_MS)
 }

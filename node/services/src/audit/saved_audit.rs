@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_protocol::question::audit::NodeAudit;
+use tallymesh_protocol::query::audit::NodeAudit;
 use tallymesh_storage::disk::{Disk, replace_file};
 
 const NAME: &str = "audit.json";
@@ -54,7 +54,7 @@ pub fn write(disk: &dyn Disk, dir: &Path, audit: NodeAudit) {
 
 #[cfg(test)]
 mod tests {
-    use tallymesh_protocol::question::audit::{Difference, Layer, LayerAudit};
+    use tallymesh_protocol::query::audit::{Difference, Layer, LayerAudit};
     use tallymesh_storage::disk::SimDisk;
 
     use super::*;

@@ -76,12 +76,12 @@ impl Record {
 /// Changes the record. When this returns, this node knows all decisions of the cluster up to the
 /// change.
 async fn change(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     change: impl Fn(Record) -> Result<Record, String>,
 ) -> Result<(), String> {
     let mut last = String::new();
     for _ in 0..ATTEMPTS_MAX {
-        let agreed = mesh.agreed();
+        let agreed = router.agreed();
         if let Some((_, older)) =
             agreed.state().present().find(|(_, member)| member.reads < FORMAT_DOCUMENTS)
         {
@@ -100,12 +100,12 @@ async fn change(
             from,
             body: Some(body.into()),
             by: None,
-            at_ms: mesh.clock().wall_ms(),
+            at_ms: router.clock().wall_ms(),
         };
-        let decided = mesh.decide(MetaCommand::Document(document)).await;
-        mesh.has_heard(|state| Record::at(state).0 > from).await;
+        let decided = router.decide(MetaCommand::Document(document)).await;
+        router.has_heard(|state| Record::at(state).0 > from).await;
         match decided {
-            Ok(()) if Record::at(mesh.agreed().state()).0 > from => return Ok(()),
+            Ok(()) if Record::at(router.agreed().state()).0 > from => return Ok(()),
             Ok(()) => {
                 return Err("this node is cut off from the cluster: use another one".to_owned());
             }
@@ -120,9 +120,9 @@ async fn change(
 ///
 /// # Errors
 /// Another reachable node is making one, or the metadata group has no majority.
-pub async fn begin(mesh: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
-    change(mesh, |record| {
-        let away = mesh.cluster().map(|cluster| cluster.unreached()).unwrap_or_default();
+pub async fn begin(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
+    change(router, |record| {
+        let away = router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default();
         match &record.running {
             Some(other) if other.node != node && !away.contains(&other.node) => Err(format!(
                 "node {} has been making a backup since {}: wait for it, or cancel it there",
@@ -142,8 +142,8 @@ pub async fn begin(mesh: &ShardRouter, node: &str, began_ms: i64) -> Result<(), 
 ///
 /// # Errors
 /// This node was unreachable for so long that another one started a backup.
-pub async fn confirm(mesh: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
-    change(mesh, |record| match &record.running {
+pub async fn confirm(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
+    change(router, |record| match &record.running {
         Some(own) if own.node == node && own.began_ms == began_ms => {
             Ok(Record { running: Some(Running { ends: true, ..own.clone() }), ..record })
         }
@@ -154,12 +154,12 @@ pub async fn confirm(mesh: &ShardRouter, node: &str, began_ms: i64) -> Result<()
 
 /// Notes the result.
 pub async fn end(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     node: &str,
     at_ms: i64,
     made: Result<&Made, &str>,
 ) -> Result<(), String> {
-    change(mesh, |record| {
+    change(router, |record| {
         if record.running.as_ref().is_some_and(|running| running.node != node) {
             // Another node has taken over, and will note its own result.
             return Ok(record);

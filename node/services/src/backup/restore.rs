@@ -129,9 +129,9 @@ pub async fn restore(
         .collect();
     futures::stream::iter(bringing).buffered(SHARDS_AT_ONCE).try_collect::<Vec<()>>().await?;
     let cluster_id = restoring.cluster_id().to_owned();
-    let mesh = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
-    let status = mesh.status();
-    mesh.shutdown().await;
+    let router = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
+    let status = router.status();
+    router.shutdown().await;
     if let Some((shard, why)) =
         status.iter().find_map(|shard| Some((shard.shard, shard.stopped.as_ref()?)))
     {

@@ -50,7 +50,7 @@ enum CopyError {
 }
 
 pub struct BackupWriter<'a> {
-    mesh: &'a ShardRouter,
+    router: &'a ShardRouter,
     history: &'a History,
     vault: &'a Vault<'a>,
     progress: &'a Progress,
@@ -63,13 +63,13 @@ pub struct BackupWriter<'a> {
 }
 
 /// Has every shard save a snapshot with all acknowledged writes.
-pub async fn take_all(mesh: &ShardRouter) -> Result<Vec<Taken>, String> {
-    let taking: Vec<_> = (0..mesh.shards()).map(|shard| take(mesh, ShardId(shard))).collect();
+pub async fn take_all(router: &ShardRouter) -> Result<Vec<Taken>, String> {
+    let taking: Vec<_> = (0..router.shards()).map(|shard| take(router, ShardId(shard))).collect();
     futures::stream::iter(taking).buffered(SHARDS_AT_ONCE).try_collect().await
 }
 
-async fn take(mesh: &ShardRouter, shard: ShardId) -> Result<Taken, String> {
-    let taken = mesh.capture_shard(shard, TAKE_TIME_MAX).await?;
+async fn take(router: &ShardRouter, shard: ShardId) -> Result<Taken, String> {
+    let taken = router.capture_shard(shard, TAKE_TIME_MAX).await?;
     let contents = SnapshotContents::of(&taken.manifest).map_err(|e| e.to_string())?;
     Ok((taken, contents))
 }
@@ -78,7 +78,7 @@ impl<'a> BackupWriter<'a> {
     /// Determines what exists already. Relies on the list of pieces and not on earlier backups, as
     /// some of their pieces may have been removed.
     pub async fn new(
-        mesh: &'a ShardRouter,
+        router: &'a ShardRouter,
         history: &'a History,
         vault: &'a Vault<'a>,
         progress: &'a Progress,
@@ -106,7 +106,7 @@ impl<'a> BackupWriter<'a> {
                 ),
             }
         }
-        Ok(Self { mesh, history, vault, progress, known, stored, there })
+        Ok(Self { router, history, vault, progress, known, stored, there })
     }
 
     fn is_there(&self, pieces: &[Piece]) -> bool {
@@ -158,7 +158,7 @@ impl<'a> BackupWriter<'a> {
                 }
             }
             tokio::time::sleep(AGAIN_AFTER).await;
-            (taken, contents) = take(self.mesh, taken.shard).await?;
+            (taken, contents) = take(self.router, taken.shard).await?;
         }
         Err("nobody has tried".to_owned())
     }
@@ -197,7 +197,7 @@ impl<'a> BackupWriter<'a> {
         while offset < file.bytes {
             let len = (file.bytes - offset).min(PIECE_BYTES_MAX as u64) as usize;
             let bytes = self
-                .mesh
+                .router
                 .read_captured(taken, file, offset, len)
                 .await
                 .map_err(CopyError::Shard)?;

@@ -11,7 +11,7 @@ use tallymesh_clickhouse::flush::{Differing, Month};
 use tallymesh_clickhouse::server::Failure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::audit::CopyAudit;
@@ -134,16 +134,16 @@ impl Export {
                     Err(why) => audited.push((shard, Err(why))),
                     Ok(mut looked) => {
                         let told = &mut looked.differences.told;
-                        let is_settled = told.iter().all(|one| before.contains(one));
-                        if !is_settled && look < ATTEMPTS_MAX {
+                        let is_unchanged = told.iter().all(|one| before.contains(one));
+                        if !is_unchanged && look < ATTEMPTS_MAX {
                             moving.insert(shard, std::mem::take(told));
                             continue;
                         }
-                        if !is_settled {
+                        if !is_unchanged {
                             told.retain(|one| before.contains(one));
                             looked.differences.total = told.len() as u64;
                         }
-                        let is_moving = !is_settled && looked.differences.total == 0;
+                        let is_moving = !is_unchanged && looked.differences.total == 0;
                         audited.push((
                             shard,
                             if is_moving {
@@ -215,7 +215,7 @@ impl Export {
     ) -> OfShards<ShardComparison> {
         let mut all = Vec::with_capacity(shards.len());
         for &shard in &shards {
-            let names = read::look(&self.mesh, shard, move |state| Names::of(shard, state)).await;
+            let names = read::look(&self.router, shard, move |state| Names::of(shard, state)).await;
             all.push((shard, names.map(ShardComparison::new).ok_or_else(|| unreadable(shard))));
         }
         match self.look_at_months(&mut all, period, should_stop).await {
@@ -238,7 +238,7 @@ impl Export {
         }
         for Month { stretch: month, .. } in self.survey(shards.clone()).await.map_err(refused)? {
             let whole_from_ms = whole_from_ms(
-                &self.mesh.agreed().retention_of_shards(),
+                &self.router.agreed().retention_of_shards(),
                 month.grain,
                 self.clock.wall_ms(),
             );
@@ -278,10 +278,11 @@ impl Export {
         let theirs = there.sums.range((shard, i64::MIN)..=(shard, i64::MAX));
         let theirs: BTreeMap<i64, Sums> =
             theirs.map(|((_, day_ms), sums)| (*day_ms, *sums)).collect();
-        let days = read::look(&self.mesh, shard, move |state: &ShardState| Days::of(state, grain))
-            .await
-            .ok_or_else(unreadable)?;
-        let days = days.unsure(&self.mesh, within, &theirs).await.ok_or_else(unreadable)?;
+        let days =
+            read::look(&self.router, shard, move |state: &ShardState| Days::of(state, grain))
+                .await
+                .ok_or_else(unreadable)?;
+        let days = days.unsure(&self.router, within, &theirs).await.ok_or_else(unreadable)?;
         // Days that match without being compared in detail are part of the total, too.
         let days: BTreeSet<i64> = days.into_iter().chain(theirs.keys().copied()).collect();
         for day_ms in
@@ -289,7 +290,7 @@ impl Export {
         {
             let day = Stretch { grain, from_ms: day_ms, to_ms: day_ms + DAY_MS };
             let counted =
-                count(&self.mesh, shard, Some(&looked.names.keys), day, CONTENT, |windows| {
+                count(&self.router, shard, Some(&looked.names.keys), day, CONTENT, |windows| {
                     windows.collect::<Vec<_>>()
                 })
                 .await;
@@ -317,7 +318,7 @@ impl Export {
             }
             let mut windows = contents::windows(&self.server, day, shard).await.map_err(refused)?;
             windows.retain(|(start_ms, _), _| is_within(*start_ms));
-            let (agreed, now_ms) = (self.mesh.agreed(), self.clock.wall_ms());
+            let (agreed, now_ms) = (self.router.agreed(), self.clock.wall_ms());
             for ((start_ms, metric), both) in
                 by_metric(grain, &ours, windows.into_iter(), &looked.metric_of)
             {

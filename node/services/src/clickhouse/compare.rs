@@ -55,7 +55,7 @@ impl Export {
             all.insert(self.clock.wall_ms());
             for &shard in &shards {
                 all.extend(
-                    look(&self.mesh, shard, move |state| times(state, grain))
+                    look(&self.router, shard, move |state| times(state, grain))
                         .await
                         .ok_or_else(|| unread(shard))?,
                 );
@@ -92,7 +92,7 @@ impl Export {
         // ClickHouse is read first, so that events which arrive meanwhile are known as changes.
         let theirs = compare::sums(&self.server, stretch, shards, Grain::Day).await?;
         let whole_from_ms = whole_from_ms(
-            &self.mesh.agreed().retention_of_shards(),
+            &self.router.agreed().retention_of_shards(),
             stretch.grain,
             self.clock.wall_ms(),
         );
@@ -101,13 +101,13 @@ impl Export {
         for &shard in shards {
             let of =
                 move |state: &ShardState| (Names::of(shard, state), Days::of(state, stretch.grain));
-            let (names, days) = look(&self.mesh, shard, of).await.ok_or_else(|| unread(shard))?;
+            let (names, days) = look(&self.router, shard, of).await.ok_or_else(|| unread(shard))?;
             let there = theirs
                 .range((shard, i64::MIN)..=(shard, i64::MAX))
                 .map(|((_, day_ms), sums)| (*day_ms, *sums))
                 .collect();
             let days =
-                days.unsure(&self.mesh, &within, &there).await.ok_or_else(|| unread(shard))?;
+                days.unsure(&self.router, &within, &there).await.ok_or_else(|| unread(shard))?;
             ours.push((names, days));
         }
         let all: BTreeSet<i64> = ours.iter().flat_map(|(_, days)| days).copied().collect();
@@ -127,7 +127,7 @@ impl Export {
             let mut odd: Vec<DifferingShard<'_>> = Vec::new();
             for (names, _) in ours.iter().filter(|(_, days)| days.contains(&day_ms)) {
                 let counted = count(
-                    &self.mesh,
+                    &self.router,
                     names.shard,
                     Some(&names.keys),
                     day,
@@ -257,7 +257,7 @@ impl Export {
     /// Whether the windows are missing here because they have expired. These stay in ClickHouse.
     fn is_past_own_time(&self, metric: &MetricName, stretch: Stretch) -> bool {
         let whole_from_ms = own_whole_from_ms(
-            &self.mesh.agreed(),
+            &self.router.agreed(),
             &metric.1,
             &metric.2,
             stretch.grain,
@@ -281,7 +281,7 @@ impl Export {
             windows.map(|window| (window.start_ms, window.row_key)).collect()
         };
         let (index, ours): (u64, BTreeSet<(i64, u64)>) =
-            count(&self.mesh, shard, None, stretch, Wants::default(), keys)
+            count(&self.router, shard, None, stretch, Wants::default(), keys)
                 .await
                 .ok_or_else(|| unread(shard))?;
         let gone: Vec<(i64, u64)> = old.difference(&ours).copied().collect();

@@ -51,7 +51,7 @@ pub const CONTENT: Wants =
 /// that are not in `known` are left out, as they will be exported as changes. Besides the number of
 /// events, only the requested values are read.
 pub async fn count<T: Send + 'static>(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     shard: ShardId,
     known: Option<&Arc<RowKeys>>,
     stretch: Stretch,
@@ -64,9 +64,9 @@ pub async fn count<T: Send + 'static>(
         let newer = (changes != Some(state.key_changes())).then(|| state.row_keys());
         (state.pin_stretch(grain, from_ms, to_ms), newer)
     };
-    let (mut pinned, newer) = look(mesh, shard, pin).await?;
+    let (mut pinned, newer) = look(router, shard, pin).await?;
     let keys = newer.map(Arc::new).or_else(|| known.cloned())?;
-    mesh.open_history(&mut pinned, HISTORY_TIMEOUT).await.ok()?;
+    router.open_history(&mut pinned, HISTORY_TIMEOUT).await.ok()?;
     let index = pinned.applied_index();
     let read = tokio::task::spawn_blocking(move || {
         let (windows, extra) = pinned.read_only(wants).ok()?;
@@ -110,7 +110,7 @@ impl Days {
     /// cannot be read.
     pub async fn unsure(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         within: &Range<i64>,
         theirs: &BTreeMap<i64, Sums>,
     ) -> Option<BTreeSet<i64>> {
@@ -127,7 +127,7 @@ impl Days {
                 continue;
             }
             for kept in &departed.files {
-                days.extend(mesh.days_of_history(kept, HISTORY_TIMEOUT).await.ok()?);
+                days.extend(router.days_of_history(kept, HISTORY_TIMEOUT).await.ok()?);
             }
         }
         days.extend(&self.in_memory);

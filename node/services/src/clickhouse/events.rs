@@ -142,7 +142,7 @@ impl Export {
             let pin = move |state: &ShardState| {
                 (state.applied_index(), state.raw_since(from), state.taken().clone())
             };
-            let Some((applied, since, taken)) = look(&self.mesh, shard, pin).await else {
+            let Some((applied, since, taken)) = look(&self.router, shard, pin).await else {
                 continue;
             };
             if from > since.next {
@@ -170,7 +170,7 @@ impl Export {
         if !sent.is_empty() {
             let versions: Vec<(ShardId, u64)> =
                 sent.iter().map(|(shard, number)| (*shard, version(rows.epoch, *number))).collect();
-            replicas.of(0).save_events_sent(self.mesh.cluster_id(), &versions).await?;
+            replicas.of(0).save_events_sent(self.router.cluster_id(), &versions).await?;
             next.extend(sent);
         }
         // Deletions come last, so that no insert of this round can follow them.
@@ -207,7 +207,7 @@ impl Export {
         led: &[ShardId],
         next: &mut NextNumbers,
     ) -> Result<(), Failure> {
-        let progress = replicas.of(0).progress(self.mesh.cluster_id()).await?;
+        let progress = replicas.of(0).progress(self.router.cluster_id()).await?;
         self.taken_over.store(progress.taken_over, Ordering::Relaxed);
         let (epoch, sent) = (self.epoch(), replicas.of(0).events_sent().await?);
         for shard in led {
@@ -227,7 +227,7 @@ impl Export {
         since: &RawSince,
         mut rows: Rows,
     ) -> Result<ReadOutcome<()>, Failure> {
-        let open = match self.mesh.open_events(kept, HISTORY_TIMEOUT).await {
+        let open = match self.router.open_events(kept, HISTORY_TIMEOUT).await {
             Ok(open) => open,
             Err(problem) => return Ok((rows, Err(unread(problem.detail)))),
         };

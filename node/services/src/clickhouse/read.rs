@@ -23,11 +23,11 @@ type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
 /// Reads from the shard's state. `None` if another node leads the shard, or it does not answer.
 pub async fn look<T: Send + 'static>(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     shard: ShardId,
     look: impl FnOnce(&ShardState) -> T + Send + 'static,
 ) -> Option<T> {
-    mesh.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
+    router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
 }
 
 /// Event time from which windows of a grain are complete, UTC milliseconds.
@@ -122,12 +122,12 @@ impl RollupReader {
         // Read before the data: if the epoch rises meanwhile, the rows must not seem newer than
         // they are.
         let epoch = export.epoch();
-        let (index, keys, pinned) = look(&export.mesh, shard, pin).await?;
-        let agreed = export.mesh.agreed();
+        let (index, keys, pinned) = look(&export.router, shard, pin).await?;
+        let agreed = export.router.agreed();
         let retention = agreed.retention_of_shards();
         let mut grains = Vec::with_capacity(pinned.len());
         for (grain, mut windows) in pinned {
-            if let Err(problem) = export.mesh.open_history(&mut windows, HISTORY_TIMEOUT).await {
+            if let Err(problem) = export.router.open_history(&mut windows, HISTORY_TIMEOUT).await {
                 return Some(Err(problem.detail));
             }
             // This may read files.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use tallymesh_protocol::event::{RejectCode, Rejection};
-use tallymesh_protocol::question::token::WriteToken;
+use tallymesh_protocol::query::token::WriteToken;
 use tallymesh_protocol::schema::check::Difference;
 use utoipa::ToSchema;
 

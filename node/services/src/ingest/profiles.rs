@@ -210,9 +210,9 @@ impl Ingest {
         let person = shared.identities(&caller.tenant)?.user(user);
         let until = Instant::now() + shared.limits.append_timeout;
         let found = shared
-            .mesh
+            .router
             .profiles_in(
-                shard_of_person(person, shared.mesh.shards()),
+                shard_of_person(person, shared.router.shards()),
                 &caller.tenant,
                 &[person],
                 until,
@@ -234,7 +234,7 @@ impl Ingest {
         let mut changes = ChangesBuilder::new(caller.tenant.as_str(), u64::MAX);
         changes.push(person, &Profile::forgetting());
         let parts = BTreeMap::from([(
-            shard_of_person(person, shared.mesh.shards()),
+            shard_of_person(person, shared.router.shards()),
             Part { changes, people: vec![person], indexes: vec![0] },
         )]);
         shared.change(&caller.tenant, parts, &mut Refusals::default()).await.map(drop)
@@ -245,11 +245,11 @@ impl Shared {
     fn identities(&self, tenant: &Tenant) -> Result<IdentityKeys, Problem> {
         let unknown =
             || Problem::new(ErrorCode::Forbidden, format!("the cluster has no tenant `{tenant}`"));
-        self.mesh.agreed().identities(tenant).ok_or_else(unknown)
+        self.router.agreed().identities(tenant).ok_or_else(unknown)
     }
 
     fn ensure_profiles_supported(&self) -> Result<(), Problem> {
-        if self.mesh.knows_profiles() {
+        if self.router.knows_profiles() {
             return Ok(());
         }
         let detail = "some nodes run a version without profiles: upgrade them first";
@@ -270,7 +270,7 @@ impl Shared {
                 format!("the key may send {events}, and no profiles"),
             )
         });
-        let shards = self.mesh.shards();
+        let shards = self.router.shards();
         Ok(ProfileParser {
             tenant: tenant.clone(),
             identities: self.identities(tenant)?,
@@ -300,7 +300,7 @@ impl Shared {
             bytes.push((shard, changes.finish().into()));
             sent.push((people, indexes));
         }
-        let outcomes = self.mesh.append(bytes.clone(), self.limits.append_timeout).await;
+        let outcomes = self.router.append(bytes.clone(), self.limits.append_timeout).await;
         // After an error the profiles may have changed, so caches must not keep them.
         let may_have_changed = sent
             .iter()
@@ -309,7 +309,7 @@ impl Shared {
         let people: Vec<u64> =
             may_have_changed.flat_map(|((people, _), _)| people.iter().copied()).collect();
         if !people.is_empty() {
-            self.mesh.profiles_changed(tenant, &people).await;
+            self.router.profiles_changed(tenant, &people).await;
         }
         for ((people, indexes), ((shard, part), outcome)) in
             sent.iter().zip(bytes.iter().zip(&outcomes))
@@ -338,7 +338,7 @@ impl Shared {
         let Some(changes) = ProfileChanges::parse(part) else { return };
         let people: Vec<u64> = changes.people.iter().map(|(person, _)| *person).collect();
         let known = self
-            .mesh
+            .router
             .profiles_in(shard, tenant, &people, Instant::now() + self.limits.append_timeout)
             .await
             .unwrap_or_default();

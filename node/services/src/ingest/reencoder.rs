@@ -49,7 +49,7 @@ impl Reencoder<'_> {
     ) -> Option<Vec<(ShardId, AlignedVec<16>)>> {
         let shared = &self.ingest.shared;
         let definitions = shared
-            .mesh
+            .router
             .definitions_after(
                 &self.request.caller.tenant,
                 self.version,
@@ -58,7 +58,7 @@ impl Reencoder<'_> {
             .await?;
         self.version = definitions.version();
         // The agreed settings that came with these definitions, or newer ones.
-        let rules = self.rules.refreshed(&shared.mesh.agreed());
+        let rules = self.rules.refreshed(&shared.router.agreed());
         // Live tails and schema samples already have these events.
         let context =
             self.ingest.decode_context(self.request, self.ids.clone(), definitions, rules);
@@ -99,8 +99,9 @@ pub fn stale_shards(
     let mut stale: Vec<ShardId> = of(true).map(|(shard, _)| *shard).collect();
     stale.sort_unstable();
     stale.dedup();
-    let settles = of(false).all(|(shard, outcome)| outcome.is_ok() && !stale.contains(shard));
-    (settles && !stale.is_empty()).then_some(stale)
+    let are_others_done =
+        of(false).all(|(shard, outcome)| outcome.is_ok() && !stale.contains(shard));
+    (are_others_done && !stale.is_empty()).then_some(stale)
 }
 
 #[cfg(test)]

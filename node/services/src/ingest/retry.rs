@@ -119,22 +119,22 @@ impl Ingest {
         let bytes = page.iter().map(|l| l.letter.raw.len() + size_of::<DeadLetter>()).sum();
         let _room = acquire_permit(&shared.admission, tenant, bytes).await?;
         // Every event gets an id below, so the encoder never generates one.
-        let agreed = shared.mesh.agreed();
+        let agreed = shared.router.agreed();
         let rules = Rules::of(&agreed, tenant, shared.clock.wall_ms())?;
         let mut encoder = rules.encoder(
-            shared.mesh.shards(),
+            shared.router.shards(),
             tenant,
             agreed.definitions_of(tenant).clone(),
             GeneratedIds::Random(0),
         );
-        encoder.join(shared.mesh.profiles_at_hand(tenant));
+        encoder.join(shared.router.profiles_at_hand(tenant));
         let people: Vec<u64> = page
             .iter()
             .filter_map(|dead| with_event(dead, |event| encoder.awaits(event))?)
             .collect();
         if !people.is_empty() {
             shared
-                .mesh
+                .router
                 .find_profiles(tenant, &people)
                 .await
                 .into_iter()

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{Grain, rfc3339};
 use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
@@ -27,7 +27,7 @@ impl History {
     /// (UTC milliseconds). `None` if the shard has no files in the store.
     pub async fn audit(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         period: &Range<i64>,
         should_stop: &AtomicBool,
@@ -38,7 +38,7 @@ impl History {
                 ..CopyAudit::default()
             })
         };
-        let stored = look(mesh, shard, |state| {
+        let stored = look(router, shard, |state| {
             let stored = state.history_files().iter().filter(|kept| kept.is_stored());
             stored.cloned().collect::<Vec<Arc<KeptFile>>>()
         });

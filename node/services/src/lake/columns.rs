@@ -45,10 +45,10 @@ fn defined(definitions: &[MetricDefinition]) -> impl Iterator<Item = String> {
 }
 
 /// The columns of one tenant, or of all. Empty while some node cannot read files with such columns.
-pub fn typing(mesh: &ShardRouter, tenant: Option<&Tenant>) -> Typing {
-    let agreed = mesh.agreed();
+pub fn typing(router: &ShardRouter, tenant: Option<&Tenant>) -> Typing {
+    let agreed = router.agreed();
     let state = agreed.state();
-    if !mesh.knows_columns() {
+    if !router.knows_columns() {
         return Typing::default();
     }
     let known = |name: &Tenant| {
@@ -64,26 +64,26 @@ pub fn typing(mesh: &ShardRouter, tenant: Option<&Tenant>) -> Typing {
 }
 
 /// Has the cluster agree on new columns. Returns whether there are more than before.
-pub async fn agree(mesh: &ShardRouter, wanted: &Wanted) -> bool {
+pub async fn agree(router: &ShardRouter, wanted: &Wanted) -> bool {
     let mut has_more = false;
-    if mesh.knows_columns() {
+    if router.knows_columns() {
         for (tenant, properties) in wanted {
             let add = |columns: &mut PropertyColumns| {
                 properties.iter().for_each(|(name, kind)| _ = columns.add(name, *kind))
             };
-            has_more |= agree_for(mesh, &Tenant::new(tenant), add).await;
+            has_more |= agree_for(router, &Tenant::new(tenant), add).await;
         }
     }
     has_more
 }
 
 async fn agree_for(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     tenant: &Tenant,
     add: impl Fn(&mut PropertyColumns),
 ) -> bool {
     for _ in 0..ATTEMPTS_MAX {
-        let agreed = mesh.agreed();
+        let agreed = router.agreed();
         let Some((version, before)) = read(agreed.state(), tenant.as_str()) else { return false };
         let mut columns = before.clone();
         add(&mut columns);
@@ -92,7 +92,7 @@ async fn agree_for(
             return true;
         }
         let Ok(body) = serde_json::to_string(&columns) else { return false };
-        let (kind, name, at_ms) = (COLUMNS.to_owned(), NAME.to_owned(), mesh.clock().wall_ms());
+        let (kind, name, at_ms) = (COLUMNS.to_owned(), NAME.to_owned(), router.clock().wall_ms());
         let change = DocumentChange {
             tenant: tenant.clone(),
             kind,
@@ -102,7 +102,7 @@ async fn agree_for(
             by: None,
             at_ms,
         };
-        let decided = mesh.decide(MetaCommand::Document(change)).await;
+        let decided = router.decide(MetaCommand::Document(change)).await;
         if let Err(why) = &decided {
             tracing::debug!(%tenant, why, "cannot add columns for properties yet");
             // Only conflicts are worth another attempt: files wait to be written.
@@ -110,10 +110,11 @@ async fn agree_for(
                 return false;
             }
         }
-        mesh.has_heard(|state| {
-            read(state, tenant.as_str()).is_none_or(|(newer, _)| newer > version)
-        })
-        .await;
+        router
+            .has_heard(|state| {
+                read(state, tenant.as_str()).is_none_or(|(newer, _)| newer > version)
+            })
+            .await;
         if decided.is_ok() {
             return true;
         }

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::History;
 use super::tables::part::written;
 use crate::config::tables::TableName;
-use crate::replay_documents::changed_ms;
+use crate::documents::replays::changed_ms;
 use remote::{Loan, REMOTE_READS_MAX};
 
 /// Folder in the data directory.
@@ -94,7 +94,7 @@ type OfShard = Arc<tokio::sync::Mutex<Copied>>;
 
 pub struct Current {
     history: Arc<History>,
-    mesh: ShardRouter,
+    router: ShardRouter,
     dir: PathBuf,
     /// Number for the next copy's file name. Names are never reused, as an old copy may still be
     /// read.
@@ -117,7 +117,7 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 }
 
 impl Current {
-    pub fn new(history: Arc<History>, mesh: ShardRouter, data_dir: &Path) -> Arc<Self> {
+    pub fn new(history: Arc<History>, router: ShardRouter, data_dir: &Path) -> Arc<Self> {
         let dir = folder(data_dir);
         // The SQL process opens copies by path, and has another working directory.
         let dir = std::path::absolute(&dir).unwrap_or(dir);
@@ -125,7 +125,7 @@ impl Current {
         let _ = std::fs::remove_dir_all(&dir);
         Arc::new(Self {
             history,
-            mesh,
+            router,
             dir,
             number: AtomicU64::new(0),
             shards: Mutex::default(),
@@ -148,7 +148,7 @@ impl Current {
                 "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and has no room for SQL",
             ));
         }
-        let shards = (0..self.mesh.shards()).map(|shard| self.shard(name, ShardId(shard), until));
+        let shards = (0..self.router.shards()).map(|shard| self.shard(name, ShardId(shard), until));
         let parts: Vec<TableSnapshot> =
             futures::stream::iter(shards).buffer_unordered(SHARDS_AT_ONCE).try_collect().await?;
         let mut all = TableSnapshot::default();
@@ -165,14 +165,14 @@ impl Current {
     }
 
     fn has_room(&self) -> bool {
-        self.history.disk_budget.has_room_for_tables(self.mesh.clock().wall_ms())
+        self.history.disk_budget.has_room_for_tables(self.router.clock().wall_ms())
     }
 
     /// Deletes copies that were not used recently, or were made before events were deleted. If the
     /// disk is nearly full, deletes all that no query is using.
     pub fn remove_unused(&self) {
         let kept_time = if self.has_room() { KEPT_TIME } else { Duration::ZERO };
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         let is_needed = |name: &TableName, of: &OfShard| {
             let deleted_ms = changed_ms(agreed.state(), &name.tenant).unwrap_or(i64::MIN);
             of.try_lock().map_or(true, |copied| {
@@ -190,7 +190,7 @@ impl Current {
         shard: ShardId,
         until: Instant,
     ) -> Result<TableSnapshot, Problem> {
-        match self.mesh.who_has(shard) {
+        match self.router.who_has(shard) {
             Some(member) => {
                 self.remote_shard(member, name, shard, until).await.map_err(unavailable)
             }
@@ -215,7 +215,7 @@ impl Current {
                 copies,
                 files,
                 asked: Instant::now(),
-                asked_ms: self.mesh.clock().wall_ms(),
+                asked_ms: self.router.clock().wall_ms(),
             }))
         };
         let copied = self.shards.lock().entry((name.clone(), shard)).or_insert_with(new).clone();
@@ -227,11 +227,11 @@ impl Current {
         };
         // Later queries reuse the copies that this one makes.
         let mut copied = tokio::time::timeout_at(until, copied.lock()).await.map_err(late)?;
-        (copied.asked, copied.asked_ms) = (Instant::now(), self.mesh.clock().wall_ms());
+        (copied.asked, copied.asked_ms) = (Instant::now(), self.router.clock().wall_ms());
         let of = name.of;
-        let mut held = self.mesh.look_here(shard, until, move |state| state.held(of)).await?;
+        let mut held = self.router.look_here(shard, until, move |state| state.held(of)).await?;
         for (tenant, record) in self
-            .mesh
+            .router
             .agreed()
             .state()
             .tenants
@@ -274,14 +274,14 @@ impl Current {
     ) -> Result<(), String> {
         for due in copied.copies.due(&held.pieces()) {
             let all =
-                written(&self.mesh, held, shard, name, Some(due.pieces.clone()), Packing::Quick)
+                written(&self.router, held, shard, name, Some(due.pieces.clone()), Packing::Quick)
                     .await?;
             let files = self.write(copied, all).await?;
             copied.copies.add(due, files);
         }
         let mark = held.rest_mark();
         if copied.copies.is_rest_due(mark) {
-            let all = written(&self.mesh, held, shard, name, None, Packing::Quick).await?;
+            let all = written(&self.router, held, shard, name, None, Packing::Quick).await?;
             let files = self.write(copied, all).await?;
             copied.copies.set_rest(mark, files);
         }
@@ -367,7 +367,7 @@ impl Current {
         if let Some(content) = was_checked.then(here).flatten() {
             return Ok(content);
         }
-        let content = self.history.whole_content(&self.mesh, kept).await?;
+        let content = self.history.whole_content(&self.router, kept).await?;
         let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();

@@ -116,13 +116,13 @@ impl DiskBudget {
     }
 
     /// Checks the disk, and has the cluster delete the oldest history if it takes too much.
-    pub async fn enforce(&self, mesh: &ShardRouter, now_ms: i64) {
+    pub async fn enforce(&self, router: &ShardRouter, now_ms: i64) {
         if now_ms < self.next_ms.load(Ordering::Relaxed) {
             return;
         }
         // Waits until previously deleted data is gone from the disk: only then is it known whether
         // more has to be deleted.
-        if mesh.local().makes_room() {
+        if router.local().makes_room() {
             return;
         }
         self.next_ms.store(now_ms.saturating_add(CHECK_EVERY_MS), Ordering::Relaxed);
@@ -130,18 +130,19 @@ impl DiskBudget {
             return;
         }
         let tables_bytes = self.tables_bytes().await;
-        if tables_bytes > 0 && self.is_over(mesh, tables_bytes) && self.drop_tables(now_ms).await {
+        if tables_bytes > 0 && self.is_over(router, tables_bytes) && self.drop_tables(now_ms).await
+        {
             return;
         }
-        if !self.is_over(mesh, 0) || !mesh.knows_history() {
+        if !self.is_over(router, 0) || !router.knows_history() {
             return;
         }
         let has_store_dir = self.store_dir.is_some();
-        if self.drop_raw_events(mesh, has_store_dir, now_ms).await {
+        if self.drop_raw_events(router, has_store_dir, now_ms).await {
             return;
         }
         let oldest = DROPPED_LATE_MS.map(|(grain, late_ms)| {
-            (grain, late_ms, mesh.local().oldest_window_ms(grain, has_store_dir))
+            (grain, late_ms, router.local().oldest_window_ms(grain, has_store_dir))
         });
         let before = oldest.into_iter().find_map(|(grain, late_ms, oldest_ms)| {
             Some((grain, late_ms, drop_before(oldest_ms?, now_ms, KEPT_MIN_MS)?))
@@ -153,7 +154,7 @@ impl DiskBudget {
             return;
         };
         let before = rfc3339(before_ms);
-        match mesh.give_up(grain, before_ms.saturating_add(late_ms)).await {
+        match router.give_up(grain, before_ms.saturating_add(late_ms)).await {
             Ok(()) => tracing::warn!(
                 grain = grain.as_str(),
                 before,
@@ -168,23 +169,28 @@ impl DiskBudget {
 
     /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
     /// whether they were considered.
-    async fn drop_raw_events(&self, mesh: &ShardRouter, has_store_dir: bool, now_ms: i64) -> bool {
-        let (raw, all) = mesh
+    async fn drop_raw_events(
+        &self,
+        router: &ShardRouter,
+        has_store_dir: bool,
+        now_ms: i64,
+    ) -> bool {
+        let (raw, all) = router
             .status()
             .iter()
             .map(usage_of)
             .fold((0, 0), |sum, shard| (sum.0 + shard.0, sum.1 + shard.1));
-        let oldest_ms = mesh
+        let oldest_ms = router
             .local()
             .oldest_raw_ms(has_store_dir)
-            .filter(|_| mesh.knows_raw() && raw > all / RAW_SHARE_MIN);
+            .filter(|_| router.knows_raw() && raw > all / RAW_SHARE_MIN);
         let Some(before_ms) =
             oldest_ms.and_then(|oldest_ms| drop_before(oldest_ms, now_ms, RAW_KEPT_MIN_MS))
         else {
             return false;
         };
         let before = rfc3339(before_ms);
-        match mesh.give_up_raw(before_ms).await {
+        match router.give_up_raw(before_ms).await {
             Ok(()) => tracing::warn!(
                 before,
                 "disk limit reached (lake.disk_max): deleting the oldest raw events"
@@ -198,8 +204,8 @@ impl DiskBudget {
     }
 
     /// Whether history and open tables together exceed their share.
-    fn is_over(&self, mesh: &ShardRouter, tables_bytes: u64) -> bool {
-        let shards = mesh.status();
+    fn is_over(&self, router: &ShardRouter, tables_bytes: u64) -> bool {
+        let shards = router.status();
         let here = tables_bytes
             + shards
                 .iter()

@@ -58,20 +58,20 @@ fn write(
 /// Like [`write`], but if new columns were agreed on, writes the files again with them. That is
 /// rare, as each is agreed on once. `None` after a panic, which has been logged.
 async fn write_with_columns(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     mut leaving: LeavingRaw,
     shard: ShardId,
 ) -> Option<Result<(Vec<Written>, LeavingRaw), String>> {
-    let (mut is_again, own) = (false, rewrite::shorter(mesh));
+    let (mut is_again, own) = (false, rewrite::shorter(router));
     loop {
-        let (typing, own) = (columns::typing(mesh, None), own.clone());
+        let (typing, own) = (columns::typing(router, None), own.clone());
         let written =
             tokio::task::spawn_blocking(move || write(leaving, shard, typing, own.as_deref()));
         let (written, left, wanted) = match written.await.ok()? {
             Ok(written) => written,
             Err(error) => return Some(Err(error)),
         };
-        if is_again || wanted.is_empty() || !columns::agree(mesh, &wanted).await {
+        if is_again || wanted.is_empty() || !columns::agree(router, &wanted).await {
             return Some(Ok((written, left)));
         }
         (leaving, is_again) = (left, true);
@@ -83,37 +83,37 @@ impl History {
     /// whether anything changed.
     pub(super) async fn offload_raw_events(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         now_ms: i64,
     ) -> bool {
         // Nodes with older versions would stop at such log entries. After a failure, the next
         // attempt waits.
-        if !mesh.knows_raw() || now_ms < self.next_check(shard, RAW) {
+        if !router.knows_raw() || now_ms < self.next_check(shard, RAW) {
             return false;
         }
         let (given_up_ms, bytes_max) =
-            (mesh.agreed().state().evicted_raw_ms, self.shard_raw_bytes_max);
-        let leaving = match look(mesh, shard, move |state| due(state, given_up_ms, bytes_max))
+            (router.agreed().state().evicted_raw_ms, self.shard_raw_bytes_max);
+        let leaving = match look(router, shard, move |state| due(state, given_up_ms, bytes_max))
             .await
             .flatten()
         {
-            Some(Due::GoneBefore(entry)) => return apply(mesh, shard, &entry, &[]).await,
+            Some(Due::GoneBefore(entry)) => return apply(router, shard, &entry, &[]).await,
             Some(Due::Leaves(leaving)) => leaving,
             None => return false,
         };
-        self.write_raw_events(mesh, shard, leaving, now_ms).await
+        self.write_raw_events(router, shard, leaving, now_ms).await
     }
 
     /// Moves these events to files. Returns whether that succeeded.
     pub(super) async fn write_raw_events(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         leaving: LeavingRaw,
         now_ms: i64,
     ) -> bool {
-        let (written, leaving) = match write_with_columns(mesh, leaving, shard).await {
+        let (written, leaving) = match write_with_columns(router, leaving, shard).await {
             Some(Ok(written)) => written,
             Some(Err(error)) => {
                 tracing::error!(%shard, error, "cannot move raw events to files: writing failed");
@@ -131,7 +131,7 @@ impl History {
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
             written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
         let events: u64 = files.iter().map(|file| file.events).sum();
-        let has_left = apply(mesh, shard, &leaving.entry(files), &contents).await;
+        let has_left = apply(router, shard, &leaving.entry(files), &contents).await;
         if has_left {
             tracing::info!(%shard, events, bytes, "moved raw events to files");
         }

@@ -15,34 +15,34 @@ impl History {
     /// Does the most urgent of this work. Returns whether there was any.
     pub(super) async fn apply_own_retention(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         now_ms: i64,
     ) -> bool {
         // Nodes with older versions would stop at such log entries.
-        if !mesh.agreed().state().all_read(FORMAT_OWN_RETENTION) {
+        if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
             return false;
         }
-        let own = mesh.agreed().state().own_retention();
+        let own = router.agreed().state().own_retention();
         // Without any such retention, the first one that is set should take effect soon.
         let (keeps_alike, is_due) =
             (own.is_none(), now_ms >= self.next_check(shard, OWN_RETENTION));
-        let entry = look(mesh, shard, move |state| {
+        let entry = look(router, shard, move |state| {
             let expiring = || state.expiring(&|tenant, metric| own.of(tenant, metric));
             state
                 .keeping_raw(&own)
                 .or_else(|| if keeps_alike || !is_due { None } else { expiring() })
         });
         if let Some(entry) = entry.await.flatten() {
-            return apply(mesh, shard, &entry, &[]).await;
+            return apply(router, shard, &entry, &[]).await;
         }
         // Replaced windows are urgent: open tables cannot include the file until it is rewritten.
         let is_superseded =
-            look(mesh, shard, |state| state.history_files().iter().any(|kept| !kept.is_whole()))
+            look(router, shard, |state| state.history_files().iter().any(|kept| !kept.is_whole()))
                 .await;
         let may_write =
             (is_due || is_superseded == Some(true)) && now_ms >= self.next_check(shard, REWRITE);
-        let did = may_write && self.write_without(mesh, shard, now_ms).await;
+        let did = may_write && self.write_without(router, shard, now_ms).await;
         if is_due && !did && !keeps_alike {
             self.recheck_at(shard, OWN_RETENTION, now_ms.saturating_add(RECHECK_MS));
         }
@@ -51,13 +51,13 @@ impl History {
 
     /// Rewrites a file without windows that were replaced or have expired. Returns whether there
     /// was one. An unreadable file is not tried again at once.
-    async fn write_without(&self, mesh: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
+    async fn write_without(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
         let found =
-            look(mesh, shard, |state| Some((state.applied_index(), state.file_with_expired()?)))
+            look(router, shard, |state| Some((state.applied_index(), state.file_with_expired()?)))
                 .await
                 .flatten();
         let Some((applied_index, (number, kept, gone))) = found else { return false };
-        let open = match self.read(mesh, &kept).await {
+        let open = match self.read(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
                 tracing::warn!(%shard, error, "cannot read a history file to remove replaced or expired windows; retrying later");
@@ -80,7 +80,7 @@ impl History {
             Err(_) => return false,
         };
         apply(
-            mesh,
+            router,
             shard,
             &HistoryEntry { number, what: Move::Rewrite { name, file } },
             contents.as_slice(),

@@ -49,8 +49,9 @@ fn number_of(own: &OwnRetention) -> u32 {
 }
 
 /// The retention by event name, if any is shorter than the usual one.
-pub fn shorter(mesh: &ShardRouter) -> Option<Arc<OwnRetention>> {
-    mesh.agreed()
+pub fn shorter(router: &ShardRouter) -> Option<Arc<OwnRetention>> {
+    router
+        .agreed()
         .own_retention()
         .filter(|own| own.raw_times().any(|kept_ms| kept_ms < own.others.raw))
         .cloned()
@@ -113,12 +114,12 @@ impl RewriteSchedule {
 
 impl History {
     /// Examines or rewrites one file. Returns whether there was one.
-    pub(super) async fn rewrite_overdue(&self, mesh: &ShardRouter, shard: ShardId) -> bool {
+    pub(super) async fn rewrite_overdue(&self, router: &ShardRouter, shard: ShardId) -> bool {
         // Nodes with older versions would stop at such log entries.
-        if !mesh.agreed().state().all_read(FORMAT_OWN_RETENTION) {
+        if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
             return false;
         }
-        let own = shorter(mesh);
+        let own = shorter(router);
         let times = own.as_deref().map(number_of);
         let files = move |state: &ShardState| {
             let files = state
@@ -135,7 +136,8 @@ impl History {
                 files(state),
             )
         };
-        let Some((number, applied_index, stamp_ms, taken, files)) = look(mesh, shard, of_now).await
+        let Some((number, applied_index, stamp_ms, taken, files)) =
+            look(router, shard, of_now).await
         else {
             return false;
         };
@@ -155,7 +157,7 @@ impl History {
             return false;
         };
         let (name, is_whole) = (kept.file.name.clone(), kept.is_whole());
-        let open = match self.read_events(mesh, &kept).await {
+        let open = match self.read_events(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
                 tracing::warn!(%shard, error, "cannot read a file to remove expired or deleted raw events; retrying later");
@@ -177,7 +179,7 @@ impl History {
             );
             return true;
         }
-        let mut typing = columns::typing(mesh, None);
+        let mut typing = columns::typing(router, None);
         let written = tokio::task::spawn_blocking(move || {
             let tenant = &kept.file.tenant;
             let is_past = |raw: &RawEvent<'_>, own: &OwnRetention| {
@@ -206,7 +208,7 @@ impl History {
             Err(_) => return false,
         };
         apply(
-            mesh,
+            router,
             shard,
             &HistoryEntry { number, what: Move::Rewrite { name, file } },
             contents.as_slice(),

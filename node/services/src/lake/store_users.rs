@@ -61,11 +61,11 @@ impl Seen {
 
 impl StoreUsers {
     /// Renews the signature until the node stops.
-    pub async fn sign_periodically(&self, store: &Store, mesh: &ShardRouter) {
-        let me = mesh.cluster().map_or(0, |cluster| cluster.me());
+    pub async fn sign_periodically(&self, store: &Store, router: &ShardRouter) {
+        let me = router.cluster().map_or(0, |cluster| cluster.me());
         loop {
             match store.sign(me, self.run).await {
-                Ok(before) => self.seen.lock().record(before, self.run, mesh.clock().wall_ms()),
+                Ok(before) => self.seen.lock().record(before, self.run, router.clock().wall_ms()),
                 // The tiering reports a store that cannot be written to.
                 Err(error) => tracing::debug!(
                     error,
@@ -88,11 +88,11 @@ impl StoreUsers {
     pub async fn absent(
         &self,
         store: &Store,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
     ) -> Result<Option<String>, String> {
-        let Some(cluster) = mesh.cluster() else { return Ok(None) };
+        let Some(cluster) = router.cluster() else { return Ok(None) };
         let unseen: Vec<(u64, String)> = {
-            let (agreed, seen) = (mesh.agreed(), self.seen.lock());
+            let (agreed, seen) = (router.agreed(), self.seen.lock());
             let others = agreed
                 .state()
                 .present()

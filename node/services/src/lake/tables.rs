@@ -133,7 +133,7 @@ struct PublisherState {
 /// The publisher and catalogue of open tables.
 pub struct Tables {
     history: Arc<History>,
-    mesh: ShardRouter,
+    router: ShardRouter,
     place: TableStorage,
     always: BTreeSet<TableName>,
     known: Mutex<BTreeMap<TableName, TableState>>,
@@ -150,7 +150,7 @@ impl Tables {
     /// The tables in `always` are kept up to date even if nobody asks for them.
     pub fn new(
         history: Arc<History>,
-        mesh: ShardRouter,
+        router: ShardRouter,
         data_dir: &Path,
         always: impl IntoIterator<Item = TableName>,
     ) -> Arc<Self> {
@@ -158,7 +158,7 @@ impl Tables {
         let (always, tried) = (always.into_iter().collect(), watch::Sender::default());
         Arc::new(Self {
             history,
-            mesh,
+            router,
             place,
             always,
             known: Mutex::default(),
@@ -196,7 +196,7 @@ impl Tables {
     /// # Errors
     /// [`ErrorCode::ShardUnavailable`] if the table cannot be written, or is not finished in time.
     pub async fn load(&self, name: &TableName) -> Result<Arc<Published>, Problem> {
-        let asked_ms = self.mesh.clock().wall_ms();
+        let asked_ms = self.router.clock().wall_ms();
         let mut tried = self.tried.subscribe();
         if let Some(published) = self.ask(name, asked_ms) {
             return Ok(published);
@@ -292,7 +292,7 @@ impl Tables {
                 }
             }
             while let Some(name) = self.next_due(&mut work) {
-                let (began_ms, began) = (self.mesh.clock().wall_ms(), Instant::now());
+                let (began_ms, began) = (self.router.clock().wall_ms(), Instant::now());
                 let Some(outcome) = context.wait(self.update(&mut work, &name, began_ms)).await
                 else {
                     return;
@@ -307,7 +307,7 @@ impl Tables {
 
     /// Selects the next table to update, and forgets those that nobody asks for any more.
     fn next_due(&self, work: &mut PublisherState) -> Option<TableName> {
-        let now_ms = self.mesh.clock().wall_ms();
+        let now_ms = self.router.clock().wall_ms();
         let mut all = self.known.lock();
         for name in &self.always {
             all.entry(name.clone()).or_default().asked_ms = now_ms;
@@ -331,7 +331,7 @@ impl Tables {
         took: Duration,
         outcome: Result<Published, PublishError>,
     ) {
-        let now_ms = self.mesh.clock().wall_ms();
+        let now_ms = self.router.clock().wall_ms();
         if let Some(known) = self.known.lock().get_mut(name) {
             match outcome {
                 Ok(published) => {
@@ -372,10 +372,13 @@ impl Tables {
             let why = "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and has no room for open tables";
             return Err(why.to_owned().into());
         }
-        let led: BTreeSet<ShardId> = led(&self.mesh).into_iter().collect();
+        let led: BTreeSet<ShardId> = led(&self.router).into_iter().collect();
         let is_shared = self.is_shared();
-        let absent =
-            self.mesh.status().into_iter().find(|shard| !shard.is_open && shard.stopped.is_none());
+        let absent = self
+            .router
+            .status()
+            .into_iter()
+            .find(|shard| !shard.is_open && shard.stopped.is_none());
         if let Some(absent) = absent.filter(|_| !is_shared) {
             return Err(format!(
                 "this node has no replica of shard {}: tables have the data of all shards only with a shared `lake.url`",
@@ -387,7 +390,7 @@ impl Tables {
         // may be deleted.
         work.copies.retain(|(_, shard), _| !is_shared || led.contains(shard));
         let (mut parts, mut elsewhere) = (Vec::new(), Vec::new());
-        for shard in (0..self.mesh.shards()).map(ShardId) {
+        for shard in (0..self.router.shards()).map(ShardId) {
             if is_shared && !led.contains(&shard) {
                 elsewhere.push(shard);
             } else {

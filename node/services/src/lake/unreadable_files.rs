@@ -23,7 +23,7 @@ impl History {
     /// Why it cannot be read, as a message for operators.
     pub async fn try_file(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         name: &str,
     ) -> Result<(), String> {
@@ -31,11 +31,11 @@ impl History {
         let find = move |state: &ShardState| {
             state.kept_files().find(|kept| kept.file.name == of_name).cloned()
         };
-        let Some(kept) = look(mesh, shard, find).await.flatten() else { return Ok(()) };
+        let Some(kept) = look(router, shard, find).await.flatten() else { return Ok(()) };
         if kept.file.is_raw() {
-            self.read_events(mesh, &kept).await.map(drop)
+            self.read_events(router, &kept).await.map(drop)
         } else {
-            self.read(mesh, &kept).await.map(drop)
+            self.read(router, &kept).await.map(drop)
         }
     }
 
@@ -45,7 +45,7 @@ impl History {
     /// Why the file is still there, as a message for operators.
     pub async fn give_up(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         name: &str,
     ) -> Result<(), String> {
@@ -54,22 +54,22 @@ impl History {
         loop {
             let of_name = name.to_owned();
             let losing =
-                look(mesh, shard, move |state: &ShardState| state.losing_raw(&of_name)).await;
+                look(router, shard, move |state: &ShardState| state.losing_raw(&of_name)).await;
             let Some(losing) = losing.ok_or_else(|| format!("shard {shard} does not answer"))?
             else {
                 return Ok(());
             };
-            if !mesh.agreed().state().all_read(FORMAT_LOST) {
+            if !router.agreed().state().all_read(FORMAT_LOST) {
                 return Err("some nodes of the cluster are of an older version, which cannot give it up: upgrade them first".to_owned());
             }
             let has_moved = match losing {
                 Ok(entry) => {
                     if matches!(entry.what, Move::LoseRaw { below: None, .. })
-                        && self.try_file(mesh, shard, name).await.is_ok()
+                        && self.try_file(router, shard, name).await.is_ok()
                     {
                         return Ok(());
                     }
-                    let is_lost = apply(mesh, shard, &entry, &[]).await;
+                    let is_lost = apply(router, shard, &entry, &[]).await;
                     if is_lost {
                         tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
                     }
@@ -77,7 +77,7 @@ impl History {
                 }
                 // Older events have to be moved to files of history first.
                 Err(older) => {
-                    self.write_raw_events(mesh, shard, *older, mesh.clock().wall_ms()).await
+                    self.write_raw_events(router, shard, *older, router.clock().wall_ms()).await
                 }
             };
             if !has_moved {

@@ -172,7 +172,7 @@ impl Metrics {
             self.decoded_bytes.get() as f64,
         );
         out.single(
-            "tallymesh_dead_letters_lost_total",
+            "tallymesh_dead_letters_not_stored_total",
             Kind::Counter,
             "Rejected events that could not be stored as dead letters.",
             self.letters_lost.get() as f64,

@@ -15,10 +15,10 @@ use tallymesh_actors::PartialResults;
 use tallymesh_cluster::meta::audit::AuditLog;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::plan::plan_windows;
-use tallymesh_protocol::question::prepared::{Counted, PreparedQuery};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::plan::plan_windows;
+use tallymesh_protocol::query::prepared::{Counted, PreparedQuery};
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, TimeRange,
 };
 use tallymesh_protocol::retention::Retention;
@@ -212,7 +212,7 @@ impl Run {
         let gathered = self
             .service()
             .shared
-            .mesh
+            .router
             .query(Arc::new(query), self.left(), PartialResults::Allow)
             .await;
         let of_shard = |answer: PartialAnswer| -> u64 {

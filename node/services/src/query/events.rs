@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::question::events::{EventsPage, EventsQuery};
+use tallymesh_protocol::query::events::{EventsPage, EventsQuery};
 
 use super::QueryService;
 use crate::request::caller::Caller;

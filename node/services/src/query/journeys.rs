@@ -20,11 +20,11 @@ use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_journeys::{Blocks, Stop, ToJoin, person_of};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::journeys::{
-    ExplainQuery, Explained, FunnelAnswer, FunnelQuery, Gathered, JourneyReceipt, PreparedFunnel,
-    RowsAsked, Step, Who, found_of, hashes_of, ids_of,
+use tallymesh_protocol::query::journeys::{
+    ExplainQuery, Explained, FunnelAnswer, FunnelQuery, GatheredRows, JourneyReceipt,
+    PreparedFunnel, RowsAsked, Step, Who, found_of, hashes_of, ids_of,
 };
-use tallymesh_protocol::question::query::{MetricQuery, Partial};
+use tallymesh_protocol::query::request::{MetricQuery, Partial};
 use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -211,11 +211,11 @@ impl Run {
         &self,
         asked: &RowsAsked,
         partial: Partial,
-    ) -> Result<(Gathered, MergeOnDrop), Problem> {
-        let mesh = &self.service().shared.mesh;
-        let shards = u32::from(mesh.shards());
+    ) -> Result<(GatheredRows, MergeOnDrop), Problem> {
+        let router = &self.service().shared.router;
+        let shards = u32::from(router.shards());
         self.progress.asked.fetch_add(shards, Ordering::Relaxed);
-        let answers = mesh.gather_rows(asked, self.left(), partial_results(partial)).await;
+        let answers = router.gather_rows(asked, self.left(), partial_results(partial)).await;
         self.progress.answered.fetch_add(
             answers.iter().filter(|(_, found)| found.is_ok()).count() as u32,
             Ordering::Relaxed,
@@ -223,10 +223,10 @@ impl Run {
         let (asked, blocks, bytes_max) = (
             asked.clone(),
             self.service().shared.journeys.blocks.clone(),
-            mesh.local().row_cache().free_bytes() as usize,
+            router.local().row_cache().free_bytes() as usize,
         );
-        let work = move || -> Result<(Gathered, MergeOnDrop), Problem> {
-            let mut gathered = Gathered::new(shards, answers, partial)?;
+        let work = move || -> Result<(GatheredRows, MergeOnDrop), Problem> {
+            let mut gathered = GatheredRows::new(shards, answers, partial)?;
             let to_join = gathered.all.stand_in(&blocks, &asked);
             // Blocks are only reusable if they cover all shards.
             let to_join =
@@ -297,9 +297,9 @@ impl Run {
         if steps.is_empty() {
             return Ok(());
         }
-        let mesh = &self.service().shared.mesh;
-        let known = mesh.event_names(&self.caller().tenant).await;
-        let definitions = mesh.definitions_of(&self.caller().tenant);
+        let router = &self.service().shared.router;
+        let known = router.event_names(&self.caller().tenant).await;
+        let definitions = router.definitions_of(&self.caller().tenant);
         // Event names beyond the cardinality budget are counted as `__other__`.
         let is_known = |name: &str| {
             name == "*"

@@ -21,9 +21,9 @@ use tallymesh_promql::series::{
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::question::plan::{kept_around, plan_windows};
-use tallymesh_protocol::question::prepared::{Gathered, PreparedQuery};
-use tallymesh_protocol::question::query::{Aggregate, TimeRange};
+use tallymesh_protocol::query::plan::{kept_around, plan_windows};
+use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
+use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 

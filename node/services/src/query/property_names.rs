@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 use tallymesh_actors::PartialResults;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::events::{EventsAsked, FoundEvent, Place};
-use tallymesh_protocol::question::prepared::PreparedQuery;
-use tallymesh_protocol::question::query::MetricSelector;
+use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::events::{EventsAsked, FoundEvent, Place};
+use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::MetricSelector;
 
 use super::Run;
 
@@ -99,8 +99,12 @@ impl Run {
     /// Finds matching events. `None` if the search was incomplete.
     async fn found(&self, asked: &EventsAsked) -> Option<Vec<FoundEvent>> {
         let mut all = Vec::new();
-        for (_, found) in
-            self.service().shared.mesh.find_events(asked, self.left(), PartialResults::Allow).await
+        for (_, found) in self
+            .service()
+            .shared
+            .router
+            .find_events(asked, self.left(), PartialResults::Allow)
+            .await
         {
             let found = found.ok()?;
             if found.events.is_empty() && found.rest.is_some() {

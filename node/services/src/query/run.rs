@@ -9,13 +9,13 @@ use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::question::answer::{Answer, LateOpen, PartialAnswer};
-use tallymesh_protocol::question::events::{EventsPage, PreparedEvents};
-use tallymesh_protocol::question::plan::plan_windows;
-use tallymesh_protocol::question::prepared::{
+use tallymesh_protocol::query::answer::{Answer, LateOpen, PartialAnswer};
+use tallymesh_protocol::query::events::{EventsPage, PreparedEvents};
+use tallymesh_protocol::query::plan::plan_windows;
+use tallymesh_protocol::query::prepared::{
     Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
 };
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::request::{
     Aggregate, Fill, MetricQuery, Partial, Period, TimeRange,
 };
 use tallymesh_protocol::time::rfc3339;
@@ -167,7 +167,7 @@ impl Run {
         if prepared.reads_events() {
             self.check_names(prepared, &answer).await?;
         }
-        let late = self.service.shared.mesh.late_windows();
+        let late = self.service.shared.router.late_windows();
         answer.receipt.late_open = late
             .oldest_ms()
             .map(|oldest_ms| LateOpen { windows: late.count(), oldest: rfc3339(oldest_ms) });
@@ -236,15 +236,15 @@ impl Run {
         if prepared.query.counts_people() {
             return Box::pin(self.people(prepared, range)).await;
         }
-        let mesh = &self.service.shared.mesh;
-        let shards = u32::from(mesh.shards());
+        let router = &self.service.shared.router;
+        let shards = u32::from(router.shards());
         let began = self.age();
         let patience = self.left().min(TOKEN_WAIT_MAX);
         let mut before: Option<UnappliedWrite> = None;
         let gathered = loop {
             self.progress.asked.fetch_add(shards, Ordering::Relaxed);
             let answered = self.progress.answered.clone();
-            let gathered = mesh
+            let gathered = router
                 .query_counted(
                     range.shard_query.clone(),
                     self.left(),
@@ -300,9 +300,9 @@ impl Run {
             // Restricted callers must not learn other names.
             return unknown_metric(metric, [], false);
         }
-        let mesh = &self.service.shared.mesh;
-        let events = mesh.event_names(&self.caller.tenant).await;
-        let definitions = mesh.definitions_of(&self.caller.tenant);
+        let router = &self.service.shared.router;
+        let events = router.event_names(&self.caller.tenant).await;
+        let definitions = router.definitions_of(&self.caller.tenant);
         let defined = definitions.iter().map(|d| d.definition.name.as_str());
         let names_beyond = events.iter().any(|name| name == OTHER);
         unknown_metric(metric, events.iter().map(String::as_str).chain(defined), names_beyond)
@@ -313,11 +313,12 @@ impl Run {
     /// # Errors
     /// As [`Self::answer`].
     pub async fn events(&self, prepared: &PreparedEvents) -> Result<EventsPage, Problem> {
-        let mesh = &self.service.shared.mesh;
-        let shards = u32::from(mesh.shards());
+        let router = &self.service.shared.router;
+        let shards = u32::from(router.shards());
         self.progress.asked.fetch_add(shards, Ordering::Relaxed);
-        let answers =
-            mesh.find_events(&prepared.asked, self.left(), partial_results(prepared.partial)).await;
+        let answers = router
+            .find_events(&prepared.asked, self.left(), partial_results(prepared.partial))
+            .await;
         self.progress.answered.fetch_add(
             answers.iter().filter(|(_, found)| found.is_ok()).count() as u32,
             Ordering::Relaxed,
@@ -328,7 +329,7 @@ impl Run {
             return Ok(page);
         };
         // Event names beyond the cardinality budget are counted as `__other__`.
-        let is_known = mesh
+        let is_known = router
             .event_names(&self.caller.tenant)
             .await
             .iter()

@@ -1,8 +1,8 @@
 //! Computes what share of the events behind an answer was kept by sampling.
 
 use tallymesh_actors::Agreed;
-use tallymesh_protocol::question::prepared::Gathered;
-use tallymesh_protocol::question::query::MetricSelector;
+use tallymesh_protocol::query::prepared::Gathered;
+use tallymesh_protocol::query::request::MetricSelector;
 use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::WEIGHT_ONE;

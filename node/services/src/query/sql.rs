@@ -34,10 +34,10 @@ use tallymesh_lake::columns_of;
 use tallymesh_lake::events::columns;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
-use tallymesh_protocol::retention::FOREVER;
-use tallymesh_protocol::sql::{
+use tallymesh_protocol::query::sql::{
     ASK, Asked, DESCRIBE, Format, Kept, Kind, NO_COLUMN, PgClient, PropertyColumn, Table, Windows,
 };
+use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tallymesh_storage::shard::held::TableOf;
@@ -86,7 +86,7 @@ pub struct Question {
 pub struct Receipt {
     /// All shards answered, with every write that was acknowledged before the query.
     pub complete: bool,
-    pub shards: tallymesh_protocol::question::answer::ShardsAnswered,
+    pub shards: tallymesh_protocol::query::answer::ShardsAnswered,
     /// Event time up to which all events that arrived in time are included. `None` if no table was
     /// read, or nothing was ever written.
     pub watermark: Option<String>,
@@ -127,7 +127,7 @@ impl Drop for LeaseGuard {
 
 pub struct Sql {
     config: config::Sql,
-    mesh: ShardRouter,
+    router: ShardRouter,
     current: Arc<Current>,
     queries: QueryService,
     process: Process,
@@ -142,7 +142,7 @@ pub struct Sql {
 impl Sql {
     pub fn new(
         config: &config::Config,
-        mesh: ShardRouter,
+        router: ShardRouter,
         current: Arc<Current>,
         queries: QueryService,
     ) -> Arc<Self> {
@@ -151,7 +151,7 @@ impl Sql {
             process: Process::new(&config, data_dir),
             gate: Gate::new(config.concurrency, WAITERS_MAX),
             config,
-            mesh,
+            router,
             current,
             queries,
             isolation: RwLock::default(),
@@ -193,7 +193,7 @@ impl Sql {
             kind: QueryKind::Sql,
             question: shown,
         };
-        let query = self.mesh.queries().begin(about);
+        let query = self.router.queries().begin(about);
         let ticket = self.gate.enter(&caller.tenant)?;
         let (sql, tenant, progress) =
             (self.clone(), caller.tenant.clone(), query.progress().clone());
@@ -274,7 +274,7 @@ impl Sql {
             tables,
             client: question.client.clone(),
         };
-        progress.asked.fetch_add(u32::from(self.mesh.shards()), Ordering::Relaxed);
+        progress.asked.fetch_add(u32::from(self.router.shards()), Ordering::Relaxed);
         let answered = loop {
             asked.time_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
             let body = serde_json::to_vec(&asked).unwrap_or_default();
@@ -328,7 +328,7 @@ impl Sql {
         let sources: BTreeSet<&String> = found.keys().chain(counted.keys()).collect();
         Receipt {
             complete: true,
-            shards: tallymesh_protocol::question::answer::ShardsAnswered {
+            shards: tallymesh_protocol::query::answer::ShardsAnswered {
                 asked: shards,
                 answered: shards,
             },
@@ -376,30 +376,30 @@ impl Sql {
     /// Range in which windows of a grain may begin. There may be some outside of it, for which
     /// answers from windows have to check ([`count`]).
     fn windows(&self, grain: Grain) -> Windows {
-        let now_ms = self.mesh.clock().wall_ms();
+        let now_ms = self.router.clock().wall_ms();
         // Recent windows are still in finer grains, and not in blocks for a while.
         let finer = Grain::ALL.into_iter().filter(|finer| *finer <= grain);
         let oldest_ms =
-            finer.filter_map(|grain| self.mesh.local().oldest_window_ms(grain, true)).min();
+            finer.filter_map(|grain| self.router.local().oldest_window_ms(grain, true)).min();
         let from_ms = oldest_ms.unwrap_or(now_ms).min(now_ms.saturating_sub(FRESH_MS));
         Windows {
             width_ms: grain.ms(),
             from_ms: grain.floor(from_ms),
-            to_ms: grain.ceil(now_ms.saturating_add(ahead_ms(&self.mesh).min(DAY_MS))),
+            to_ms: grain.ceil(now_ms.saturating_add(ahead_ms(&self.router).min(DAY_MS))),
         }
     }
 
     /// The minutes whose events are all kept, and will be for at least another minute. They may
     /// contain periods in which no events were kept. `None` if events are not kept at all.
     fn windows_of_events(&self) -> Option<Windows> {
-        let (agreed, windows) = (self.mesh.agreed(), self.windows(Grain::Minute));
+        let (agreed, windows) = (self.router.agreed(), self.windows(Grain::Minute));
         let kept_ms = agreed.settings().retention_raw_ms.unwrap_or(FOREVER);
         let since_ms = self
-            .mesh
+            .router
             .clock()
             .wall_ms()
             .saturating_sub_unsigned(kept_ms)
-            .saturating_add(ahead_ms(&self.mesh) + MINUTE_MS);
+            .saturating_add(ahead_ms(&self.router) + MINUTE_MS);
         let from_ms = if kept_ms == FOREVER {
             windows.from_ms
         } else {
@@ -411,7 +411,7 @@ impl Sql {
     /// Start of the retention of a tenant's events. Expired events stay on disk for a while, so
     /// queries have to skip them.
     fn kept(&self, tenant: &Tenant) -> Kept {
-        let (agreed, now_ms) = (self.mesh.agreed(), self.mesh.clock().wall_ms());
+        let (agreed, now_ms) = (self.router.agreed(), self.router.clock().wall_ms());
         let since = |kept_ms: u64| match kept_ms {
             FOREVER => i64::MIN,
             0 => i64::MAX,
@@ -434,7 +434,7 @@ impl Sql {
     }
 
     fn tables(&self, tenant: &Tenant) -> Vec<Table> {
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         let state = agreed.state();
         let kind = |kind| match kind {
             columns::Kind::Text => Kind::Text,

@@ -3,8 +3,8 @@
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::query::Partial;
-use tallymesh_protocol::question::token::{WriteToken, bad_token, cluster_mark};
+use tallymesh_protocol::query::request::Partial;
+use tallymesh_protocol::query::token::{WriteToken, bad_token, cluster_mark};
 use tallymesh_replica::status::ShardAnswer;
 
 /// `Retry-After` if the write is not visible yet.
@@ -14,14 +14,14 @@ const TOKEN_RETRY_AFTER_MS: u64 = 1_000;
 ///
 /// # Errors
 /// 422 if it was not.
-pub fn check_origin(mesh: &ShardRouter, token: &WriteToken) -> Result<(), Problem> {
-    if token.cluster != cluster_mark(mesh.cluster_id()) {
+pub fn check_origin(router: &ShardRouter, token: &WriteToken) -> Result<(), Problem> {
+    if token.cluster != cluster_mark(router.cluster_id()) {
         return Err(bad_token("the token is from another cluster, which has its write"));
     }
-    match token.positions().iter().find(|(shard, _)| shard.0 >= mesh.shards()) {
+    match token.positions().iter().find(|(shard, _)| shard.0 >= router.shards()) {
         Some((shard, _)) => Err(bad_token(format!(
             "the token names shard {shard}, and there are {} shards",
-            mesh.shards()
+            router.shards()
         ))),
         None => Ok(()),
     }

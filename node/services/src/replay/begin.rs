@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::query::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
@@ -24,17 +24,18 @@ pub fn bad(field: &str, detail: impl Into<String>) -> Problem {
 /// # Errors
 /// 422 for an invalid time.
 pub fn days_of(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     caller: &Caller,
     metric: &str,
     from: Option<String>,
     to: Option<String>,
 ) -> Result<Days, Problem> {
-    let now_ms = mesh.clock().wall_ms();
+    let now_ms = router.clock().wall_ms();
     // Clients in other time zones, or with a fast clock, may have sent events of tomorrow.
     let end_ms = Grain::Day.floor(now_ms) + 2 * DAY_MS;
     let oldest_ms = || {
-        mesh.local()
+        router
+            .local()
             .oldest_raw_event_ms(caller.tenant.as_str())
             .unwrap_or(now_ms)
             .max(end_ms - DAYS_MAX as i64 * DAY_MS)
@@ -60,18 +61,18 @@ pub fn days_of(
 /// # Errors
 /// 422 saying why, if none can.
 pub async fn plan(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     caller: &Caller,
     definition: &MetricDefinition,
     days: Days,
 ) -> Result<DaySurvey, Problem> {
-    if !mesh.agreed().settings().keeps_raw() {
+    if !router.agreed().settings().keeps_raw() {
         return Err(bad(
             "metric",
             "a replay reads raw events, and none are kept: set `retention.raw`",
         ));
     }
-    if !mesh.knows_replays() {
+    if !router.knows_replays() {
         let detail = "some nodes of the cluster are of an older version, which cannot do this: upgrade them first";
         return Err(Problem::new(ErrorCode::ShardUnavailable, detail));
     }
@@ -83,7 +84,7 @@ pub async fn plan(
         return Err(bad("metric", detail));
     }
     let names: BTreeSet<String> = definition.event.iter().cloned().collect();
-    survey(mesh, &caller.tenant, &names, days).await
+    survey(router, &caller.tenant, &names, days).await
 }
 
 /// Creates the order, which all nodes then carry out.
@@ -91,7 +92,7 @@ pub async fn plan(
 /// # Errors
 /// 422 if another replay of the metric is running.
 pub async fn start(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     ids: &IdGenerator,
     caller: &Caller,
     definition: MetricDefinition,
@@ -101,13 +102,13 @@ pub async fn start(
     let DaySurvey { whole, left_out, events } = looked;
     let order = Order {
         number: ids.next() as u64,
-        definitions_version: mesh.definitions_of(&caller.tenant).version(),
+        definitions_version: router.definitions_of(&caller.tenant).version(),
         definition,
         is_new,
         days: whole,
         left_out,
         events,
-        began_ms: mesh.clock().wall_ms(),
+        began_ms: router.clock().wall_ms(),
         ended_ms: None,
         failure: None,
         shards: Default::default(),
@@ -115,7 +116,7 @@ pub async fn start(
         waits: None,
         given_up: Vec::new(),
     };
-    order::begin(mesh, &caller.author(), &caller.tenant, &order)
+    order::begin(router, &caller.author(), &caller.tenant, &order)
         .await
         .map_err(|why| bad("metric", why))?;
     Ok(order)
@@ -131,12 +132,12 @@ pub fn no_complete_day(looked: &DaySurvey) -> Problem {
 /// # Errors
 /// 422 if another metric has that name, or nothing of its past can be recomputed.
 pub async fn define_with_past(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     ids: &IdGenerator,
     caller: &Caller,
     definition: &MetricDefinition,
 ) -> Result<Order, Problem> {
-    let set = mesh.definitions_of(&caller.tenant);
+    let set = router.definitions_of(&caller.tenant);
     let mut definitions: Vec<MetricDefinition> =
         set.iter().map(|known| known.definition.clone()).collect();
     let known = definitions.iter().find(|known| known.name == definition.name).cloned();
@@ -153,16 +154,16 @@ pub async fn define_with_past(
     }
     let is_new = known.is_none();
     let definition = known.unwrap_or_else(|| definition.clone());
-    let days = days_of(mesh, caller, &definition.name, None, None)?;
-    let looked = plan(mesh, caller, &definition, days).await?;
+    let days = days_of(router, caller, &definition.name, None, None)?;
+    let looked = plan(router, caller, &definition, days).await?;
     if looked.whole.is_empty() {
         return Err(no_complete_day(&looked));
     }
     if is_new {
         definitions.push(definition.clone());
         let defined =
-            mesh.define(&caller.author(), &caller.tenant, set.version(), definitions).await;
+            router.define(&caller.author(), &caller.tenant, set.version(), definitions).await;
         defined.map_err(|why| bad("as", why))?;
     }
-    start(mesh, ids, caller, definition, is_new, looked).await
+    start(router, ids, caller, definition, is_new, looked).await
 }

@@ -11,8 +11,8 @@ use tallymesh_actors::{PartialResults, ShardRouter};
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
-use tallymesh_protocol::question::ad_hoc::AdHocQuery;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
@@ -92,10 +92,10 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
 }
 
 /// Returns events by bucket, and whether some may be missing.
-async fn ask(mesh: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
+async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
     let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
     for (_, answer) in
-        mesh.query(Arc::new(query), ANSWER_TIME_MAX, PartialResults::Fail).await.answers
+        router.query(Arc::new(query), ANSWER_TIME_MAX, PartialResults::Fail).await.answers
     {
         let answer = answer?.with_cells_only();
         is_cut |= answer.is_cut;
@@ -105,22 +105,22 @@ async fn ask(mesh: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), 
 }
 
 /// How long before its own timestamp an event may arrive, because clocks of clients may be fast.
-pub fn ahead_ms(mesh: &ShardRouter) -> i64 {
-    i64::try_from(mesh.agreed().intake().future_tolerance_ms)
+pub fn ahead_ms(router: &ShardRouter) -> i64 {
+    i64::try_from(router.agreed().intake().future_tolerance_ms)
         .unwrap_or(i64::MAX / 2)
         .saturating_add(MINUTE_MS)
 }
 
 /// Whether all events since the start of a day were kept. Reads one minute at most.
 async fn is_kept_since(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     tenant: &Tenant,
     names: &BTreeSet<String>,
     day_ms: i64,
 ) -> Result<bool, Problem> {
-    let from_ms = Grain::Minute.floor(day_ms.saturating_sub(ahead_ms(mesh)));
+    let from_ms = Grain::Minute.floor(day_ms.saturating_sub(ahead_ms(router)));
     let slice = Slice { from_ms, to_ms: from_ms + MINUTE_MS, grain: Grain::Minute, bucket: 0 };
-    ask(mesh, kept(tenant, names, ScanPlan { slices: vec![slice], buckets: 1 }))
+    ask(router, kept(tenant, names, ScanPlan { slices: vec![slice], buckets: 1 }))
         .await
         .map(|(_, is_cut)| !is_cut)
 }
@@ -130,7 +130,7 @@ async fn is_kept_since(
 /// # Errors
 /// Too many days, or a shard does not answer.
 pub async fn survey(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     tenant: &Tenant,
     names: &BTreeSet<String>,
     range: Days,
@@ -139,13 +139,13 @@ pub async fn survey(
         let detail = format!("{} days: a replay covers 1 to {DAYS_MAX} days", range.count());
         return Err(Problem::new(ErrorCode::BadRange, detail).field("from").limit(DAYS_MAX));
     }
-    let (events, _) = ask(mesh, counted(tenant, names, range)).await?;
+    let (events, _) = ask(router, counted(tenant, names, range)).await?;
     let day_ms = |at: usize| range.from_ms + at as i64 * DAY_MS;
     // Binary search for the first day since which all events were kept.
     let (mut first, mut last) = (0, events.len());
     while first < last {
         let middle = if last == events.len() && first == 0 { 0 } else { first.midpoint(last) };
-        if is_kept_since(mesh, tenant, names, day_ms(middle)).await? {
+        if is_kept_since(router, tenant, names, day_ms(middle)).await? {
             last = middle;
         } else {
             first = middle + 1;
@@ -162,7 +162,7 @@ pub async fn survey(
                     .to_owned(),
             )
         } else {
-            match ask(mesh, kept(tenant, names, slices(day))).await {
+            match ask(router, kept(tenant, names, slices(day))).await {
                 Ok((kept, _)) => (kept[0] != counted).then(|| GONE.to_owned()),
                 Err(problem) if problem.code.is_retryable() => return Err(problem),
                 Err(problem) => Some(problem.detail),

@@ -12,9 +12,9 @@ use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
-use tallymesh_protocol::question::ad_hoc::AdHocQuery;
-use tallymesh_protocol::question::events::EventsAsked;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::{Days, stretches_of};
@@ -51,12 +51,12 @@ fn slices(times: Range<i64>) -> Vec<Slice> {
 }
 
 /// Counts the events. If that is too much for one query, the time range is halved.
-async fn count(mesh: &ShardRouter, which: &EventsAsked) -> Result<ByDay, Problem> {
+async fn count(router: &ShardRouter, which: &EventsAsked) -> Result<ByDay, Problem> {
     let whole = which.from_ms..which.before.time_ms;
     let (mut by_day, mut rest) = (ByDay::new(), vec![whole]);
     while let Some(times) = rest.pop() {
         let middle_ms = Grain::Day.floor(times.start.midpoint(times.end));
-        match count_within(mesh, which, times.clone()).await {
+        match count_within(router, which, times.clone()).await {
             Ok(some) => some
                 .into_iter()
                 .for_each(|(place, events)| *by_day.entry(place).or_default() += events),
@@ -70,7 +70,7 @@ async fn count(mesh: &ShardRouter, which: &EventsAsked) -> Result<ByDay, Problem
 }
 
 async fn count_within(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     which: &EventsAsked,
     times: Range<i64>,
 ) -> Result<ByDay, Problem> {
@@ -97,7 +97,7 @@ async fn count_within(
     };
     let mut by_day = ByDay::new();
     for (_, answer) in
-        mesh.query(Arc::new(query), COUNT_TIME_MAX, PartialResults::Fail).await.answers
+        router.query(Arc::new(query), COUNT_TIME_MAX, PartialResults::Fail).await.answers
     {
         let answer = answer?.with_cells_only();
         for cell in &answer.cells {
@@ -119,17 +119,17 @@ fn bad(detail: String) -> Problem {
 /// There are no such events; a shard does not answer; or some raw events of an affected day are
 /// missing.
 pub async fn plan(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     tenant: &Tenant,
     which: EventsAsked,
 ) -> Result<Plan, Problem> {
-    let by_day = count(mesh, &which).await?;
+    let by_day = count(router, &which).await?;
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
         return Err(bad("none of these events is still kept".to_owned()));
     };
     let plain: BTreeSet<String> = by_day.keys().map(|(_, name)| name.clone()).collect();
-    let set = mesh.definitions_of(tenant);
+    let set = router.definitions_of(tenant);
     let counts = |known: &&CompiledDefinition| {
         known.definition.event.iter().any(|name| plain.contains(name))
     };
@@ -143,7 +143,7 @@ pub async fn plan(
         .chain(defined.iter().flat_map(|known| known.event.iter().cloned()))
         .collect();
     let looked =
-        survey(mesh, tenant, &names, Days { from_ms: *first, to_ms: last + DAY_MS }).await?;
+        survey(router, tenant, &names, Days { from_ms: *first, to_ms: last + DAY_MS }).await?;
     let lacks = looked
         .left_out
         .iter()

@@ -61,7 +61,7 @@ impl FilesSeen {
     /// count the old windows.
     pub async fn with_old(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         history: &History,
         order: &Order,
         metrics: &[OfMetric],
@@ -82,7 +82,7 @@ impl FilesSeen {
             let has = match known {
                 Some(has) => has,
                 None => {
-                    let has = look(mesh, history, metrics, kept).await?;
+                    let has = look(router, history, metrics, kept).await?;
                     self.0.lock().1.insert(kept.file.name.clone(), has);
                     has
                 }
@@ -104,7 +104,7 @@ impl FilesSeen {
             );
             return Err(ReplayError::Permanent(why));
         }
-        if count > 0 && !mesh.agreed().state().all_read(FORMAT_ANEW) {
+        if count > 0 && !router.agreed().state().all_read(FORMAT_ANEW) {
             let why = "older windows of the metric are in files, and some nodes run a version that cannot replace these: upgrade them first";
             return Err(ReplayError::Permanent(why.to_owned()));
         }
@@ -113,7 +113,7 @@ impl FilesSeen {
 }
 
 async fn look(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     history: &History,
     metrics: &[OfMetric],
     kept: &KeptFile,
@@ -128,7 +128,7 @@ async fn look(
                     is_raw: false,
                 })
             };
-            history.fetch(mesh, kept).await.map_err(unread)?
+            history.fetch(router, kept).await.map_err(unread)?
         }
     };
     let keys = open.keys();

@@ -12,12 +12,12 @@ use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::question::events::EventsAsked;
+use tallymesh_protocol::query::events::EventsAsked;
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::days::LeftOut;
-use crate::replay_documents::KIND;
+use crate::documents::replays::KIND;
 
 /// Most finished deletions to keep per tenant. The audit log lists all of them.
 const BACK_KEPT_MAX: usize = 50;
@@ -185,11 +185,11 @@ pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
 ///
 /// # Errors
 /// The metadata group has no majority.
-pub async fn running_by_now(mesh: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
+pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
     // Deletes a document that cannot exist. Once the cluster has decided this, the node knows all
     // earlier decisions.
-    mesh.decide(command(&Tenant::default(), 0, "", None, mesh.clock().wall_ms())?).await?;
-    Ok(running(mesh.agreed().state()))
+    router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;
+    Ok(running(router.agreed().state()))
 }
 
 /// Restarts all orders that were unfinished at `since_ms`, in a restored backup. The shards were
@@ -252,57 +252,60 @@ fn command(
 /// # Errors
 /// The metric has an unfinished order, or the metadata group has no majority.
 pub async fn begin(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     by: &Author,
     tenant: &Tenant,
     order: &Order,
 ) -> Result<(), String> {
     let (metric, known) = (
         &order.definition.name,
-        read(mesh.agreed().state(), tenant.as_str(), &order.definition.name),
+        read(router.agreed().state(), tenant.as_str(), &order.definition.name),
     );
     if known.as_ref().is_some_and(|(_, known)| known.is_running()) {
         let what = if order.back.is_some() { "that" } else { "windows of" };
         return Err(format!("{what} `{metric}` is under way already: wait until it is over"));
     }
     if order.back.is_some() {
-        forget_oldest(mesh, tenant).await?;
+        forget_oldest(router, tenant).await?;
     }
-    let version = mesh
+    let version = router
         .agreed()
         .state()
         .documents
         .get(tenant.as_str(), KIND, metric)
         .map_or(0, |document| document.newest.version);
-    mesh.change(by, command(tenant, version, metric, Some(order), order.began_ms)?).await?;
-    mesh.has_heard(|state| {
-        read(state, tenant.as_str(), metric).is_some_and(|(_, heard)| heard.number == order.number)
-    })
-    .await;
+    router.change(by, command(tenant, version, metric, Some(order), order.began_ms)?).await?;
+    router
+        .has_heard(|state| {
+            read(state, tenant.as_str(), metric)
+                .is_some_and(|(_, heard)| heard.number == order.number)
+        })
+        .await;
     Ok(())
 }
 
 /// Removes the oldest finished deletions, so that there is always room for new ones.
-async fn forget_oldest(mesh: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
-    let mut over: Vec<Order> = all(mesh.agreed().state(), tenant)
+async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
+    let mut over: Vec<Order> = all(router.agreed().state(), tenant)
         .into_iter()
         .filter(|order| order.back.is_some() && !order.is_running())
         .collect();
     over.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
     for order in over.into_iter().skip(BACK_KEPT_MAX) {
         let Some((version, _)) =
-            read(mesh.agreed().state(), tenant.as_str(), &order.definition.name)
+            read(router.agreed().state(), tenant.as_str(), &order.definition.name)
         else {
             continue;
         };
-        mesh.decide(command(
-            tenant,
-            version,
-            &order.definition.name,
-            None,
-            mesh.clock().wall_ms(),
-        )?)
-        .await?;
+        router
+            .decide(command(
+                tenant,
+                version,
+                &order.definition.name,
+                None,
+                router.clock().wall_ms(),
+            )?)
+            .await?;
     }
     Ok(())
 }
@@ -315,26 +318,28 @@ const REMOVE_ATTEMPTS_MAX: u32 = 10;
 /// # Errors
 /// Its windows are being swapped right now, or the metadata group has no majority.
 pub async fn remove(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     by: &Author,
     tenant: &Tenant,
     metric: &str,
 ) -> Result<bool, String> {
     let is_swapping =
-        |order: &Order| order.is_running() && order.has_all(mesh.shards(), Stage::Ready);
+        |order: &Order| order.is_running() && order.has_all(router.shards(), Stage::Ready);
     let mut last = String::new();
     // Every progress report is a new version of the document.
     for _ in 0..REMOVE_ATTEMPTS_MAX {
-        if read(mesh.agreed().state(), tenant.as_str(), metric)
+        if read(router.agreed().state(), tenant.as_str(), metric)
             .is_some_and(|(_, order)| is_swapping(&order))
         {
             // A swap only takes a moment.
-            mesh.has_heard(|state| {
-                read(state, tenant.as_str(), metric).is_none_or(|(_, order)| !order.is_running())
-            })
-            .await;
+            router
+                .has_heard(|state| {
+                    read(state, tenant.as_str(), metric)
+                        .is_none_or(|(_, order)| !order.is_running())
+                })
+                .await;
         }
-        let Some((version, order)) = read(mesh.agreed().state(), tenant.as_str(), metric) else {
+        let Some((version, order)) = read(router.agreed().state(), tenant.as_str(), metric) else {
             return Ok(false);
         };
         if is_swapping(&order) {
@@ -342,10 +347,12 @@ pub async fn remove(
                 "the new windows of `{metric}` are replacing the old ones right now"
             ));
         }
-        match mesh.change(by, command(tenant, version, metric, None, mesh.clock().wall_ms())?).await
+        match router
+            .change(by, command(tenant, version, metric, None, router.clock().wall_ms())?)
+            .await
         {
             Ok(_) => {
-                mesh.has_heard(|state| read(state, tenant.as_str(), metric).is_none()).await;
+                router.has_heard(|state| read(state, tenant.as_str(), metric).is_none()).await;
                 return Ok(true);
             }
             Err(why) if why.contains(CONFLICT) => last = why,
@@ -356,9 +363,14 @@ pub async fn remove(
 }
 
 /// Changes a running order. Does nothing if it has ended.
-pub async fn update(mesh: &ShardRouter, tenant: &Tenant, of: &Order, change: impl Fn(&mut Order)) {
+pub async fn update(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    of: &Order,
+    change: impl Fn(&mut Order),
+) {
     // The caller will report again.
-    let _ = update_as(mesh, None, tenant, of, change).await;
+    let _ = update_as(router, None, tenant, of, change).await;
 }
 
 /// Like [`update`], with the author of the change for the audit log.
@@ -366,7 +378,7 @@ pub async fn update(mesh: &ShardRouter, tenant: &Tenant, of: &Order, change: imp
 /// # Errors
 /// The metadata group has no majority.
 pub async fn update_as(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     by: Option<&Author>,
     tenant: &Tenant,
     of: &Order,
@@ -375,7 +387,7 @@ pub async fn update_as(
     let metric = &of.definition.name;
     let mut last = String::new();
     for _ in 0..ATTEMPTS_MAX {
-        let agreed = mesh.agreed();
+        let agreed = router.agreed();
         let now = read(agreed.state(), tenant.as_str(), metric)
             .filter(|(_, now)| now.number == of.number && now.is_running());
         let Some((version, mut now)) = now else { return Ok(()) };
@@ -384,18 +396,19 @@ pub async fn update_as(
         if now == before {
             return Ok(());
         }
-        let command = command(tenant, version, metric, Some(&now), mesh.clock().wall_ms())?;
+        let command = command(tenant, version, metric, Some(&now), router.clock().wall_ms())?;
         let decided = match by {
-            Some(by) => mesh.change(by, command).await,
-            None => mesh.decide(command).await,
+            Some(by) => router.change(by, command).await,
+            None => router.decide(command).await,
         };
         let Err(why) = decided else { return Ok(()) };
         last = why;
         // Another node changed the document first, and this one has to learn of it.
-        mesh.has_heard(|state| {
-            read(state, tenant.as_str(), metric).is_none_or(|(newer, _)| newer > version)
-        })
-        .await;
+        router
+            .has_heard(|state| {
+                read(state, tenant.as_str(), metric).is_none_or(|(newer, _)| newer > version)
+            })
+            .await;
     }
     Err(last)
 }

@@ -10,7 +10,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
-use tallymesh_protocol::question::events::{EventMatcher, EventsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked};
 use tallymesh_protocol::replay::deleted::{
     DELETED_MAX, DeletedEvents, Numbers, STRETCHES_MAX, half_of, ids_of,
 };
@@ -18,7 +18,7 @@ use tallymesh_protocol::replay::{Days, is_within, stretches_of};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::raw::PinnedRaw;
-use tallymesh_storage::shard::PreparedQuery;
+use tallymesh_storage::shard::PinnedQuery;
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -54,7 +54,7 @@ pub struct ShardEvents {
     pub raw: PinnedRaw,
     pub asked: EventsAsked,
     /// Query for the number of counted events by day.
-    pub counted: PreparedQuery,
+    pub counted: PinnedQuery,
     /// The first day of `counted`.
     pub first_ms: i64,
     /// Raw events from this number on already count in the new windows when they arrive.
@@ -82,7 +82,7 @@ pub struct DeletionScan {
 struct Ids<'a> {
     shard: ShardId,
     takes: &'a DeletionScan,
-    mesh: &'a ShardRouter,
+    router: &'a ShardRouter,
     waits: &'a Handle,
     /// Candidates that have not been looked up yet.
     maybe: Vec<u128>,
@@ -91,8 +91,8 @@ struct Ids<'a> {
 
 impl Ids<'_> {
     fn push(&mut self, event: &Event<'_>) -> Result<(), ReplayError> {
-        let Self { shard, takes, mesh, maybe, .. } = self;
-        ids_of(&takes.which.tenant, event, *shard, mesh.shards(), &mut |id| maybe.push(id));
+        let Self { shard, takes, router, maybe, .. } = self;
+        ids_of(&takes.which.tenant, event, *shard, router.shards(), &mut |id| maybe.push(id));
         if self.maybe.len() >= IDS_AT_ONCE { self.look_up() } else { Ok(()) }
     }
 
@@ -100,7 +100,7 @@ impl Ids<'_> {
     fn look_up(&mut self) -> Result<(), ReplayError> {
         let maybe = std::mem::take(&mut self.maybe);
         let looked = self
-            .mesh
+            .router
             .look(self.shard, Instant::now() + LOOK_TIME_MAX, move |state| state.known_ids(&maybe));
         self.known.extend(
             self.waits
@@ -129,7 +129,7 @@ impl ShardEvents {
         self,
         mut again: Option<Recounter>,
         identities: &IdentityKeys,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         history: &History,
         pieces: &mpsc::Sender<Piece>,
         read: &AtomicU64,
@@ -141,7 +141,7 @@ impl ShardEvents {
         let open = |kept: &KeptFile| {
             let opened = history
                 .open_raw(kept)
-                .map_or_else(|| waits.block_on(history.fetch_raw(mesh, kept)), Ok);
+                .map_or_else(|| waits.block_on(history.fetch_raw(router, kept)), Ok);
             let why = opened.as_ref().map_or_else(String::clone, |_| "it is damaged".to_owned());
             *last.borrow_mut() =
                 Some(UnreadableFile { file: kept.file.name.clone(), why, is_raw: true });
@@ -159,7 +159,7 @@ impl ShardEvents {
         let (mut numbers, mut taken_of, mut not_looked_up) = (Vec::new(), BTreeSet::new(), None);
         let mut matcher = takes.as_ref().map(|takes| {
             let ids =
-                Ids { shard, takes, mesh, waits: &waits, maybe: Vec::new(), known: Vec::new() };
+                Ids { shard, takes, router, waits: &waits, maybe: Vec::new(), known: Vec::new() };
             (EventMatcher::new(&takes.which), ids)
         });
         let goes = |matcher: &mut EventMatcher<'_>,
@@ -210,7 +210,8 @@ impl ShardEvents {
         });
         let stopped = |why: ScanStopped| match why {
             ScanStopped::TooManyCells { .. } => too_many(),
-            ScanStopped::History => match last.take().or_else(|| damaged_here(&raw, shard, mesh)) {
+            ScanStopped::History => match last.take().or_else(|| damaged_here(&raw, shard, router))
+            {
                 Some(unread) => ReplayError::Unreadable(unread),
                 None => ReplayError::Transient("raw events cannot be read now".to_owned()),
             },
@@ -267,7 +268,7 @@ impl ShardEvents {
         if unsure.is_empty() {
             return Ok(());
         }
-        let windows = by_day(counted, mesh, history, &waits)?;
+        let windows = by_day(counted, router, history, &waits)?;
         let events_of = |day_ms: i64| {
             windows.get(((day_ms - first_ms) / DAY_MS) as usize).copied().unwrap_or_default()
         };
@@ -285,9 +286,9 @@ impl ShardEvents {
 }
 
 /// The damaged file on this node's disk.
-fn damaged_here(raw: &PinnedRaw, shard: ShardId, mesh: &ShardRouter) -> Option<UnreadableFile> {
+fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option<UnreadableFile> {
     let file = own_file(shard, raw.damaged()?);
-    let others = if mesh.cluster().is_some() {
+    let others = if router.cluster().is_some() {
         ". Other nodes have copies of their own of what is in it: `tallymesh cluster move` has one of them lead the shard"
     } else {
         ""
@@ -306,13 +307,13 @@ fn too_many() -> ReplayError {
 }
 
 fn by_day(
-    mut counted: PreparedQuery,
-    mesh: &ShardRouter,
+    mut counted: PinnedQuery,
+    router: &ShardRouter,
     history: &History,
     waits: &Handle,
 ) -> Result<Vec<u64>, ReplayError> {
     let open = |kept: &KeptFile| {
-        history.open_kept(kept).or_else(|| waits.block_on(history.fetch(mesh, kept)).ok())
+        history.open_kept(kept).or_else(|| waits.block_on(history.fetch(router, kept)).ok())
     };
     if let Some(kept) = counted.open_history(&open).first() {
         let why = "it has windows of these days, and cannot be read now".to_owned();

@@ -55,9 +55,9 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
 ///
 /// # Errors
 /// The file has windows, or the metadata group has no majority.
-pub async fn give_up(mesh: &ShardRouter, by: &Author, file: &str) -> Result<usize, String> {
+pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<usize, String> {
     let waiting =
-        running(mesh.agreed().state()).into_iter().filter(|(_, order)| order.waits_for(file));
+        running(router.agreed().state()).into_iter().filter(|(_, order)| order.waits_for(file));
     let waiting: Vec<(Tenant, Order)> = waiting.collect();
     if waiting
         .iter()
@@ -68,7 +68,7 @@ pub async fn give_up(mesh: &ShardRouter, by: &Author, file: &str) -> Result<usiz
         ));
     }
     for (tenant, order) in &waiting {
-        let now_ms = mesh.clock().wall_ms();
+        let now_ms = router.clock().wall_ms();
         let go_on = |order: &mut Order| {
             if !order.given_up.iter().any(|known| known == file) {
                 order.given_up.push(file.to_owned());
@@ -77,7 +77,7 @@ pub async fn give_up(mesh: &ShardRouter, by: &Author, file: &str) -> Result<usiz
                 (waits.times, waits.until_ms) = (0, now_ms);
             }
         };
-        update_as(mesh, Some(by), tenant, order, go_on).await?;
+        update_as(router, Some(by), tenant, order, go_on).await?;
     }
     Ok(waiting.len())
 }

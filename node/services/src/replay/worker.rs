@@ -14,7 +14,7 @@ use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::question::events::{EventsAsked, Place};
+use tallymesh_protocol::query::events::{EventsAsked, Place};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::MINUTE_MS;
@@ -46,7 +46,7 @@ const MADE_BYTES_MAX: u64 = 256 << 20;
 const REPLACED_BYTES_MAX: u64 = 256 << 20;
 
 pub struct Replays {
-    mesh: ShardRouter,
+    router: ShardRouter,
     history: Arc<History>,
     ids: Arc<IdGenerator>,
     files: FilesSeen,
@@ -59,8 +59,8 @@ impl From<Problem> for ReplayError {
 }
 
 impl Replays {
-    pub fn new(mesh: ShardRouter, history: Arc<History>, ids: Arc<IdGenerator>) -> Arc<Self> {
-        Arc::new(Self { mesh, history, ids, files: FilesSeen::default() })
+    pub fn new(router: ShardRouter, history: Arc<History>, ids: Arc<IdGenerator>) -> Arc<Self> {
+        Arc::new(Self { router, history, ids, files: FilesSeen::default() })
     }
 
     /// Carries out orders until the node stops.
@@ -77,18 +77,18 @@ impl Replays {
         shard: ShardId,
         look: impl FnOnce(&ShardState) -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        self.mesh.look(shard, Instant::now() + SHARD_TIMEOUT, look).await
+        self.router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await
     }
 
     /// Does what is due. Returns `false` after a failure that may pass.
     async fn run_next(&self) -> bool {
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         let running = order::running(agreed.state());
-        if agreed.state().documents.is_empty() || !self.mesh.knows_replays() {
+        if agreed.state().documents.is_empty() || !self.router.knows_replays() {
             return true;
         }
         let led = self
-            .mesh
+            .router
             .status()
             .into_iter()
             .filter(|shard| shard.leads && shard.stopped.is_none())
@@ -96,13 +96,14 @@ impl Replays {
         let led: Vec<ShardId> = led.collect();
         self.give_up_others(&led, &running).await;
         // A shard can only build windows for one order at a time.
-        let Some((tenant, order)) = next_order(&running, self.mesh.shards()) else { return true };
-        if order.waits.as_ref().is_some_and(|waits| self.mesh.clock().wall_ms() < waits.until_ms) {
+        let Some((tenant, order)) = next_order(&running, self.router.shards()) else { return true };
+        if order.waits.as_ref().is_some_and(|waits| self.router.clock().wall_ms() < waits.until_ms)
+        {
             return true;
         }
         let due: Vec<ShardId> =
             led.into_iter().filter(|shard| order.stage(shard.0) < Stage::Done).collect();
-        if order.has_all(self.mesh.shards(), Stage::Ready) {
+        if order.has_all(self.router.shards(), Stage::Ready) {
             self.swap_all(tenant, order, &due).await;
             return true;
         }
@@ -118,11 +119,11 @@ impl Replays {
                     return true;
                 }
                 Err(ReplayError::Permanent(why)) => {
-                    let now_ms = self.mesh.clock().wall_ms();
+                    let now_ms = self.router.clock().wall_ms();
                     let end = |order: &mut Order| {
                         (order.failure, order.ended_ms) = (Some(why.clone()), Some(now_ms))
                     };
-                    order::update(&self.mesh, tenant, order, end).await;
+                    order::update(&self.router, tenant, order, end).await;
                     return true;
                 }
             }
@@ -134,8 +135,8 @@ impl Replays {
     async fn wait(&self, tenant: &Tenant, order: &Order, shard: ShardId, unread: &UnreadableFile) {
         let UnreadableFile { file, why, .. } = unread;
         tracing::warn!(%shard, order = order.definition.name, file, why, "cannot read a file for this replay; others go first until the next attempt");
-        let now_ms = self.mesh.clock().wall_ms();
-        order::update(&self.mesh, tenant, order, |order| order.wait(shard, unread, now_ms)).await;
+        let now_ms = self.router.clock().wall_ms();
+        order::update(&self.router, tenant, order, |order| order.wait(shard, unread, now_ms)).await;
     }
 
     async fn record_progress(
@@ -145,7 +146,7 @@ impl Replays {
         shard: ShardId,
         share: ShardProgress,
     ) {
-        let (shards, now_ms) = (self.mesh.shards(), self.mesh.clock().wall_ms());
+        let (shards, now_ms) = (self.router.shards(), self.router.clock().wall_ms());
         let change = |order: &mut Order| {
             let before = order.shards.get(&shard.0);
             let read = share.read.max(before.map_or(0, |before| before.read));
@@ -164,7 +165,7 @@ impl Replays {
                 order.ended_ms = Some(now_ms);
             }
         };
-        order::update(&self.mesh, tenant, order, change).await;
+        order::update(&self.router, tenant, order, change).await;
     }
 
     /// Aborts replays in shards whose order was cancelled.
@@ -189,12 +190,12 @@ impl Replays {
         }
         // This node may lead a shard before it has learned of an order. An aborted replay could not
         // be started again, so this first makes sure that the order is really gone.
-        let Ok(running) = order::running_by_now(&self.mesh).await else { return };
+        let Ok(running) = order::running_by_now(&self.router).await else { return };
         for (shard, number, attempt) in unknown {
             if !is_known(&running, number) {
                 let entry = ReplayEntry { attempt, step: ReplayStep::GiveUp { number } };
                 // If this fails, the next check repeats it.
-                let _ = self.mesh.local().replay(shard, &entry, &[]).await;
+                let _ = self.router.local().replay(shard, &entry, &[]).await;
             }
         }
     }
@@ -216,7 +217,7 @@ impl Replays {
                 }
             }
         }
-        let (shards, now_ms) = (self.mesh.shards(), self.mesh.clock().wall_ms());
+        let (shards, now_ms) = (self.router.shards(), self.router.clock().wall_ms());
         let change = |order: &mut Order| {
             for (shard, stage) in &done {
                 order.shards.entry(shard.0).and_modify(|share| share.stage = *stage);
@@ -226,7 +227,7 @@ impl Replays {
                 order.ended_ms = Some(now_ms);
             }
         };
-        order::update(&self.mesh, tenant, order, change).await;
+        order::update(&self.router, tenant, order, change).await;
         if let Some((shard, unread)) = waits {
             self.wait(tenant, order, shard, &unread).await;
         }
@@ -259,14 +260,14 @@ impl Replays {
         // is applied, it has no effect.
         let StaleFiles { files, parts } = self
             .files
-            .with_old(&self.mesh, &self.history, order, &order.metrics(tenant), &kept)
+            .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
             .await?;
         let (tenant, metric, metrics) = named(tenant, order);
         let entry = ReplayEntry {
             attempt: status.attempt,
             step: ReplayStep::Swap { tenant, metric, moves, files, parts, metrics },
         };
-        self.mesh.local().replay(shard, &entry, &[]).await?;
+        self.router.local().replay(shard, &entry, &[]).await?;
         Ok(self.look(shard, move |state| state.has_replayed(number)).await?.then_some(Stage::Done))
     }
 
@@ -291,7 +292,7 @@ impl Replays {
             // An earlier leader finished the shard but could not report it.
             return Ok(ShardProgress { stage: Stage::Ready, read: 0, taken: status.taken });
         }
-        let definitions = self.mesh.definitions_of(tenant);
+        let definitions = self.router.definitions_of(tenant);
         let is_as_it_was = match &order.back {
             Some(back) if !back.people.is_empty() => true,
             Some(back) => definitions.iter().map(|known| &known.definition).eq(&back.definitions),
@@ -308,13 +309,13 @@ impl Replays {
         let (of_tenant, metric, metrics) = named(tenant, order);
         let (definitions_version, days) = (order.definitions_version, order.days.clone());
         let of = ReplayOf { number, tenant: of_tenant, metric, definitions_version, days, metrics };
-        self.mesh
+        self.router
             .local()
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Begin(of) }, &[])
             .await?;
         let source = self.source(tenant, order, shard, attempt).await?;
         let identities = self
-            .mesh
+            .router
             .agreed()
             .identities(tenant)
             .ok_or_else(|| ReplayError::Permanent("its tenant was removed".to_owned()))?;
@@ -344,9 +345,9 @@ impl Replays {
         let (history, read) = (self.history.clone(), Arc::new(AtomicU64::new(0)));
         let reading = {
             let read = read.clone();
-            let mesh = self.mesh.clone();
+            let router = self.router.clone();
             tokio::task::spawn_blocking(move || {
-                source.read(again, &identities, &mesh, &history, &sender, &read)
+                source.read(again, &identities, &router, &history, &sender, &read)
             })
         };
         let (mut sent, mut told) = (0, Instant::now());
@@ -357,12 +358,12 @@ impl Replays {
                     (ReplayStep::Take { piece: sent, days: days.clone() }, taken)
                 }
             };
-            self.mesh.local().replay(shard, &ReplayEntry { attempt, step }, bytes).await?;
+            self.router.local().replay(shard, &ReplayEntry { attempt, step }, bytes).await?;
             sent += 1;
             if told.elapsed() >= TELL_EVERY {
                 told = Instant::now();
                 self.check_size(shard).await?;
-                if order::find(self.mesh.agreed().state(), tenant, &order.definition.name)
+                if order::find(self.router.agreed().state(), tenant, &order.definition.name)
                     .is_none_or(|now| now.number != number)
                 {
                     return Err(ReplayError::Transient("it was cancelled".to_owned()));
@@ -377,7 +378,7 @@ impl Replays {
         }
         reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
         self.check_size(shard).await?;
-        self.mesh
+        self.router
             .local()
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Whole { pieces: sent } }, &[])
             .await?;
@@ -401,13 +402,13 @@ impl Replays {
             let unread = |why| {
                 ReplayError::Unreadable(UnreadableFile { file: file.clone(), why, is_raw: true })
             };
-            self.history.give_up(&self.mesh, shard, file).await.map_err(unread)?;
+            self.history.give_up(&self.router, shard, file).await.map_err(unread)?;
         }
         let Some(waits) = order.waits.as_ref().filter(|waits| waits.shard == shard.0) else {
             return Ok(());
         };
         let unread = |why| ReplayError::Unreadable(UnreadableFile { why, ..waits.unread.clone() });
-        self.history.try_file(&self.mesh, shard, &waits.unread.file).await.map_err(unread)
+        self.history.try_file(&self.router, shard, &waits.unread.file).await.map_err(unread)
     }
 
     async fn check_size(&self, shard: ShardId) -> Result<(), ReplayError> {
@@ -474,13 +475,13 @@ impl Replays {
         };
         // Examined in advance, so that the swap is quick.
         self.files
-            .with_old(&self.mesh, &self.history, order, &order.metrics(tenant), &kept)
+            .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
             .await?;
-        let (days, ahead_ms) = (order.days.clone(), days::ahead_ms(&self.mesh));
+        let (days, ahead_ms) = (order.days.clone(), days::ahead_ms(&self.router));
         // Ids of slightly older events may still be remembered.
-        let now_ms = self.mesh.clock().wall_ms();
+        let now_ms = self.router.clock().wall_ms();
         let known_ms = now_ms
-            .saturating_sub_unsigned(self.mesh.agreed().dedup_horizon_ms(now_ms))
+            .saturating_sub_unsigned(self.router.agreed().dedup_horizon_ms(now_ms))
             .saturating_sub(MINUTE_MS);
         let takes = order.back.as_ref().map(|back| {
             // Events with other names may have arrived since the plan was made. They are not

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tallymesh_cluster::meta::audit::Author;
 pub use tallymesh_protocol::access::{Scope, Scopes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::query::MetricQuery;
+use tallymesh_protocol::query::request::MetricQuery;
 use tallymesh_protocol::tenant::Tenant;
 
 use crate::request::clients::Client;

@@ -13,8 +13,8 @@ use datafusion::catalog::Session;
 use datafusion::common::{Result, internal_err};
 use tallymesh_protocol::aggregate::{Accumulator, Distinct, Members};
 use tallymesh_protocol::limits::ANSWER_EXACT_ENTRIES_MAX;
-use tallymesh_protocol::question::answer::{Cell, PartialAnswer};
-use tallymesh_protocol::sql::{Count, Parts};
+use tallymesh_protocol::query::answer::{Cell, PartialAnswer};
+use tallymesh_protocol::query::sql::{Count, Parts};
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 

@@ -331,7 +331,7 @@ async fn one_entry_grows_to_three_and_nothing_is_restarted() {
         (200, 1, 0, 0)
     );
     first.set(json!({"retention.minute": "30d"})).await;
-    let tenants = first.node().app().mesh.agreed().state().tenants.clone();
+    let tenants = first.node().app().router.agreed().state().tenants.clone();
 
     file.write(3);
     let (second, third) = tokio::join!(file.start("n2"), file.start("n3"));
@@ -346,7 +346,7 @@ async fn one_entry_grows_to_three_and_nothing_is_restarted() {
             node.get("/v1/query?metric=a&range=1h").await.body["data"][0]["values"]["count"],
             1
         );
-        let agreed = node.node().app().mesh.agreed();
+        let agreed = node.node().app().router.agreed();
         assert_eq!(agreed.state().tenants, tenants);
         assert_eq!(agreed.settings().retention_minute_ms, Some(30 * 24 * HOUR_MS as u64));
     }
@@ -363,11 +363,11 @@ async fn a_node_alone_that_gets_a_peer_port_keeps_what_it_agreed_on() {
             .await
             .is_ok()
     );
-    let before = node.node().app().mesh.agreed();
+    let before = node.node().app().router.agreed();
     let peer = free_address();
     node.restart_with(|config| as_member(config, "n1", &peer, &[])).await;
     node.until("tallymesh_ready", |ready| ready == 1.0).await;
-    let after = node.node().app().mesh.agreed();
+    let after = node.node().app().router.agreed();
     assert_eq!(
         (after.settings(), &after.state().tenants),
         (before.settings(), &before.state().tenants)
@@ -375,7 +375,7 @@ async fn a_node_alone_that_gets_a_peer_port_keeps_what_it_agreed_on() {
     assert_eq!(after.state().cluster_id, before.state().cluster_id);
     // And when the peer port is removed again.
     node.restart_with(|config| config.peer.addr.clear()).await;
-    assert_eq!(node.node().app().mesh.agreed().settings(), before.settings());
+    assert_eq!(node.node().app().router.agreed().settings(), before.settings());
     assert!(node.get("/ready").await.is_ok());
 }
 

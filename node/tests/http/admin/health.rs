@@ -53,8 +53,8 @@ async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_part_of_a_node_is_back_after_a_panic_and_what_is_sent_meanwhile_is_kept() {
     let node = TestNode::start().await;
-    let mesh = node.node().app().mesh.clone();
-    let parts: Vec<String> = mesh.supervisor().list().into_iter().map(|part| part.name).collect();
+    let router = node.node().app().router.clone();
+    let parts: Vec<String> = router.supervisor().list().into_iter().map(|part| part.name).collect();
     assert!(
         ["dead-letters", "disk-space", "live-queries"]
             .iter()
@@ -62,10 +62,11 @@ async fn every_part_of_a_node_is_back_after_a_panic_and_what_is_sent_meanwhile_i
         "{parts:?}"
     );
     for (at, name) in (0..).zip(&parts) {
-        assert!(mesh.supervisor().panic(name), "{name}");
+        assert!(router.supervisor().panic(name), "{name}");
         node.post_ndjson("{\"no\":\"event\"}\n").await;
         let is_back = || {
-            mesh.supervisor()
+            router
+                .supervisor()
                 .list()
                 .iter()
                 .any(|part| part.name == *name && part.restarts == 1 && part.state == Running)

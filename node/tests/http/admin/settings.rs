@@ -149,7 +149,7 @@ async fn a_longer_retention_holds_from_the_change_on() {
     assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 10);
     // Minutes are rolled up into hours and days, and removed.
     let blocks = |node: &TestNode| -> u64 {
-        node.node().app().mesh.status().iter().map(|shard| shard.blocks).sum()
+        node.node().app().router.status().iter().map(|shard| shard.blocks).sum()
     };
     in_time("minutes that go", async {
         while blocks(&node) != 2 {

@@ -130,6 +130,6 @@ async fn a_broken_store_never_costs_good_events() {
     let got = node.post_ndjson("{\"event\":\"a\"}\n{}\n").await;
     assert_eq!(got.counts(), (200, 1, 0, 1));
     assert_eq!(got.body["dead_letters"], "lost");
-    assert_eq!(node.metric("tallymesh_dead_letters_lost_total").await, 1.0);
+    assert_eq!(node.metric("tallymesh_dead_letters_not_stored_total").await, 1.0);
     assert_eq!(node.get("/v1/dead-letters").await.problem(), (503, "storage_failed"));
 }

@@ -53,7 +53,7 @@ fn sources(runs: usize, rows: u64) -> Vec<Source> {
         Source {
             run: Arc::new(builder.build()),
             meanings: meanings[run % 2].clone(),
-            is_settled: true,
+            is_final: true,
             number: 0,
             members: Vec::new(),
         }
@@ -77,7 +77,7 @@ fn blocks_say_what_their_runs_say() {
     assert_eq!(blocks.stand_in(sources.clone(), 2 * DAY_MS, 3 * DAY_MS).0.len(), 1);
     let gone = sources.remove(3);
     assert_eq!(ask(&sources, 0, 3 * DAY_MS).0, 2 + 7, "what was taken back is in none");
-    sources.push(Source { is_settled: false, ..gone });
+    sources.push(Source { is_final: false, ..gone });
     assert_eq!(ask(&sources, 0, 3 * DAY_MS).0, 3, "nothing of it went");
 }
 
@@ -113,7 +113,7 @@ const fn row(person: u64, time_ms: i64) -> Row {
 }
 
 fn settled(rows: &[Row], links: &[Link]) -> Source {
-    Source { is_settled: true, ..Source::of(rows, links.iter().copied()) }
+    Source { is_final: true, ..Source::of(rows, links.iter().copied()) }
 }
 
 #[test]

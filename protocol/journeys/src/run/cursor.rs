@@ -23,10 +23,10 @@ pub(crate) struct Cursor<'r> {
     who: u64,
 }
 
-/// One part of a run, decoded, with only the rows that match the query. Several lanes are merged by
+/// One part of a run, decoded, with only the rows that match the query. Several decoded are merged by
 /// person.
 #[derive(Debug, Default)]
-pub(crate) struct Lane {
+pub(crate) struct DecodedPart {
     /// People as in [`Cursor`], then [`NOBODY`].
     people: Vec<u64>,
     keys: Vec<u64>,
@@ -67,7 +67,7 @@ fn decode(
     }
 }
 
-impl Lane {
+impl DecodedPart {
     /// Decodes a part. `key` maps the time since the year 1 and the kind of a row to its key, and
     /// says whether the row matches.
     pub fn read(&mut self, run: &Run, part: usize, key: impl Fn(u64, u32) -> (u64, bool)) {

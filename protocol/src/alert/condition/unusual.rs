@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use super::{Condition, Finding, Look, Part, Seen, Verdict};
 use crate::alert::Terms;
-use crate::question::query::TimeRange;
+use crate::query::request::TimeRange;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS};
 
 pub(in crate::alert) const BUCKET_MS: i64 = 5 * MINUTE_MS;

@@ -7,8 +7,8 @@ use crate::alert::condition::Condition;
 use crate::alert::span::Span;
 use crate::error::Problem;
 use crate::filter::Filter;
-use crate::question::journeys::{FunnelQuery, Step};
-use crate::question::query::{StepWidth, TimeRange};
+use crate::query::journeys::{FunnelQuery, Step};
+use crate::query::request::{StepWidth, TimeRange};
 use crate::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 
 /// Users are grouped by when they entered, in steps of a quarter hour. Rules are not judged more

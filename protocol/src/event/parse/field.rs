@@ -2,11 +2,9 @@
 
 use super::scan::Scanner;
 use super::token::SHORT_BYTES;
-use crate::event::Event;
 use crate::limits::{
     DIMENSION_BYTES_MAX, EVENT_ID_BYTES_MAX, EVENT_NAME_BYTES_MAX, IDENTITY_BYTES_MAX,
 };
-use crate::weight::Weight;
 
 /// Top-level fields of the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +161,7 @@ impl KeyOrder {
     }
 }
 
-pub(super) const _: () = assert!(
+const _: () = assert!(
     SHORT_BYTES <= EVENT_ID_BYTES_MAX
         && SHORT_BYTES <= EVENT_NAME_BYTES_MAX
         && SHORT_BYTES <= IDENTITY_BYTES_MAX

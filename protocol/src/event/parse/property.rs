@@ -7,7 +7,7 @@ mod flat;
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Number, Value};
+use serde_json::Value;
 
 use super::field::{Field, is_time_name};
 use super::scan::Scanner;

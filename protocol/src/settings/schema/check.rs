@@ -10,7 +10,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::{Mode, Rule, Schema, Version};
-use crate::event::parse::property::Type;
+use crate::event::parse::Type;
 use crate::event::parse::{Member, members};
 use crate::event::{Event, RejectCode, Rejection};
 use crate::limits::{

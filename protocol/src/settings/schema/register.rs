@@ -2,7 +2,7 @@
 //! major version may break it. Pure.
 
 use super::{Mode, Rule, Schema, Version};
-use crate::event::parse::property::Type;
+use crate::event::parse::Type;
 use crate::limits::SCHEMA_MAJORS_MAX;
 
 /// Adds the schema `wanted` to the `known` ones of an event, and assigns a version if it has none.

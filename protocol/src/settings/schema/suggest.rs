@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::{Mode, Rule, Schema, Version};
 use crate::event::Event;
-use crate::event::parse::property::Type;
+use crate::event::parse::Type;
 use crate::event::parse::{Member, is_field, members};
 
 /// Number of events from which the statistics are trusted: properties that all of them have become

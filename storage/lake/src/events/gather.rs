@@ -64,7 +64,7 @@ impl Shared {
 }
 
 /// The events of one file.
-pub(super) struct Gathered {
+pub(super) struct FileEvents {
     pub tenant: String,
     pub month: (i64, u8),
     pub texts: String,
@@ -74,7 +74,7 @@ pub(super) struct Gathered {
 /// The collected events; see the module documentation.
 #[derive(Default)]
 pub(super) struct Gathering {
-    pub files: Vec<Gathered>,
+    pub files: Vec<FileEvents>,
     pub shared: Shared,
     /// The file of the last event. Most events go to the same one.
     last: usize,
@@ -88,11 +88,11 @@ impl Gathering {
     }
 
     pub fn add(&mut self, tenant: &str, month: (i64, u8), time_ms: i64, raw: &RawEvent<'_>) {
-        let is_of = |file: &Gathered| file.month == month && file.tenant == tenant;
+        let is_of = |file: &FileEvents| file.month == month && file.tenant == tenant;
         if !self.files.get(self.last).is_some_and(is_of) {
             self.last = self.files.iter().position(is_of).unwrap_or(self.files.len());
             if self.last == self.files.len() {
-                self.files.push(Gathered {
+                self.files.push(FileEvents {
                     tenant: tenant.to_owned(),
                     month,
                     texts: String::new(),
@@ -100,7 +100,7 @@ impl Gathering {
                 });
             }
         }
-        let Gathered { texts, rows, .. } = &mut self.files[self.last];
+        let FileEvents { texts, rows, .. } = &mut self.files[self.last];
         let (event, begin) = (&raw.event, texts.len());
         let own = [
             event.event_id.as_deref(),

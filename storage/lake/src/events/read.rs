@@ -10,7 +10,7 @@ use parquet::file::reader::{FileReader, RowGroupReader};
 use parquet::file::serialized_reader::SerializedFileReader;
 use parquet::file::statistics::Statistics;
 use tallymesh_protocol::event::Event;
-use tallymesh_protocol::question::events::TextsRead;
+use tallymesh_protocol::query::events::TextsRead;
 use tallymesh_protocol::weight::Weight;
 use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
 use tallymesh_storage::windows::ScanStopped;

@@ -4,7 +4,7 @@ use parquet::errors::ParquetError;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::{KeyView, MetricKind, encode_key};
-use tallymesh_protocol::question::events::TextsRead;
+use tallymesh_protocol::query::events::TextsRead;
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
 use tallymesh_storage::windows::ScanStopped;

@@ -9,10 +9,10 @@ use tallymesh_protocol::event::raw::RawColumns;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::{ShardId, event_hash, key_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::question::ad_hoc::AdHocQuery;
-use tallymesh_protocol::question::answer::Cell;
-use tallymesh_protocol::question::events::{EventsAsked, FoundEvents, Place};
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::answer::Cell;
+use tallymesh_protocol::query::events::{EventsAsked, FoundEvents, Place};
+use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::shard_settings::ShardSettings;

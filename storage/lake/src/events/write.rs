@@ -18,7 +18,7 @@ use tallymesh_storage::windows::ScanStopped;
 
 use super::PROPERTIES_KEY;
 use super::columns::{Kind, Known, Typing, schema};
-use super::gather::{Gathered, Gathering, Row, Shared};
+use super::gather::{FileEvents, Gathering, Row, Shared};
 use super::split::{Split, Splitter};
 use crate::Packing;
 use crate::schema::{VERSION, VERSION_KEY};
@@ -218,13 +218,13 @@ fn sorted(texts: &str, rows: &[Row], ranks: &[u32]) -> (String, Vec<Row>) {
 }
 
 fn write(
-    file: Gathered,
+    file: FileEvents,
     shared: &Shared,
     ranks: &[u32],
     known: &Known,
     about: About,
 ) -> Result<(Written, Vec<(String, Kind)>), ParquetError> {
-    let Gathered { tenant, month: (year, month), texts, rows } = file;
+    let FileEvents { tenant, month: (year, month), texts, rows } = file;
     let (texts, rows) = {
         let unsorted = (texts, rows);
         sorted(&unsorted.0, &unsorted.1, ranks)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tallymesh_protocol::event::batch::{check_but_keys, raw_section};
 use tallymesh_protocol::event::raw::{RawRow, RawSection};
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::question::events::{EventMatcher, EventsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked};
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::super::file_format::directory;

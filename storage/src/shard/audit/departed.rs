@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::Wants;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{Grain, rfc3339};
 
 use super::{HISTORY_ADVICE, InMemory, MetricName, Unknown};

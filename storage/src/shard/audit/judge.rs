@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use hashbrown::{HashMap, HashSet};
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 
 use super::departed::Departed;

@@ -10,11 +10,11 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{MetricKind, encode_dimension};
 use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
-use tallymesh_protocol::question::ad_hoc::AdHocQuery;
-use tallymesh_protocol::question::answer::{OtherEvents, PartialAnswer};
-use tallymesh_protocol::question::events::{EventMatcher, EventsAsked, Place};
-use tallymesh_protocol::question::prepared::PARTS;
-use tallymesh_protocol::question::query::{MetricSelector, ShardQuery};
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, Place};
+use tallymesh_protocol::query::prepared::PARTS;
+use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use super::{Groups, QueryFailed};

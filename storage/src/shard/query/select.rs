@@ -4,8 +4,8 @@
 use hashbrown::HashMap;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ShardQuery,
 };
 

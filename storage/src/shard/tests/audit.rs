@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tallymesh_protocol::history::{HistoryEntry, Move};
-use tallymesh_protocol::question::audit::{Difference, Layer};
 use tallymesh_protocol::time::{HOUR_MS, rfc3339};
 
 use super::*;
@@ -15,6 +14,7 @@ use crate::windows::Opener;
 use history::Store;
 use model::{Step, steps, store};
 use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::query::audit::{Difference, Layer};
 
 const PERIOD: Range<i64> = BASE_MS - BASE_MS % DAY_MS..BASE_MS - BASE_MS % DAY_MS + 10 * DAY_MS;
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget, OTHER};
-use tallymesh_protocol::question::answer::{OtherEvents, PartialAnswer};
+use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
 
 use super::*;
 

@@ -7,7 +7,6 @@ use std::ops::Range;
 
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
-use tallymesh_protocol::question::answer::PartialAnswer;
 use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, month_of};
 
 use super::*;
@@ -16,6 +15,7 @@ use crate::shard::pinned::WindowsOf;
 use crate::windows::{FileKeys, KeptFile, OpenHistory, ScanStopped, WindowRow};
 use model::{Step, query, steps};
 use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::query::answer::PartialAnswer;
 
 struct Listed {
     keys: FileKeys,

@@ -6,9 +6,9 @@ use tallymesh_protocol::event::Event as Said;
 use tallymesh_protocol::event::raw::RawColumns;
 use tallymesh_protocol::filter::{self, Filter, Likeness, Pattern};
 use tallymesh_protocol::hash::{event_hash, text_hash};
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::events::{EventRecord, EventsAsked, Place};
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::events::{EventRecord, EventsAsked, Place};
 use tallymesh_protocol::weight::{WEIGHT_ONE, events_of};
 
 use super::*;

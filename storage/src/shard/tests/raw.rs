@@ -2,7 +2,6 @@
 
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
-use tallymesh_protocol::question::journeys::{Others, RowsAsked};
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::*;
@@ -11,6 +10,7 @@ use crate::journeys::KnownRows;
 use crate::raw::FindStopped;
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::query::journeys::{Others, RowsAsked};
 
 fn ids(state: &ShardState) -> Vec<u64> {
     let mut ids: Vec<u64> = raw_events(state)

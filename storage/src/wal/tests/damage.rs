@@ -116,7 +116,7 @@ fn a_missing_first_segment_stops_the_groups_with_entries_in_it() {
 /// A log whose only segment begins with a checkpoint that names these live entries of a group,
 /// followed by `records`.
 fn after_checkpoint(live: (u64, u64), records: &[(format::Kind, u64)]) -> SimDisk {
-    let mut group = writer::on_disk::GroupOnDisk::default();
+    let mut group = crate::wal::on_disk::GroupOnDisk::default();
     group.append(live.0, 1);
     group.append(live.1, 1);
     let checkpoint = segment::checkpoint::encode(BTreeMap::from([(1, group)]).iter());

@@ -8,9 +8,9 @@ use super::columns::{Identities, Lists, Packed};
 pub(in crate::windows) struct ListsBuilder {
     pub(super) ends: Vec<u32>,
     pub(super) hashes: Vec<u64>,
-    sketched: Vec<u32>,
-    sketch_ends: Vec<u32>,
-    sketches: Vec<u8>,
+    pub(super) sketched: Vec<u32>,
+    pub(super) sketch_ends: Vec<u32>,
+    pub(super) sketches: Vec<u8>,
 }
 
 impl ListsBuilder {

@@ -14,12 +14,12 @@ use crate::windows::OpenRow;
 const GATHERED_ENTRIES_MAX: usize = 64 * WINDOW_EXACT_ENTRIES_MAX;
 
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct Collected {
     hashes: Vec<u64>,
     union: Option<HllUnion>,
 }
 
-impl Gathered {
+impl Collected {
     fn add(&mut self, hash: u64) {
         if hash != 0 {
             self.hashes.push(hash);
@@ -78,8 +78,8 @@ pub(crate) struct Merged {
     pub min: f64,
     pub max: f64,
     pub last: Last,
-    pub users: Gathered,
-    pub sessions: Gathered,
+    pub users: Collected,
+    pub sessions: Collected,
     /// `None` as long as every event has the weight 1.
     pub weights: Option<WindowWeights>,
     /// Bins with their counts, or with weights as soon as there are any.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::Wants;
-use tallymesh_protocol::question::query::Slice;
+use tallymesh_protocol::query::request::Slice;
 
 use super::super::WindowStore;
 use super::super::scan::{ScanStopped, WindowRow, slice_at};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use tallymesh_protocol::aggregate::{Accumulator, Extra, IdentitySet, Wants};
-use tallymesh_protocol::question::answer::{Cell, StepCounts};
+use tallymesh_protocol::query::answer::{Cell, StepCounts};
 
 use super::{NO_GROUP, ScanStopped};
 

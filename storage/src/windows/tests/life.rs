@@ -1,7 +1,7 @@
 //! The life of windows over time.
 
-use tallymesh_protocol::question::plan::plan as plan_query;
-use tallymesh_protocol::question::query::{Step, TimeRange, Zone};
+use tallymesh_protocol::query::plan::plan as plan_query;
+use tallymesh_protocol::query::request::{Step, TimeRange, Zone};
 use tallymesh_protocol::retention::Retention;
 
 use super::*;

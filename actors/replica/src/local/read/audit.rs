@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::audit::Layer;
+use tallymesh_protocol::query::audit::Layer;
 use tallymesh_storage::shard::audit::{CopyAudit, ShardCopy, audit};
 
 use super::super::LocalShards;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::events::{EventsAsked, FoundEvents};
+use tallymesh_protocol::query::events::{EventsAsked, FoundEvents};
 use tallymesh_storage::raw::{FindStopped, OpenRaw};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use tallymesh_journeys::Source;
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
-use tallymesh_protocol::question::journeys::{
+use tallymesh_protocol::query::journeys::{
     FoundRows, ROW_BYTES, RowsAsked, TheirRuns, encode_rows,
 };
 use tallymesh_protocol::tenant::Tenant;

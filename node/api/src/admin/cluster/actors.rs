@@ -111,6 +111,6 @@ fn all_of(mut nodes: Vec<(String, Vec<ActorStatus>)>) -> Actors {
 #[utoipa::path(get, path = "/v1/cluster/actors", operation_id = "list_actors", tag = "operations",
     responses((status = 200, description = "All actors, with their state and queued work.", body = Actors), PageProblems))]
 pub async fn list(State(app): State<AppState>) -> Json<Actors> {
-    let here = (app.node_name(), app.mesh.actors());
-    Json(all_of(app.mesh.actors_elsewhere().await.into_iter().chain([here]).collect()))
+    let here = (app.node_name(), app.router.actors());
+    Json(all_of(app.router.actors_elsewhere().await.into_iter().chain([here]).collect()))
 }

@@ -95,13 +95,13 @@ const DECIDED_AGAIN_AFTER_MS: u64 = 2_000;
 
 pub fn cluster_of(app: &App) -> Result<&Cluster, Problem> {
     let why = "this is a single node, so there is no other node for shards or replicas. Start it with --peer, and other nodes with --join";
-    app.mesh.cluster().ok_or_else(|| Problem::new(ErrorCode::BadRequest, why))
+    app.router.cluster().ok_or_else(|| Problem::new(ErrorCode::BadRequest, why))
 }
 
 /// The error for a refused change: 422, or 503 if there is no majority of nodes that could decide
 /// it.
 pub fn refused(app: &App, AdminError(why): AdminError) -> Problem {
-    match app.mesh.cluster().map_or(Ok(()), Cluster::can_decide) {
+    match app.router.cluster().map_or(Ok(()), Cluster::can_decide) {
         Ok(()) => Problem::new(ErrorCode::BadParameter, why),
         Err(missing) => {
             let detail = format!(
@@ -117,7 +117,7 @@ fn moves(app: &App, dry_run: bool, steps: &[Step]) -> Json<Moves> {
 }
 
 pub fn named(app: &App, steps: &[Step]) -> Vec<MoveStep> {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let names =
         |members: &[u64]| members.iter().map(|member| agreed.state().name_of(*member)).collect();
     let step = |step: &Step| MoveStep {

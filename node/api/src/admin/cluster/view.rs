@@ -69,7 +69,7 @@ struct ClusterHotEvent {
 }
 
 fn hot_events(app: &App) -> Vec<ClusterHotEvent> {
-    let hot = app.mesh.hot_events();
+    let hot = app.router.hot_events();
     let newest = |(event, widths): (&String, &Vec<Width>)| {
         let Width { shards, from_ms } = *widths.last()?;
         Some(ClusterHotEvent {
@@ -95,7 +95,7 @@ struct ClusterStore {
 impl ClusterStore {
     fn of(app: &App) -> Option<Self> {
         let HistoryStatus { place, stored_ms, failure, .. } =
-            app.mesh.local().history_status().filter(|status| !status.place.is_empty())?;
+            app.router.local().history_status().filter(|status| !status.place.is_empty())?;
         Some(Self { place, last_stored: stored_ms.map(rfc3339), failure })
     }
 }
@@ -395,14 +395,14 @@ struct ClusterReplica {
 /// Get nodes and shards
 #[utoipa::path(get, path = "/v1/cluster", tag = "operations", responses((status = 200, description = "The cluster, as this node sees it.", body = Cluster), PageProblems))]
 pub async fn get_cluster(State(app): State<AppState>) -> Json<Cluster> {
-    Json(match app.mesh.cluster() {
+    Json(match app.router.cluster() {
         Some(cluster) => of_cluster(&app, cluster.cluster_view().await),
         None => single_node(&app),
     })
 }
 
 fn this_is_ready(app: &App) -> bool {
-    app.mesh.is_ready() && !app.life.is_draining()
+    app.router.is_ready() && !app.life.is_draining()
 }
 
 /// Figures of a shard from the status of its leader, or of the most advanced replica. Without a
@@ -437,10 +437,10 @@ fn figures(shard: u16, leader: Option<String>, status: Option<&ShardStatus>) -> 
 fn single_node(app: &App) -> Cluster {
     let name = &app.config.node.name;
     let shards: Vec<ClusterShard> =
-        app.mesh.status().iter().map(|status| of_single_node(name, status)).collect();
+        app.router.status().iter().map(|status| of_single_node(name, status)).collect();
     let node = ClusterNode {
         name: name.clone(),
-        id: app.mesh.cluster_id().to_owned(),
+        id: app.router.cluster_id().to_owned(),
         http: Some(app.config.http.shown()),
         peer: String::new(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
@@ -448,18 +448,18 @@ fn single_node(app: &App) -> Cluster {
         alive: true,
         since_ms: None,
         ready: this_is_ready(app),
-        unready: app.mesh.readiness().err(),
-        troubles: app.mesh.troubles(),
+        unready: app.router.readiness().err(),
+        troubles: app.router.troubles(),
         draining: app.life.is_draining(),
         read_only: app.space.is_read_only(),
         replicas: shards.len(),
         led_shards: shards.iter().filter(|shard| shard.leader.is_some()).count(),
         votes: true,
-        config_drift: Some(app.mesh.config_drift()),
+        config_drift: Some(app.router.config_drift()),
     };
     Cluster {
         name: app.config.cluster.name.clone(),
-        id: app.mesh.cluster_id().to_owned(),
+        id: app.router.cluster_id().to_owned(),
         replication: 1,
         may_lose: 0,
         metadata_leader: None,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tallymesh_protocol::limits::GROUPS_APART_MAX;
-use tallymesh_protocol::question::journeys::{
+use tallymesh_protocol::query::journeys::{
     EXPLAINED_MAX, FUNNEL_PARAMETERS, PATH_PARAMETERS, RETENTION_PARAMETERS, SESSION_PARAMETERS,
 };
 use utoipa::openapi::path::{Parameter, ParameterIn};

@@ -6,7 +6,7 @@ use axum::http::Method;
 use bytes::Bytes;
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::{CommandComplete, TransactionStatus};
-use tallymesh_protocol::sql::PgClient;
+use tallymesh_protocol::query::sql::PgClient;
 use tokio::io::AsyncWriteExt;
 
 use super::portal::{Portal, no_cursor};

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::Receipt;
+use tallymesh_protocol::query::answer::Receipt;
 
 /// Maximum age of an answer whose time range has not ended.
 const RUNNING_AGE_MAX: Duration = Duration::from_secs(10);

@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::Value;
 use tallymesh_cluster::meta::documents::Written;
+use tallymesh_node_services::documents::replays::changed_ms;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::EMPTY_TEXT;
 use utoipa::ToSchema;
@@ -31,7 +32,6 @@ use crate::named::library::{
     NAME_BYTES_MAX, Origin, QUERIES, Saved, StoredQuery, is_name, text_of,
 };
 use crate::named::{EncodedRows, Engine, Format, Header, Kind, Parameter, Statement};
-use crate::replay::order::changed_ms;
 use crate::sql::Question;
 
 /// Longest answer in bytes. SQL itself never returns more.
@@ -272,7 +272,7 @@ pub async fn answer(
     let statement = statement(name, &header, found.sql, pairs)?;
     let own = NodeSql(app);
     let engine = app.named.engine.get().map_or(&own as &dyn Engine, |engine| &**engine);
-    let gone_ms = changed_ms(app.mesh.agreed().state(), &caller.tenant);
+    let gone_ms = changed_ms(app.router.agreed().state(), &caller.tenant);
     let (answered, left) = app
         .named
         .answers

@@ -42,12 +42,12 @@ pub struct Metadata {
 /// All metrics that can be queried, with what they count.
 async fn metrics(app: &App, caller: &Caller) -> BTreeMap<String, String> {
     let events =
-        app.mesh.event_names(&caller.tenant).await.into_iter().filter(|name| name != OTHER);
+        app.router.event_names(&caller.tenant).await.into_iter().filter(|name| name != OTHER);
     let mut all: BTreeMap<String, String> =
         events.map(|name| (name.clone(), format!("every `{name}` event"))).collect();
     // A definition takes precedence over the event of the same name.
     all.extend(
-        app.mesh
+        app.router
             .definitions_of(&caller.tenant)
             .iter()
             .map(|d| (d.definition.name.clone(), d.definition.description.clone())),
@@ -183,7 +183,7 @@ pub async fn labels(
 ) -> Result<Vec<String>, Failure> {
     let (limit, span_ms, selectors) =
         (form.limit()?, form.span(app.now_ms(), PROMQL_LOOKUP_MS)?, selectors(form)?);
-    let definitions = app.mesh.definitions_of(&caller.tenant);
+    let definitions = app.router.definitions_of(&caller.tenant);
     if selectors.is_empty() {
         // All possible labels, whether there are events or not. The default metrics all have the
         // same.
@@ -234,7 +234,7 @@ pub async fn label_values(
         }
         selectors.push(selector("{__name__!=\"\"}")?);
     }
-    let definitions = app.mesh.definitions_of(&caller.tenant);
+    let definitions = app.router.definitions_of(&caller.tenant);
     let mut targets = targets(selectors, &definitions);
     let leaves: Vec<Leaf> = if label == NAME {
         targets
@@ -267,7 +267,7 @@ pub async fn series(
     if selectors.is_empty() {
         return Err(Failure::bad_data("no match[] parameter provided"));
     }
-    let definitions = app.mesh.definitions_of(&caller.tenant);
+    let definitions = app.router.definitions_of(&caller.tenant);
     let targets = targets(selectors, &definitions);
     let found = found_of_each(
         app,

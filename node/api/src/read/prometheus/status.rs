@@ -188,7 +188,7 @@ async fn get_state(
 ) -> Result<Response, Refusal> {
     match state.as_str() {
         "healthy" => Ok("Tallymesh is healthy.\n".into_response()),
-        "ready" if app.life.is_draining() || !app.mesh.is_ready() => {
+        "ready" if app.life.is_draining() || !app.router.is_ready() => {
             let problem = Problem::new(
                 ErrorCode::ShardUnavailable,
                 "the node is not ready; /ready tells why",
@@ -205,7 +205,7 @@ fn runtime(app: &AppState) -> Value {
     json!({
         "startTime": started, "CWD": "", "reloadConfigSuccess": true, "lastConfigTime": started, "corruptionCount": 0, "goroutineCount": 0,
         "GOMAXPROCS": std::thread::available_parallelism().map_or(1, usize::from), "GOGC": "", "GODEBUG": "",
-        "storageRetention": Config::of_cluster(&app.mesh.agreed()).retention.day.to_string(),
+        "storageRetention": Config::of_cluster(&app.router.agreed()).retention.day.to_string(),
     })
 }
 
@@ -216,12 +216,12 @@ fn flags(app: &AppState) -> Value {
         "query.max-samples": PROMQL_SAMPLES_MAX.to_string(),
         "query.max-concurrency": app.config.query.concurrency.to_string(),
         "query.timeout": format!("{}s", app.config.query.timeout.duration().as_secs_f64()),
-        "storage.tsdb.retention.time": Config::of_cluster(&app.mesh.agreed()).retention.day.to_string(),
+        "storage.tsdb.retention.time": Config::of_cluster(&app.router.agreed()).retention.day.to_string(),
     })
 }
 
 async fn series_counts(app: &AppState, caller: &Caller) -> Value {
-    let mut uses = app.mesh.metric_uses(&caller.tenant).await;
+    let mut uses = app.router.metric_uses(&caller.tenant).await;
     let series: u64 = uses.iter().map(|metric| metric.keys).sum();
     uses.sort_by(|a, b| b.keys.cmp(&a.keys).then_with(|| a.metric.cmp(&b.metric)));
     let top: Vec<Value> = uses

@@ -11,8 +11,8 @@ use arrow_ipc::writer::StreamWriter;
 use arrow_schema::{ArrowError, Field, Schema};
 use jiff::Timestamp;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::{Answer, Row};
-use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::query::answer::{Answer, Row};
+use tallymesh_protocol::query::prepared::PreparedQuery;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 

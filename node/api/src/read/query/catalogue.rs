@@ -81,10 +81,10 @@ enum Kind {
 /// Defined metrics, then one for each event name that has arrived, each by name.
 #[utoipa::path(get, path = "/v1/metrics", operation_id = "list_metrics", tag = "query", responses((status = 200, description = "All metrics.", body = Catalogue), PageProblems))]
 pub(super) async fn get_metrics(State(app): State<AppState>, caller: Caller) -> Response {
-    let agreed = app.mesh.agreed();
+    let agreed = app.router.agreed();
     let (budget, definitions) =
         (&agreed.intake().cardinality, agreed.definitions_of(&caller.tenant));
-    let uses = app.mesh.metric_uses(&caller.tenant).await;
+    let uses = app.router.metric_uses(&caller.tenant).await;
     let (defined, events): (Vec<MetricUse>, Vec<MetricUse>) =
         uses.into_iter().partition(|m| m.kind == MetricKind::Defined);
     let mut defined: BTreeMap<String, MetricUse> =

@@ -12,8 +12,8 @@ use futures::StreamExt;
 use serde::Serialize;
 use serde_json::Value;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::query::QueryParams;
+use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::request::QueryParams;
 
 use super::{QUERIES_AT_ONCE, run_json};
 use crate::AppState;

@@ -34,7 +34,7 @@ async fn node() -> Node {
         .expect("valid"),
     ];
     let machine = Machine::this_one();
-    let mesh = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
+    let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
     let letters = DeadLetters::open(
         &dir.path().join("letters"),
         DeadLetterLimits { bytes_max: 1 << 20, count_max: 100 },
@@ -42,11 +42,11 @@ async fn node() -> Node {
     .expect("opens");
     letters.begin_writing(()).expect("a thread");
     let history =
-        History::open(&config, dir.path(), machine.disk.clone(), &mesh).expect("no store");
-    let tables = Tables::new(history.clone(), mesh.clone(), dir.path(), []);
-    let current = Current::new(history, mesh.clone(), dir.path());
+        History::open(&config, dir.path(), machine.disk.clone(), &router).expect("no store");
+    let tables = Tables::new(history.clone(), router.clone(), dir.path(), []);
+    let current = Current::new(history, router.clone(), dir.path());
     Node {
-        app: App::new(config, machine, mesh, letters, None, (tables, current), "")
+        app: App::new(config, machine, router, letters, None, (tables, current), "")
             .expect("randomness"),
         _dir: dir,
     }

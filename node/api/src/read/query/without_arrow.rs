@@ -1,8 +1,8 @@
 //! Replaces `arrow.rs` in builds without the feature `arrow`, which saves a minute of build time.
 
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::Answer;
-use tallymesh_protocol::question::prepared::PreparedQuery;
+use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::prepared::PreparedQuery;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 

@@ -1,6 +1,6 @@
 //! Draws a funnel on a terminal: a bar for each step, and below it the people who were lost.
 
-use tallymesh_protocol::question::journeys::{Explained, Explanation, FunnelAnswer, PersonState};
+use tallymesh_protocol::query::journeys::{Explained, Explanation, FunnelAnswer, PersonState};
 
 use super::group_name;
 use crate::output::paint::Paint;

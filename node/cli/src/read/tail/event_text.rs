@@ -1,7 +1,7 @@
 //! Formats an event as a readable line, or as a CSV record.
 
 use serde_json::Value;
-use tallymesh_protocol::question::answer::{csv_field, no_formula};
+use tallymesh_protocol::query::answer::{csv_field, no_formula};
 use tallymesh_protocol::time::rfc3339;
 
 use crate::output::printable;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use regex::Regex;
-use tallymesh_protocol::question::query::Aggregate;
+use tallymesh_protocol::query::request::Aggregate;
 
 use super::super::numbers::{largest, mean, smallest, sum};
 use super::super::*;

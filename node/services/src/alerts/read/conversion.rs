@@ -4,7 +4,7 @@
 
 use tallymesh_protocol::alert::{Batch, Followed, Group, QUARTER_MS, Seen, Series};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::query::TimeRange;
+use tallymesh_protocol::query::request::TimeRange;
 use tallymesh_protocol::time::{MINUTE_MS, rfc3339};
 
 use super::{Found, Minutes};

@@ -88,7 +88,7 @@ impl Shared {
             Ok(batch) => return Ok(batch),
             Err(pending) => pending,
         };
-        let found = self.mesh.find_profiles(tenant, &pending.people()).await;
+        let found = self.router.find_profiles(tenant, &pending.people()).await;
         let is_long = pending.sink.deferred.bytes > INLINE_EVENTS_BYTES_MAX;
         let join = move || pending.resolve(found);
         if is_long { run_blocking(&self.readers, join).await } else { Ok(join()) }

@@ -65,7 +65,7 @@ impl Current {
             time_ms: left.as_millis() as u64,
         };
         let answer = self
-            .mesh
+            .router
             .ask_for_tables(member, serde_json::to_string(&asked).unwrap_or_default(), left)
             .await;
         let answer = answer
@@ -93,7 +93,7 @@ impl Current {
             let to = range.end.min(from.saturating_add(SENT_BYTES_MAX));
             let asked = Asked::Read { loan, name: name.to_owned(), from, to };
             let part = self
-                .mesh
+                .router
                 .ask_for_tables(
                     member,
                     serde_json::to_string(&asked).unwrap_or_default(),
@@ -128,7 +128,7 @@ impl Current {
 
     /// Answers requests of other nodes until it is dropped. Peers limit how many they send at once.
     pub async fn serve_peers(self: &Arc<Self>) {
-        let (mut requests, mut running) = (self.mesh.services().table_requests(), JoinSet::new());
+        let (mut requests, mut running) = (self.router.services().table_requests(), JoinSet::new());
         while let Some(TableRequest { asked, mut reply }) = requests.recv().await {
             while running.try_join_next().is_some() {}
             let current = self.clone();

@@ -11,14 +11,14 @@ use tallymesh_lake::copies::is_copy;
 use tallymesh_lake::digest;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_protocol::question::audit::{Difference, Differences, Layer, LayerAudit};
+use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::shard::held::HeldShard;
 use tokio::sync::oneshot;
 
-use super::part::Gathered;
+use super::part::ShardFiles;
 use super::{Published, PublisherState, Tables};
 use crate::config::tables::TableName;
 
@@ -110,7 +110,7 @@ impl Tables {
                     ..CopyAudit::default()
                 })
             };
-            let Gathered { held, mut files } = match self.gather(work, &name, shard).await {
+            let ShardFiles { held, mut files } = match self.gather(work, &name, shard).await {
                 Ok(gathered) => gathered,
                 Err(error) => return unknown(error.why),
             };

@@ -26,7 +26,7 @@ use crate::config::tables::TableName;
 const WORK_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// The state of a shard at one log index, with files that contain all of it.
-pub(super) struct Gathered {
+pub(super) struct ShardFiles {
     pub held: Arc<HeldShard>,
     pub files: Vec<HistoryFile>,
 }
@@ -38,16 +38,16 @@ impl Tables {
         work: &mut PublisherState,
         name: &TableName,
         shard: ShardId,
-    ) -> Result<Gathered, PublishError> {
+    ) -> Result<ShardFiles, PublishError> {
         let (until, of, rests) = (Instant::now() + SHARD_TIMEOUT, name.of, !work.is_awaited);
         let looked = if self.is_shared() {
-            self.mesh.look(shard, until, move |state| state.held(of)).await
+            self.router.look(shard, until, move |state| state.held(of)).await
         } else {
-            self.mesh.look_here(shard, until, move |state| state.held(of)).await
+            self.router.look_here(shard, until, move |state| state.held(of)).await
         };
         let mut held = looked.map_err(|problem| problem.detail)?;
         for (tenant, record) in self
-            .mesh
+            .router
             .agreed()
             .state()
             .tenants
@@ -75,10 +75,10 @@ impl Tables {
             copies.set_rest(mark, self.copy(&held, shard, name, None, rests).await?);
         }
         for kept in &kept {
-            self.place.publish_file(&self.mesh, shard, kept).await?;
+            self.place.publish_file(&self.router, shard, kept).await?;
         }
         let files = kept.iter().map(|kept| &kept.file).chain(copies.files()).cloned().collect();
-        Ok(Gathered { held, files })
+        Ok(ShardFiles { held, files })
     }
 
     pub(super) async fn part(
@@ -87,7 +87,7 @@ impl Tables {
         name: &TableName,
         shard: ShardId,
     ) -> Result<ShardPart, PublishError> {
-        let Gathered { held, files } = self.gather(work, name, shard).await?;
+        let ShardFiles { held, files } = self.gather(work, name, shard).await?;
         let file = |file: &HistoryFile| DataFile {
             path: self.place.location(&file.name),
             bytes: file.bytes,
@@ -112,7 +112,7 @@ impl Tables {
     /// Columns for event properties.
     pub(super) fn own_columns(&self, name: &TableName) -> PropertyColumns {
         if name.of == TableOf::Events {
-            columns::of(self.mesh.agreed().state(), name.tenant.as_str())
+            columns::of(self.router.agreed().state(), name.tenant.as_str())
         } else {
             PropertyColumns::default()
         }
@@ -128,7 +128,7 @@ impl Tables {
         rests: bool,
     ) -> Result<Vec<HistoryFile>, String> {
         let began = Instant::now();
-        let written = written(&self.mesh, held, shard, name, pieces, Packing::Small).await?;
+        let written = written(&self.router, held, shard, name, pieces, Packing::Small).await?;
         let mut files = Vec::with_capacity(written.len());
         for Written { bytes, file } in written {
             self.place.write(&file.name, bytes).await?;
@@ -144,7 +144,7 @@ impl Tables {
 /// Encodes some of the blocks that a shard has in memory; without `pieces`, what is in no block
 /// yet.
 pub async fn written(
-    mesh: &ShardRouter,
+    router: &ShardRouter,
     held: &Arc<HeldShard>,
     shard: ShardId,
     name: &TableName,
@@ -155,7 +155,7 @@ pub async fn written(
     loop {
         let (held, tenant, pieces) = (held.clone(), name.tenant.clone(), pieces.clone());
         let mut typing = if name.of == TableOf::Events {
-            columns::typing(mesh, Some(&tenant))
+            columns::typing(router, Some(&tenant))
         } else {
             Typing::default()
         };
@@ -167,7 +167,7 @@ pub async fn written(
         let (written, wanted) =
             written.await?.map_err(|error| format!("shard {shard}: {error}"))?;
         // So a new table has columns for all common properties from the start.
-        if is_again || wanted.is_empty() || !columns::agree(mesh, &wanted).await {
+        if is_again || wanted.is_empty() || !columns::agree(router, &wanted).await {
             return Ok(written);
         }
         is_again = true;

@@ -50,12 +50,12 @@ fn old(name: &TableName, whose: &str) -> PublishError {
 impl Tables {
     /// Whether several nodes publish one table together.
     pub(super) fn is_shared(&self) -> bool {
-        !self.place.is_here() && self.mesh.agreed().state().present().count() > 1
+        !self.place.is_here() && self.router.agreed().state().present().count() > 1
     }
 
     /// Announces requests for tables to the other nodes, and reads theirs.
     pub(super) async fn exchange_requests(&self) {
-        let now_ms = self.mesh.clock().wall_ms();
+        let now_ms = self.router.clock().wall_ms();
         if !self.is_shared() {
             return;
         }

@@ -63,14 +63,16 @@ impl TableStorage {
     /// Makes a file of history available to clients.
     pub async fn publish_file(
         &self,
-        mesh: &ShardRouter,
+        router: &ShardRouter,
         shard: ShardId,
         kept: &KeptFile,
     ) -> Result<(), String> {
         let name = &kept.file.name;
         if let Some(store) = &self.history.store {
             if !kept.is_stored() && !self.put.lock().contains(name) {
-                store.put(&kept.file, self.history.whole_content(mesh, kept).await?, None).await?;
+                store
+                    .put(&kept.file, self.history.whole_content(router, kept).await?, None)
+                    .await?;
                 let mut put = self.put.lock();
                 if put.len() >= PUT_MAX {
                     put.clear();
@@ -84,7 +86,7 @@ impl TableStorage {
         if on_disk(move || Ok(existing.exists())).await? {
             return Ok(());
         }
-        let content = self.history.whole_content(mesh, kept).await?;
+        let content = self.history.whole_content(router, kept).await?;
         // Damaged files are written from another replica's copy instead.
         let saved = kept.saved_as().filter(|_| kept.content() == Some(&content));
         let source =

@@ -45,8 +45,9 @@ impl Sweeper {
 
 impl Tables {
     pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &PublisherState) {
-        let now_ms = self.mesh.clock().wall_ms();
-        if now_ms < sweeper.next_ms || (self.is_shared() && !led(&self.mesh).contains(&ShardId(0)))
+        let now_ms = self.router.clock().wall_ms();
+        if now_ms < sweeper.next_ms
+            || (self.is_shared() && !led(&self.router).contains(&ShardId(0)))
         {
             return;
         }

@@ -1,7 +1,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use tallymesh_protocol::error::ErrorCode;
-use tallymesh_protocol::question::answer::{Receipt, Rows, ShardsAnswered};
+use tallymesh_protocol::query::answer::{Receipt, Rows, ShardsAnswered};
 use tokio::sync::Notify;
 
 use super::*;

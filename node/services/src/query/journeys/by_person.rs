@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use tallymesh_journeys::{People, Stop};
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::question::journeys::{
+use tallymesh_protocol::query::journeys::{
     Gathering, JourneyReceipt, PathsAnswer, PathsQuery, RetentionAnswer, RetentionQuery, RowsAsked,
     SessionsAnswer, SessionsQuery, Step,
 };
-use tallymesh_protocol::question::query::{MetricQuery, TimeRange};
+use tallymesh_protocol::query::request::{MetricQuery, TimeRange};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{QueryKind, QueryService, Run, timeout_of};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tallymesh_journeys::Stop;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::question::answer::PartialAnswer;
-use tallymesh_protocol::question::prepared::{Gathered, PreparedQuery, QueryRange};
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery, QueryRange};
 
 use super::super::run::partial_results;
 use super::Run;
@@ -22,10 +22,11 @@ impl Run {
         range: &QueryRange,
     ) -> Result<(Gathered, Duration), Problem> {
         let (query, partial) = (range.shard_query.clone(), prepared.query.partial);
-        let mesh = &self.service().shared.mesh;
+        let router = &self.service().shared.router;
         // Shards are still asked for their watermarks, and whether they know the event name.
-        let mut told =
-            mesh.query(Arc::new(query.about_shards()), self.left(), partial_results(partial)).await;
+        let mut told = router
+            .query(Arc::new(query.about_shards()), self.left(), partial_results(partial))
+            .await;
         // A comparison with the previous month has no rows for a 31st that it lacks.
         if let Some(asked) = query.people_asked() {
             let (place, _) = self.service().place(self.left()).await?;
@@ -46,7 +47,7 @@ impl Run {
                 (first.groups, first.cells, first.is_cut) = (groups, cells, is_cut);
             }
         }
-        let merged = prepared.gather(mesh.shards().into(), told.answers);
+        let merged = prepared.gather(router.shards().into(), told.answers);
         match merged {
             Err(problem) if problem.code == ErrorCode::UnknownMetric => {
                 Err(self.unknown(&prepared.query.metric).await)

@@ -47,7 +47,7 @@ pub struct StoredQuery {
 pub struct QueryLibrary {
     /// `None` if no directory is configured.
     dir: Option<PathBuf>,
-    mesh: ShardRouter,
+    router: ShardRouter,
     pub answers: RowCache,
     /// Set by tests. Otherwise the node's own SQL answers.
     pub engine: OnceLock<Arc<dyn Engine>>,
@@ -60,9 +60,9 @@ pub fn is_name(name: &str) -> bool {
 }
 
 impl QueryLibrary {
-    pub fn new(dir: &str, mesh: ShardRouter) -> Self {
+    pub fn new(dir: &str, router: ShardRouter) -> Self {
         let dir = Some(dir).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        Self { dir, mesh, answers: RowCache::default(), engine: OnceLock::new() }
+        Self { dir, router, answers: RowCache::default(), engine: OnceLock::new() }
     }
 
     /// Finds a query. Files take precedence over saved queries, and are read each time, so that
@@ -75,7 +75,7 @@ impl QueryLibrary {
             return Some(StoredQuery { name: name.to_owned(), sql, origin: Origin::File });
         }
         let document =
-            self.mesh.agreed().state().documents.get(tenant.as_str(), QUERIES, name).cloned()?;
+            self.router.agreed().state().documents.get(tenant.as_str(), QUERIES, name).cloned()?;
         Some(saved(name, document))
     }
 
@@ -87,7 +87,7 @@ impl QueryLibrary {
                 all.push(StoredQuery { name, sql, origin: Origin::File });
             }
         }
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         for (name, document) in agreed.state().documents.of(tenant.as_str(), QUERIES) {
             if all.iter().all(|found| found.name != name) {
                 all.push(saved(name, document.clone()));

@@ -3,7 +3,7 @@
 use jiff::civil::Date;
 use serde::Serialize;
 use serde_json::Value;
-use tallymesh_protocol::question::query::{Zone, moment};
+use tallymesh_protocol::query::request::{Zone, moment};
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
 

@@ -14,16 +14,16 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::limits::{FILTER_VALUES_MAX, GROUP_BY_MAX};
-use tallymesh_protocol::question::GroupKey;
-use tallymesh_protocol::question::answer::{Cell, PartialAnswer};
-use tallymesh_protocol::question::events::{EventsAsked, Place};
-use tallymesh_protocol::question::merge::Merger;
-use tallymesh_protocol::question::plan::plan_windows;
-use tallymesh_protocol::question::query::{
+use tallymesh_protocol::query::GroupKey;
+use tallymesh_protocol::query::answer::{Cell, PartialAnswer};
+use tallymesh_protocol::query::events::{EventsAsked, Place};
+use tallymesh_protocol::query::merge::Merger;
+use tallymesh_protocol::query::plan::plan_windows;
+use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice, TimeRange,
 };
-use tallymesh_protocol::question::wire::{ShardResult, encode_answers};
-use tallymesh_protocol::sql::Count;
+use tallymesh_protocol::query::sql::Count;
+use tallymesh_protocol::query::wire::{ShardResult, encode_answers};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::held::TableOf;
 use tokio::time::Instant;
@@ -301,7 +301,7 @@ impl Sql {
             }
             None => return Err(needs_files("there is no such table")),
         };
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         let parts = parts(asked, &plan, &lease.tenant, agreed.definitions_of(&lease.tenant))?;
         let had_more = |part: &Part| match &part.query.metric {
             MetricSelector::Defined(name) => {
@@ -316,7 +316,7 @@ impl Sql {
         let queries: Vec<Arc<ShardQuery>> =
             parts.iter().map(|part| Arc::new(part.query.clone())).collect();
         let gathered = join_all(
-            queries.into_iter().map(|query| self.mesh.query(query, left, PartialResults::Fail)),
+            queries.into_iter().map(|query| self.router.query(query, left, PartialResults::Fail)),
         )
         .await;
         let answers = gathered.into_iter().map(|gathered| gathered.answers).collect();
@@ -339,7 +339,7 @@ impl Sql {
         stretches: &[(i64, i64)],
     ) -> Result<ScanPlan, Problem> {
         let (retention, now_ms) =
-            (self.mesh.agreed().retention_of(&lease.tenant, "*"), self.mesh.clock().wall_ms());
+            (self.router.agreed().retention_of(&lease.tenant, "*"), self.router.clock().wall_ms());
         let ranges: Vec<TimeRange> =
             stretches.iter().map(|&(from_ms, to_ms)| TimeRange { from_ms, to_ms }).collect();
         let plan = plan_windows(&ranges, retention, now_ms)?.scan;
@@ -367,13 +367,13 @@ impl Sql {
             before: Place { time_ms: i64::MIN, shard: 0, number: 0 },
             limit: 0,
         };
-        let shards = || (0..self.mesh.shards()).map(ShardId);
-        if shards().any(|shard| self.mesh.who_has(shard).is_some()) {
+        let shards = || (0..self.router.shards()).map(ShardId);
+        if shards().any(|shard| self.router.who_has(shard).is_some()) {
             return Err(needs_files("some events are on other nodes"));
         }
         let times = |shard| {
             let nothing = nothing.clone();
-            self.mesh.look_here(shard, lease.until, move |state| {
+            self.router.look_here(shard, lease.until, move |state| {
                 // Forgotten people stay in the counts, although their events are deleted.
                 let since_ms = state.pin_raw(&nothing).kept_since_ms().max(state.forgot_ms());
                 (since_ms, state.oldest_raw_event_ms(&nothing.tenant))
@@ -390,7 +390,7 @@ impl Sql {
             oldest_ms = oldest_ms.min(first_ms.unwrap_or(i64::MAX));
         }
         // Events may arrive shortly before their own time.
-        Ok((latest_ms.saturating_add(ahead_ms(&self.mesh)), oldest_ms))
+        Ok((latest_ms.saturating_add(ahead_ms(&self.router)), oldest_ms))
     }
 }
 

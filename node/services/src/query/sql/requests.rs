@@ -73,7 +73,7 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
             let asked: Find = parse(&body)?;
             let lease = lease(sql, asked.number)?;
             let found = sql.find(&lease, &asked.table).await?;
-            let ahead_ms = ahead_ms(&sql.mesh);
+            let ahead_ms = ahead_ms(&sql.router);
             let file = |(file, source): &(HistoryFile, FileSource)| File {
                 name: public_name(&asked.table, &file.name),
                 bytes: file.bytes,

@@ -5,18 +5,18 @@ use serde::Deserialize;
 use serde_json::Value;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::keys::{DASHBOARD_PREFIX, KeyRecord};
-use tallymesh_protocol::question::query::MetricQuery;
 use tallymesh_protocol::tenant::Tenant;
 
 use tallymesh_protocol::dashboard::{DASHBOARDS, question};
 use tallymesh_protocol::filter::Filter;
+use tallymesh_protocol::query::request::MetricQuery;
 
 /// Prefix of dashboard names among the `queries` of a key. Older builds take them for unknown
 /// ready-made queries, and refuse everything that the key asks.
 pub const DASHBOARD: &str = DASHBOARD_PREFIX;
 
 pub struct DashboardScope {
-    mesh: ShardRouter,
+    router: ShardRouter,
     tenant: Tenant,
     pub names: Vec<String>,
 }
@@ -45,19 +45,19 @@ struct Variable {
 
 impl DashboardScope {
     /// `None` if the key is not a link to a dashboard.
-    pub fn new(mesh: &ShardRouter, record: &KeyRecord) -> Option<Self> {
+    pub fn new(router: &ShardRouter, record: &KeyRecord) -> Option<Self> {
         let names =
             record.narrowing.queries.iter().filter_map(|query| query.strip_prefix(DASHBOARD));
         let names: Vec<String> = names.map(str::to_owned).collect();
         (!names.is_empty()).then(|| Self {
-            mesh: mesh.clone(),
+            router: router.clone(),
             tenant: record.tenant.clone(),
             names,
         })
     }
 
     fn dashboards(&self) -> Vec<DashboardQuestions> {
-        let agreed = self.mesh.agreed();
+        let agreed = self.router.agreed();
         let documents = &agreed.state().documents;
         let read = |name: &String| {
             serde_json::from_str(

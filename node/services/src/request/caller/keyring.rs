@@ -17,7 +17,7 @@ use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::{Event, RejectCode, Rejection};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::question::query::MetricQuery;
+use tallymesh_protocol::query::request::MetricQuery;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::Weight;
 use tallymesh_storage::clock::Clock;
@@ -56,13 +56,13 @@ pub struct Grant {
 }
 
 impl Grant {
-    fn new(id: String, record: KeyRecord, mesh: &ShardRouter) -> Self {
+    fn new(id: String, record: KeyRecord, router: &ShardRouter) -> Self {
         // Invalid filters were refused when the key was created.
         let filters =
             record.narrowing.filter.iter().filter_map(|text| Filter::parse(text).ok()).collect();
         let rate = record.narrowing.rate.map(|per_s| Mutex::new(Bucket::new(u64::from(per_s))));
         Self {
-            shown: DashboardScope::new(mesh, &record),
+            shown: DashboardScope::new(router, &record),
             id,
             record,
             filters,
@@ -203,7 +203,7 @@ struct Ring {
 }
 
 pub struct Keyring {
-    mesh: ShardRouter,
+    router: ShardRouter,
     clock: Arc<dyn Clock>,
     /// The key from the node's configuration. It works before any other exists, and if all others
     /// are lost.
@@ -217,7 +217,7 @@ pub struct Keyring {
 
 impl Keyring {
     /// `configured` and `own` are keys with all permissions, or empty.
-    pub fn new(mesh: ShardRouter, clock: Arc<dyn Clock>, configured: &str, own: &str) -> Self {
+    pub fn new(router: ShardRouter, clock: Arc<dyn Clock>, configured: &str, own: &str) -> Self {
         let grant = |id: &str, name: &str, key: &str| {
             let record = KeyRecord {
                 name: name.to_owned(),
@@ -230,13 +230,13 @@ impl Keyring {
                 replaced: None,
                 public_key: None,
             };
-            (!key.is_empty()).then(|| Arc::new(Grant::new(id.to_owned(), record, &mesh)))
+            (!key.is_empty()).then(|| Arc::new(Grant::new(id.to_owned(), record, &router)))
         };
         let configured = grant(CONFIGURED, "from the node's configuration", configured);
         let own = grant(OWN, "the node's own process", own);
         let this = Self {
             asks: AtomicBool::new(configured.is_some()),
-            mesh,
+            router,
             clock,
             configured,
             own,
@@ -316,7 +316,7 @@ impl Keyring {
             ended: key.ended.child_token(),
             lasts,
             rate: None,
-            ..Grant::new(id, record, &self.mesh)
+            ..Grant::new(id, record, &self.router)
         }))
     }
 
@@ -331,7 +331,7 @@ impl Keyring {
 
     /// Applies the keys that the cluster has agreed on.
     pub fn refresh(&self) {
-        let newest = || self.mesh.agreed().state().keys.clone();
+        let newest = || self.router.agreed().state().keys.clone();
         if Arc::ptr_eq(&self.ring.read().keys, &newest()) {
             return;
         }
@@ -348,7 +348,7 @@ impl Keyring {
                     if let Some(changed) = changed {
                         changed.ended.cancel();
                     }
-                    Arc::new(Grant::new(id.clone(), record.clone(), &self.mesh))
+                    Arc::new(Grant::new(id.clone(), record.clone(), &self.router))
                 }
             };
             ring.grants.insert(id.clone(), grant);
@@ -374,7 +374,7 @@ impl Keyring {
 
     /// Applies changes of keys until the node stops.
     pub async fn follow(self: Arc<Self>, mut context: Context) {
-        let mut changes = self.mesh.agreed_changes();
+        let mut changes = self.router.agreed_changes();
         loop {
             changes.mark_unchanged();
             self.refresh();

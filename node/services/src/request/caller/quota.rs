@@ -23,7 +23,7 @@ pub struct Gates {
 
 /// Usage of all tenants that have quotas.
 pub struct Quotas {
-    mesh: ShardRouter,
+    router: ShardRouter,
     clock: Arc<dyn Clock>,
     table: DashMap<Tenant, Arc<Quota>>,
     pub refused_requests: Counter,
@@ -53,9 +53,9 @@ impl Drop for TenantQueryPermit {
 }
 
 impl Quotas {
-    pub fn new(mesh: ShardRouter, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(router: ShardRouter, clock: Arc<dyn Clock>) -> Self {
         Self {
-            mesh,
+            router,
             clock,
             table: DashMap::new(),
             refused_requests: Counter::default(),
@@ -89,7 +89,7 @@ impl Quotas {
     pub fn charge_events(&self, agreed: &Agreed, tenant: &Tenant, events: u64) {
         let Some(per_s) = agreed.limits_of(tenant).events_per_s else { return };
         self.with_events(tenant, per_s, |bucket, now| bucket.charge(now, events));
-        self.mesh.record_ingested(tenant, events);
+        self.router.record_ingested(tenant, events);
     }
 
     fn with_events<T>(
@@ -98,7 +98,7 @@ impl Quotas {
         per_s: u64,
         act: impl FnOnce(&mut Bucket, std::time::Duration) -> T,
     ) -> T {
-        let (now, elsewhere) = (self.clock.monotonic(), self.mesh.ingested_elsewhere(tenant));
+        let (now, elsewhere) = (self.clock.monotonic(), self.router.ingested_elsewhere(tenant));
         let quota = self.of(tenant);
         let mut events = quota.events.lock();
         // After a change of the quota, the bucket starts full.
@@ -120,7 +120,7 @@ impl Quotas {
     /// # Errors
     /// 429 with the limit.
     pub fn admit_query(&self, tenant: &Tenant) -> Result<Option<TenantQueryPermit>, Problem> {
-        let Some(max) = self.mesh.agreed().limits_of(tenant).queries_max else { return Ok(None) };
+        let Some(max) = self.router.agreed().limits_of(tenant).queries_max else { return Ok(None) };
         let quota = self.of(tenant);
         let taken = quota
             .queries

@@ -1,7 +1,7 @@
 //! Read your writes: a query with the token of an ack sees that write or returns an error.
 
 use serde_json::json;
-use tallymesh_protocol::question::token::WriteToken;
+use tallymesh_protocol::query::token::WriteToken;
 
 use crate::http::harness::{TestNode, lines};
 

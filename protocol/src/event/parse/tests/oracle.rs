@@ -82,7 +82,9 @@ fn naive(raw: &str) -> Result<Event<'_>, Code> {
     // The test data has at most one alias for the time.
     let other_name = || {
         object.iter().find(|(key, value)| {
-            fields::is_time_name(key.as_bytes()) && *key != "timestamp" && !value.is_null()
+            crate::event::parse::field::is_time_name(key.as_bytes())
+                && *key != "timestamp"
+                && !value.is_null()
         })
     };
     let timestamp_ms =

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use tallymesh_protocol::question::audit::Layer;
+use tallymesh_protocol::query::audit::Layer;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::{Judge, NameOf, of_window};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::question::journeys::{Pattern, RowsAsked, TheirRuns};
+use tallymesh_protocol::query::journeys::{Pattern, RowsAsked, TheirRuns};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::journeys::KnownRows;

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use tallymesh_protocol::question::answer::{Receipt, Row, ShardsAnswered};
-use tallymesh_protocol::question::query::{MetricQuery, Period};
+use tallymesh_protocol::query::answer::{Receipt, Row, ShardsAnswered};
+use tallymesh_protocol::query::request::{MetricQuery, Period};
 use tallymesh_storage::clock::SystemClock;
 use tokio::time::Instant;
 

@@ -1,0 +1,4 @@
+//! Documents of the cluster that several services read.
+
+pub(crate) mod alerts;
+pub mod replays;

@@ -1,0 +1,561 @@
+//! Turns what the shards answer into what a client gets: `PartialAnswer -> Answer`, with a
+//! [`Receipt`].
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use super::GroupKey;
+use super::request::{ShardQuery, TimeRange};
+use crate::aggregate::{Accumulator, Extra};
+use crate::error::{ErrorCode, Problem};
+use crate::hash::ShardId;
+use crate::time::rfc3339;
+
+/// Headers with the receipt and the cursor of an answer that is no JSON object.
+pub const RECEIPT_HEADER: &str = "tallymesh-receipt";
+pub const CURSOR_HEADER: &str = "tallymesh-cursor";
+
+/// One cell of a shard's answer.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Cell {
+    /// Index into [`PartialAnswer::groups`].
+    pub group: u32,
+    /// Index of the step in the plan.
+    pub bucket: u32,
+    pub values: Accumulator,
+}
+
+/// Plain event counts by group and step, used instead of [`Cell`]s if nothing else is requested.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StepCounts {
+    pub buckets: u32,
+    /// Count at `group * buckets + bucket`; 0 if there is no cell.
+    pub counts: Vec<u64>,
+    /// What weights add to each count, in millionths. Empty if nothing; see [`Extra`].
+    pub extras: Vec<i128>,
+}
+
+impl StepCounts {
+    /// The counts by step, for each group.
+    pub fn by_group(&self) -> impl Iterator<Item = (u32, &[u64])> {
+        (0..).zip(self.counts.chunks(self.buckets.max(1) as usize))
+    }
+
+    pub fn cells(&self) -> impl Iterator<Item = Cell> {
+        let extra = |group: u32, bucket: u32| {
+            let at = group as usize * self.buckets as usize + bucket as usize;
+            self.extras
+                .get(at)
+                .filter(|events| **events != 0)
+                .map(|&events| Box::new(Extra { events, values: 0 }))
+        };
+        let cell = move |group, bucket, count| Cell {
+            group,
+            bucket,
+            values: Accumulator { count, extra: extra(group, bucket), ..Accumulator::default() },
+        };
+        let of_group = move |(group, counts): (u32, &[u64])| {
+            let counted: Vec<Cell> = (0..)
+                .zip(counts)
+                .filter(|(_, count)| **count > 0)
+                .map(|(bucket, count)| cell(group, bucket, *count))
+                .collect();
+            counted
+        };
+        self.by_group().flat_map(of_group)
+    }
+}
+
+/// The answer of one shard. Several of them can be merged.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PartialAnswer {
+    pub groups: Vec<GroupKey>,
+    pub cells: Vec<Cell>,
+    /// Additional cells for the same groups.
+    pub counts: StepCounts,
+    /// Whether the shard ever had a key of the metric, with any dimensions and at any time.
+    pub metric_known: bool,
+    /// Event time before which all windows are closed, UTC milliseconds.
+    pub watermark_ms: i64,
+    /// Log index of the last applied entry.
+    pub applied_index: u64,
+    /// Events that the cardinality budget affects.
+    pub other: OtherEvents,
+    /// Whether windows are missing because they were deleted.
+    pub is_cut: bool,
+}
+
+impl PartialAnswer {
+    /// Converts all counts into cells, sorted by group and step.
+    pub fn with_cells_only(mut self) -> Self {
+        let counts = std::mem::take(&mut self.counts);
+        self.cells.extend(counts.cells());
+        self
+    }
+
+    /// Whether this can be an answer to the query: the groups have the right number of values, and
+    /// the cells belong to its steps. Answers from other nodes must be checked.
+    pub fn fits(&self, query: &ShardQuery) -> bool {
+        self.groups.iter().all(|group| group.len() == query.group_by.len())
+            && self.cells.iter().all(|cell| cell.bucket < query.plan.buckets)
+            && self.counts.buckets <= query.plan.buckets
+    }
+}
+
+/// Events beyond the cardinality budget, if the query needs values of them that were not stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OtherEvents {
+    /// Events that are included in the answer.
+    pub counted: u64,
+    /// Events that are not included but may belong to the answer, because a filter needs an unknown
+    /// value or the event name was not stored.
+    pub unjudged: u64,
+    /// Whether the shard ever had events with names beyond the budget.
+    pub names_beyond: bool,
+}
+
+impl OtherEvents {
+    /// Adds those of another shard.
+    pub fn add(&mut self, other: Self) {
+        self.counted += other.counted;
+        self.unjudged += other.unjudged;
+        self.names_beyond |= other.names_beyond;
+    }
+}
+
+/// How many shards took part in an answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// Shards that were queried.
+pub struct ShardsAnswered {
+    /// Shards that answered.
+    pub asked: u32,
+    pub answered: u32,
+}
+
+/// The time range that a value covers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Covered {
+    /// Start of the range.
+    #[schema(format = DateTime)]
+    pub from: String,
+    /// End of the range, exclusive.
+    #[schema(format = DateTime)]
+    pub to: String,
+}
+
+impl Covered {
+    pub fn of(range: TimeRange) -> Self {
+        Self { from: rfc3339(range.from_ms), to: rfc3339(range.to_ms) }
+    }
+}
+
+/// Closed windows that late events have reopened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LateOpen {
+    /// Number of such windows, of one minute each.
+    pub windows: u64,
+    /// Start of the oldest one.
+    #[schema(format = DateTime)]
+    pub oldest: String,
+}
+
+/// What an answer covers, and how fresh and how exact it is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(description = "What an answer covers, and how fresh and how exact it is.")]
+pub struct Receipt {
+    /// Whether every queried shard answered, with every acknowledged write of the range.
+    pub complete: bool,
+    /// Start of the time range that was read.
+    #[schema(format = DateTime)]
+    pub from: String,
+    /// End of that range, exclusive.
+    #[schema(format = DateTime)]
+    pub to: String,
+    /// Whether the range that was read differs from the requested one. Without a stored window edge
+    /// at the requested time, the nearest one is used; in an answer by day, days may then begin at
+    /// another hour. Each row says in `covers` what time it is for: show that together with the
+    /// value.
+    #[serde(default)]
+    pub rounded: bool,
+    /// The earlier range of a comparison (`compare`), as long as the requested range has been so
+    /// far. Absent without a comparison.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub compared: Option<Covered>,
+    pub shards: ShardsAnswered,
+    /// Event time up to which all events that arrived in time are counted. It never goes back. Null
+    /// if there has never been an event.
+    #[schema(required, format = DateTime)]
+    pub watermark: Option<String>,
+    /// Windows before the watermark that late events have reopened, as far as this node knows. Null
+    /// if there are none.
+    #[serde(default)]
+    #[schema(required)]
+    pub late_open: Option<LateOpen>,
+    /// Age of the oldest shard state that was read, in milliseconds.
+    pub freshness_ms: u64,
+    /// Relative error by value name, such as 0.01 for 1 %; 0 means exact.
+    pub error: BTreeMap<String, f64>,
+    /// Share of the events that sampling has kept (`sampling`), if it concerns this query; 1 means
+    /// all. Counts and sums are scaled up to all events: from n stored events (`agg=events`) they
+    /// are known to about 2 / √n. `users` and `sessions` only count the stored events.
+    pub sampled: f64,
+    /// Share of the events in this answer, or possibly missing in it, that exceed the cardinality
+    /// budget, so that their dimension values or names were not stored. In a grouped answer they
+    /// form the group `__other__`. Filters leave them out, because nobody knows whether they match;
+    /// only a filter for `__other__` itself selects them. If a filtered answer counts c events, the
+    /// true count is between c and c / (1 - share). 0 if the answer needs nothing that was not
+    /// stored: the total of a metric is exact whatever the budget, as long as its name was always
+    /// stored. For a comparison, the larger share of the two ranges.
+    pub other_share: f64,
+    /// Where the data was read from: `hot` for counted windows, `raw` for the events themselves.
+    pub sources: Vec<String>,
+    /// Width of the widest windows that were read.
+    #[schema(value_type = crate::time::Grain)]
+    pub grain: String,
+    /// Age of the cached answer, in milliseconds. Null if the answer did not come from the cache.
+    #[schema(required)]
+    pub cache_age_ms: Option<u64>,
+    /// Duration of the query, in milliseconds.
+    pub took_ms: u64,
+}
+
+impl Receipt {
+    /// Combines the receipts of two answers for the same range, where `second` was read later. The
+    /// result promises no more than either.
+    pub fn then(self, second: Self) -> Self {
+        let width = |grain: &str| ["1m", "1h", "1d"].iter().position(|known| *known == grain);
+        let (mut error, mut sources) = (self.error, self.sources);
+        error.extend(second.error);
+        sources.extend(second.sources);
+        sources.sort_unstable();
+        sources.dedup();
+        Self {
+            complete: self.complete && second.complete,
+            rounded: self.rounded || second.rounded,
+            shards: if self.shards.answered < second.shards.answered {
+                self.shards
+            } else {
+                second.shards
+            },
+            // Watermarks only rise.
+            watermark: self.watermark,
+            freshness_ms: (self.freshness_ms + second.took_ms).max(second.freshness_ms),
+            error,
+            sampled: self.sampled.min(second.sampled),
+            other_share: self.other_share.max(second.other_share),
+            sources,
+            grain: if width(&self.grain) > width(&second.grain) {
+                self.grain
+            } else {
+                second.grain
+            },
+            took_ms: self.took_ms + second.took_ms,
+            ..second
+        }
+    }
+}
+
+/// One row of an answer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Row {
+    /// Start of the step. Absent without `step`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, format = DateTime)]
+    pub time: Option<String>,
+    /// Value of each `group_by` dimension; null if events have none. Absent without `group_by`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub group: Option<BTreeMap<String, Option<String>>>,
+    /// Whether this row combines all groups beyond `top`. Its group is called `Other`, or
+    /// differently if there is a real group of that name. Absent if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub rest: bool,
+    /// Value of each requested aggregate; null if there is none.
+    #[serde(serialize_with = "whole_as_integer")]
+    pub values: BTreeMap<String, Option<f64>>,
+    /// The time range that the values cover, if it is not the requested one (`receipt.rounded`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub covers: Option<Box<Covered>>,
+    /// Values of the same step and group in the earlier range. Absent without `compare`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub compare: Option<Compared>,
+}
+
+/// The corresponding row of the earlier range.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Compared {
+    /// Start of the step in the earlier range. Absent without `step`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, format = DateTime)]
+    pub time: Option<String>,
+    /// Value of each requested aggregate; null if there is none.
+    #[serde(serialize_with = "whole_as_integer")]
+    pub values: BTreeMap<String, Option<f64>>,
+    /// The time range that the values cover, if it is not the expected one (`receipt.rounded`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub covers: Option<Box<Covered>>,
+}
+
+/// The rows of an answer. They are cheap to clone, because an answer may be cached and used many
+/// times.
+#[derive(Clone, Debug, Default)]
+pub struct Rows {
+    rows: Arc<Vec<Row>>,
+    /// The serialised rows, cached if they are used often.
+    json: Option<Arc<RawValue>>,
+}
+
+impl Rows {
+    /// Serialises the rows now, so that writing them later is only a copy.
+    ///
+    /// # Errors
+    /// Errors of the serialiser.
+    pub fn write_ahead(&mut self) -> serde_json::Result<()> {
+        if self.json.is_none() {
+            self.json = Some(serde_json::value::to_raw_value(&*self.rows)?.into());
+        }
+        Ok(())
+    }
+
+    /// Size of the cached text in bytes.
+    pub fn written_bytes(&self) -> usize {
+        self.json.as_ref().map_or(0, |json| json.get().len())
+    }
+
+    pub fn to_mut(&mut self) -> &mut Vec<Row> {
+        self.json = None;
+        Arc::make_mut(&mut self.rows)
+    }
+}
+
+impl std::ops::Deref for Rows {
+    type Target = [Row];
+
+    fn deref(&self) -> &[Row] {
+        &self.rows
+    }
+}
+
+impl From<Vec<Row>> for Rows {
+    fn from(rows: Vec<Row>) -> Self {
+        Self { rows: Arc::new(rows), json: None }
+    }
+}
+
+impl PartialEq for Rows {
+    fn eq(&self, other: &Self) -> bool {
+        self.rows == other.rows
+    }
+}
+
+impl Serialize for Rows {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.json {
+            Some(json) => json.serialize(serializer),
+            None => self.rows.serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Rows {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(Self::from)
+    }
+}
+
+/// Below this magnitude every integral `f64` can be printed exactly as an integer.
+const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+
+/// Writes `1500` instead of `1500.0`, so that JSON readers see counts as integers.
+fn whole_as_integer<S: Serializer>(
+    values: &BTreeMap<String, Option<f64>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum Number {
+        Whole(i64),
+        Real(Option<f64>),
+    }
+    serializer.collect_map(values.iter().map(|(label, value)| {
+        let number = match *value {
+            Some(v) if v.fract() == 0.0 && v.abs() <= WHOLE_MAX => Number::Whole(v as i64),
+            other => Number::Real(other),
+        };
+        (label, number)
+    }))
+}
+
+/// Makes a text safe for spreadsheets: an apostrophe is inserted wherever a formula could begin
+/// (CWE-1236). That is at the start, after leading white space that a spreadsheet ignores, and
+/// after characters that some spreadsheets treat as the end of a cell: `;`, a tab, a line end.
+pub fn no_formula(text: &str) -> Cow<'_, str> {
+    // Spreadsheets also accept the full-width variants.
+    let begins_formula = |c: char| matches!(c, '=' | '+' | '-' | '@' | '＝' | '＋' | '－' | '＠');
+    if !text.contains(begins_formula) && !text.starts_with(['\t', '\r', '\n']) {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len() + 4);
+    if text.starts_with(['\t', '\r', '\n']) {
+        out.push('\'');
+    }
+    let mut in_cell = false;
+    for c in text.chars() {
+        if !in_cell && begins_formula(c) {
+            out.push('\'');
+        }
+        let ends_cell = matches!(c, ';' | '\t' | '\r' | '\n');
+        let is_passed_over = c.is_whitespace() || c.is_control() || c == '\u{feff}';
+        in_cell = !ends_cell && (in_cell || !is_passed_over);
+        out.push(c);
+    }
+    Cow::Owned(out)
+}
+
+/// A field of a CSV file (RFC 4180). It is quoted if any spreadsheet may need it, because not all
+/// of them use commas.
+pub fn csv_field(text: &str) -> Cow<'_, str> {
+    if text.contains([',', ';', '\t', '"', '\r', '\n']) {
+        Cow::Owned(format!("\"{}\"", text.replace('"', "\"\"")))
+    } else {
+        Cow::Borrowed(text)
+    }
+}
+
+/// The answer to a query.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Answer {
+    #[schema(value_type = Vec<Row>)]
+    pub data: Rows,
+    /// Cursor for the next page. Null on the last one.
+    #[schema(required)]
+    pub cursor: Option<String>,
+    pub receipt: Receipt,
+}
+
+pub(crate) fn incomplete(asked: u32, answered: u32, failed: &[(ShardId, Problem)]) -> Problem {
+    let timed_out = failed.iter().any(|(_, p)| p.code == ErrorCode::QueryTimeout);
+    let code = if timed_out { ErrorCode::QueryTimeout } else { ErrorCode::ShardUnavailable };
+    let why = failed
+        .first()
+        .map(|(shard, problem)| format!("; shard {shard}: {}", problem.detail))
+        .unwrap_or_default();
+    let advice = if answered == 0 { "" } else { "; `partial=allow` answers from the others" };
+    let retry_after_ms = failed.iter().filter_map(|(_, p)| p.retry_after_ms).max().unwrap_or(1_000);
+    Problem::new(code, format!("{answered} of {asked} shards answered{why}{advice}"))
+        .retry_after_ms(retry_after_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receipt(
+        complete: bool,
+        answered: u32,
+        watermark: &str,
+        freshness_ms: u64,
+        took_ms: u64,
+    ) -> Receipt {
+        Receipt {
+            complete,
+            from: "2026-01-01T00:00:00Z".to_owned(),
+            to: "2026-01-02T00:00:00Z".to_owned(),
+            shards: ShardsAnswered { asked: 4, answered },
+            rounded: false,
+            compared: None,
+            late_open: None,
+            watermark: Some(watermark.to_owned()),
+            freshness_ms,
+            error: BTreeMap::new(),
+            sampled: 1.0,
+            other_share: 0.0,
+            sources: vec!["hot".to_owned()],
+            grain: "1m".to_owned(),
+            cache_age_ms: None,
+            took_ms,
+        }
+    }
+
+    #[test]
+    fn the_receipt_of_two_answers_is_no_stronger_than_either() {
+        let (poor, good) = (
+            receipt(false, 3, "2026-01-01T01:00:00Z", 5, 7),
+            receipt(true, 4, "2026-01-01T02:00:00Z", 1, 10),
+        );
+        assert_eq!(poor.then(good), receipt(false, 3, "2026-01-01T01:00:00Z", 15, 17));
+        let (good, poor) = (
+            receipt(true, 4, "2026-01-01T01:00:00Z", 1, 2),
+            receipt(false, 3, "2026-01-01T02:00:00Z", 90, 3),
+        );
+        assert_eq!(good.then(poor), receipt(false, 3, "2026-01-01T01:00:00Z", 90, 5));
+        let of_events = Receipt {
+            sources: vec!["raw".to_owned()],
+            grain: "1h".to_owned(),
+            ..receipt(true, 4, "", 0, 0)
+        };
+        let both = receipt(true, 4, "", 0, 0).then(of_events);
+        assert_eq!(
+            (both.sources, both.grain),
+            (vec!["hot".to_owned(), "raw".to_owned()], "1h".to_owned())
+        );
+    }
+
+    #[test]
+    fn no_text_is_read_as_a_formula_by_a_spreadsheet() {
+        for (text, safe) in [
+            ("=1+1", "'=1+1"),
+            ("＝1", "'＝1"),
+            (" \u{a0}=1", " \u{a0}'=1"),
+            ("\tx", "'\tx"),
+            ("\r=1", "'\r'=1"),
+            ("a;=1;@b", "a;'=1;'@b"),
+            ("a\t-1\n +1", "a\t'-1\n '+1"),
+        ] {
+            assert_eq!(no_formula(text), safe);
+        }
+        for text in
+            ["", "a=b", "x-1; y", "a,-5", "Zürich", "2026-01-01", "https://x.example/?a=1&b=-2"]
+        {
+            assert_eq!(no_formula(text), text);
+        }
+    }
+
+    #[test]
+    fn serialized_rows_are_reused_until_they_change() {
+        let row = |count| Row {
+            time: None,
+            group: None,
+            rest: false,
+            values: BTreeMap::from([("count".to_owned(), Some(count))]),
+            covers: None,
+            compare: None,
+        };
+        let mut rows = Rows::from(vec![row(1.0), row(2.5)]);
+        let plain = serde_json::to_string(&rows).expect("json");
+        rows.write_ahead().expect("json");
+        assert_eq!(
+            (serde_json::to_string(&rows).expect("json"), rows.written_bytes()),
+            (plain.clone(), plain.len())
+        );
+        assert_eq!(serde_json::from_str::<Rows>(&plain).expect("own json"), rows);
+        let kept = rows.clone();
+        rows.to_mut()[0] = row(7.0);
+        assert!(serde_json::to_string(&rows).expect("json").contains(r#""count":7}"#));
+        assert_eq!(
+            serde_json::to_string(&kept).expect("json"),
+            plain,
+            "whoever has the old ones keeps them"
+        );
+    }
+}

@@ -1,0 +1,74 @@
+//! Queries about sequences of events per user: funnels and why somebody dropped out, sessions,
+//! retention, and paths.
+//!
+//! ```text
+//! FunnelQuery -> RowsAsked -> FoundRows of each shard -> Gathering -> People -> FunnelAnswer
+//! ```
+//!
+//! The events of one user are in several shards, because events are routed by what is counted. So
+//! each shard returns who did what and when in a few bytes per event, mostly from rows that it has
+//! cached. The node that answers the query groups them by user and evaluates them with
+//! [`tallymesh_journeys`], which is independent of events.
+
+mod duration;
+mod explain;
+mod funnel;
+mod gather;
+mod kinds;
+mod paths;
+mod receipt;
+mod retention;
+mod runs;
+mod sessions;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub use explain::{
+    EXPLAINED_MAX, ExplainQuery, Explained, Explanation, PersonState, Who, found_of, hashes_of,
+    ids_of,
+};
+pub use funnel::{FUNNEL_PARAMETERS, FunnelAnswer, FunnelQuery, PreparedFunnel};
+pub use gather::{FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, RowsAsked};
+pub use kinds::{KindSaid, Meant};
+pub use paths::{PATH_PARAMETERS, PathsAnswer, PathsQuery};
+pub use receipt::{GatheredRows, JourneyReceipt};
+pub use retention::{RETENTION_PARAMETERS, RetentionAnswer, RetentionQuery};
+pub use runs::TheirRuns;
+pub use sessions::{SESSION_PARAMETERS, SessionsAnswer, SessionsQuery};
+pub use steps::Step;
+pub use wire::{ROW_BYTES, decode_rows, encode_rows};
+
+use crate::error::{ErrorCode, Problem, nearest};
+
+fn bad(field: &str, detail: impl Into<String>) -> Problem {
+    Problem::new(ErrorCode::BadParameter, detail).field(field)
+}
+
+/// Removes a parameter that queries for numbers do not have. An empty one counts as missing.
+fn take(pairs: &mut Vec<(String, String)>, name: &str) -> Result<Option<String>, Problem> {
+    let mut texts: Vec<String> = pairs
+        .extract_if(.., |(said, _)| said == name)
+        .map(|(_, text)| text)
+        .filter(|text| !text.trim().is_empty())
+        .collect();
+    let text = texts.pop();
+    if texts.is_empty() { Ok(text) } else { Err(bad(name, format!("`{name}` occurs twice"))) }
+}
+
+fn choice<T: Copy>(
+    name: &str,
+    text: Option<String>,
+    choices: &[(&str, T)],
+) -> Result<Option<T>, Problem> {
+    let Some(text) = text else { return Ok(None) };
+    match choices.iter().find(|(choice, _)| *choice == text) {
+        Some((_, value)) => Ok(Some(*value)),
+        None => {
+            let names: Vec<&str> = choices.iter().map(|(choice, _)| *choice).collect();
+            Err(bad(name, format!("`{name}={text}` must be one of {}", names.join(", ")))
+                .did_you_mean(nearest(&text, names)))
+        }
+    }
+}

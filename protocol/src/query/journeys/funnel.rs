@@ -1,0 +1,606 @@
+//! Funnels: the query, the query as prepared at a certain time, and the answer.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use hashbrown::HashMap;
+use serde::{Deserialize, Serialize};
+use tallymesh_journeys::funnel::{
+    Count, Counts, EXCLUSIONS_MAX, Funnel, Order, STEPS_MAX, Series, Touch, tally,
+};
+use tallymesh_journeys::{People, Stop};
+use utoipa::ToSchema;
+
+use super::duration::duration;
+use super::gather::{Gathering, Others, RowsAsked};
+use super::receipt::JourneyReceipt;
+use super::steps::{self, Step, check_dimension};
+use super::{bad, choice, take};
+use crate::definition::DefinitionSet;
+use crate::error::{ErrorCode, Problem, nearest};
+use crate::limits::AUTO_POINTS_MAX;
+use crate::query::plan::step_starts;
+use crate::query::request::{
+    MetricQuery, QueryParams, Step as TimeStep, StepWidth, TimeRange, put,
+};
+use crate::time::{DAY_MS, MINUTE_MS, SECOND_MS, rfc3339};
+
+pub const FUNNEL_PARAMETERS: [&str; 21] = [
+    "steps",
+    "range",
+    "from",
+    "to",
+    "tz",
+    "week_start",
+    "filter",
+    "window",
+    "count",
+    "step_window",
+    "order",
+    "exclude",
+    "grace",
+    "group_by",
+    "touch",
+    "top",
+    "step",
+    "partial",
+    "sample",
+    "cache",
+    "timeout_ms",
+];
+/// Defaults for parameters that are missing.
+const RANGE_DEFAULT: &str = "7d";
+const WINDOW_MS_DEFAULT: i64 = 7 * DAY_MS;
+const GRACE_MS_DEFAULT: i64 = SECOND_MS;
+/// Value of `window` for steps within one visit, which ends with a pause of half an hour, as in
+/// `/v1/sessions`.
+const OF_SESSION: &str = "session";
+const VISIT_GAP_MS: i64 = 30 * MINUTE_MS;
+/// Maximum of `sample`.
+const SAMPLE_MAX: u64 = 1_000;
+const GROUPS_DEFAULT: usize = 20;
+/// Time that events may take to arrive. Until then nobody counts as lost.
+const SETTLED_AFTER_MS: i64 = MINUTE_MS;
+/// Maximum number of steps of time in a series. People are followed separately for each step in
+/// which they entered.
+const POINTS_MAX: usize = 1_000;
+/// The same for all groups together.
+const CELLS_MAX: usize = 20_000;
+
+/// The query of a client.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FunnelQuery {
+    /// Time range, time zone, filters, groups and steps of time, as in a metric query.
+    pub number: MetricQuery,
+    pub steps: Vec<Step>,
+    order: Order,
+    count: Count,
+    is_of_visits: bool,
+    /// One in this many people is read.
+    sample: u64,
+    window_ms: i64,
+    step_windows_ms: Vec<i64>,
+    exclude: Vec<(Step, Range<usize>)>,
+    grace_ms: i64,
+    touch: Touch,
+    /// The query string.
+    text: String,
+}
+
+/// Prints the query string, without parameters that do not affect the answer.
+impl std::fmt::Display for FunnelQuery {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+pub(super) fn text_of(pairs: &[(String, String)]) -> String {
+    let mut text = String::new();
+    for (name, value) in
+        pairs.iter().filter(|(name, _)| !["cache", "timeout_ms"].contains(&name.as_str()))
+    {
+        put(&mut text, name, value);
+    }
+    text
+}
+
+impl FunnelQuery {
+    /// # Errors
+    /// 422 naming the parameter, its limit and what may have been meant.
+    pub fn parse(pairs: Vec<(String, String)>) -> Result<Self, Problem> {
+        Self::parse_with(pairs, &[])
+    }
+
+    /// The same, but allows the parameters `others`, which are ignored here.
+    pub(super) fn parse_with(
+        mut pairs: Vec<(String, String)>,
+        others: &[&str],
+    ) -> Result<Self, Problem> {
+        known_names(&pairs, &[&FUNNEL_PARAMETERS[..], others].concat())?;
+        let text = text_of(&pairs);
+        let steps = take(&mut pairs, "steps")?.ok_or_else(|| {
+            bad(
+                "steps",
+                "name the steps in their order: \
+             `steps=page_view,signup_started,signup_completed`",
+            )
+        })?;
+        let steps = steps::parse("steps", &steps)?
+            .into_iter()
+            .map(|text| steps::step("steps", text))
+            .collect::<Result<Vec<_>, _>>()?;
+        if !(2..=STEPS_MAX).contains(&steps.len()) {
+            return Err(bad(
+                "steps",
+                format!("a funnel has 2 to {STEPS_MAX} steps; this has {}", steps.len()),
+            )
+            .limit(STEPS_MAX as u64));
+        }
+        let orders = [("ordered", Order::Ordered), ("strict", Order::Strict), ("any", Order::Any)];
+        let order = choice("order", take(&mut pairs, "order")?, &orders)?.unwrap_or_default();
+        let touches = [("entry", Touch::Entry), ("first", Touch::First), ("last", Touch::Last)];
+        let touch = choice("touch", take(&mut pairs, "touch")?, &touches)?;
+        let counts =
+            [("people", Count::People), ("entries", Count::Entries), ("sessions", Count::Visits)];
+        let count = choice("count", take(&mut pairs, "count")?, &counts)?.unwrap_or_default();
+        let sample = take(&mut pairs, "sample")?.map_or(Ok(1), |text| {
+            let sample = text.parse().ok().filter(|sample| (1..=SAMPLE_MAX).contains(sample));
+            sample.ok_or_else(|| {
+                bad(
+                    "sample",
+                    format!("`sample={text}` must be a whole number from 1 to {SAMPLE_MAX}"),
+                )
+                .limit(SAMPLE_MAX)
+            })
+        })?;
+        let is_session =
+            |(name, text): &(String, String)| name == "window" && text.trim() == OF_SESSION;
+        let is_of_visits =
+            pairs.extract_if(.., |pair| is_session(pair)).count() > 0 || count == Count::Visits;
+        let mut time =
+            |name: &str| take(&mut pairs, name)?.map(|text| duration(name, &text)).transpose();
+        let (window_ms, grace_ms) = (time("window")?, time("grace")?);
+        let step_windows_ms = take(&mut pairs, "step_window")?
+            .map(|text| step_windows(&text, steps.len()))
+            .transpose()?
+            .unwrap_or_default();
+        let exclude = take(&mut pairs, "exclude")?
+            .map(|text| exclusions(&text, steps.len()))
+            .transpose()?
+            .unwrap_or_default();
+        if order == Order::Any && (!step_windows_ms.is_empty() || !exclude.is_empty()) {
+            let field = if exclude.is_empty() { "step_window" } else { "exclude" };
+            return Err(bad(
+                field,
+                format!(
+                    "`{field}` is about the time between two steps, and `order=any` has no order \
+                     of steps"
+                ),
+            ));
+        }
+        if count == Count::Entries
+            && (order != Order::Ordered
+                || is_of_visits
+                || !step_windows_ms.is_empty()
+                || !exclude.is_empty())
+        {
+            let detail = "`count=entries` follows the order of the steps within one window: leave out `order`, `step_window`, `exclude` and `window=session`, or count people";
+            return Err(bad("count", detail));
+        }
+        let number = number(pairs)?;
+        if touch.is_some() && number.group_by.is_empty() {
+            return Err(bad(
+                "touch",
+                "`touch` selects the event that decides the group of a person: also set `group_by`",
+            ));
+        }
+        Ok(Self {
+            number,
+            steps,
+            order,
+            count,
+            is_of_visits,
+            sample,
+            window_ms: window_ms.unwrap_or(if is_of_visits { DAY_MS } else { WINDOW_MS_DEFAULT }),
+            step_windows_ms,
+            exclude,
+            grace_ms: grace_ms.unwrap_or(GRACE_MS_DEFAULT),
+            touch: touch.unwrap_or_default(),
+            text,
+        })
+    }
+
+    /// One in this many people is read, and the numbers are multiplied by it.
+    pub fn sample(&self) -> usize {
+        self.sample as usize
+    }
+
+    /// Restricts the query to what the caller may see.
+    ///
+    /// # Errors
+    /// Those of `narrow`.
+    pub fn narrowed(
+        mut self,
+        narrow: impl FnOnce(MetricQuery) -> Result<MetricQuery, Problem>,
+    ) -> Result<Self, Problem> {
+        self.number = narrow(self.number)?;
+        Ok(self)
+    }
+
+    /// # Errors
+    /// 422 for a time outside of the calendar, or more steps of it than a series has.
+    pub fn prepare(
+        &self,
+        tenant: &str,
+        definitions: &DefinitionSet,
+        now_ms: i64,
+    ) -> Result<PreparedFunnel, Problem> {
+        let number = &self.number;
+        let range = number.period.at(now_ms, &number.zone)?;
+        let starts = time_starts(number, range, GROUPS_DEFAULT)?;
+        let steps =
+            self.steps.iter().enumerate().flat_map(|(bit, step)| step.patterns(bit, definitions));
+        let excluded = self
+            .exclude
+            .iter()
+            .enumerate()
+            .flat_map(|(kind, (step, _))| step.patterns(STEPS_MAX + kind, definitions));
+        let others = match (self.order, self.touch) {
+            (Order::Strict, _) => Others::All,
+            // Any event continues a visit.
+            _ if self.is_of_visits => Others::All,
+            (_, Touch::First | Touch::Last) => Others::Saying,
+            (_, Touch::Entry) => Others::None,
+        };
+        let mut asked = RowsAsked {
+            tenant: tenant.to_owned(),
+            patterns: steps.chain(excluded).collect(),
+            filters: number.filters.clone(),
+            groups: number.group_by.clone(),
+            others,
+            from_ms: range.from_ms.saturating_sub(self.grace_ms),
+            to_ms: range.to_ms.saturating_add(self.window_ms),
+            ..RowsAsked::default()
+        };
+        if self.is_of_visits && self.order != Order::Strict {
+            asked.keep_unmatched();
+        }
+        let funnel = Funnel {
+            steps: self.steps.len(),
+            order: self.order,
+            window_ms: self.window_ms,
+            step_windows_ms: self.step_windows_ms.clone(),
+            exclusions: self.exclude.iter().map(|(_, ways)| ways.clone()).collect(),
+            grace_ms: self.grace_ms,
+            entries: range.from_ms..range.to_ms,
+            settled_ms: now_ms.saturating_sub(SETTLED_AFTER_MS),
+            count: self.count,
+            visit_gap_ms: self.is_of_visits.then_some(VISIT_GAP_MS),
+        };
+        Ok(PreparedFunnel { asked, funnel, range, starts, touch: self.touch })
+    }
+}
+
+/// Refuses unknown parameters.
+pub(super) fn known_names(pairs: &[(String, String)], known: &[&str]) -> Result<(), Problem> {
+    let Some((name, _)) = pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) else {
+        return Ok(());
+    };
+    let detail = format!("there is no parameter `{name}` here; there are {}", known.join(", "));
+    Err(bad(name, detail).did_you_mean(nearest(name, known.iter().copied())))
+}
+
+/// Start of each step of time. Empty if the query has no `step`.
+pub(super) fn time_starts(
+    number: &MetricQuery,
+    range: TimeRange,
+    groups_default: usize,
+) -> Result<Vec<i64>, Problem> {
+    let points = |width: StepWidth| (range.length_ms() / width.ms()) as usize;
+    let width = match number.step {
+        TimeStep::None => return Ok(Vec::new()),
+        TimeStep::Every(width) => width,
+        TimeStep::Auto => StepWidth::ALL
+            .into_iter()
+            .find(|width| points(*width) <= AUTO_POINTS_MAX)
+            .unwrap_or(StepWidth::Month),
+    };
+    if points(width) >= POINTS_MAX {
+        let fits = StepWidth::ALL.into_iter().find(|width| points(*width) < POINTS_MAX);
+        let detail = format!(
+            "a step of {} gives more than {POINTS_MAX} points, and people are followed separately \
+             for each; use a longer step",
+            width.as_str()
+        );
+        let mut problem =
+            Problem::new(ErrorCode::TooManyPoints, detail).field("step").limit(POINTS_MAX as u64);
+        problem.suggested_step = fits.map(|width| width.as_str().to_owned());
+        return Err(problem);
+    }
+    let starts = step_starts(range, width, &number.zone)?;
+    let lines = if number.group_by.is_empty() { 1 } else { number.top.unwrap_or(groups_default) };
+    if lines * starts.len() > CELLS_MAX {
+        let detail = format!(
+            "{lines} groups with {} steps of time each are more than {CELLS_MAX} points: use a \
+             smaller `top`",
+            starts.len()
+        );
+        return Err(Problem::new(ErrorCode::TooManyPoints, detail)
+            .field("top")
+            .limit(CELLS_MAX as u64));
+    }
+    Ok(starts)
+}
+
+/// Parses the parameters that are the same as in a metric query.
+pub(super) fn number(pairs: Vec<(String, String)>) -> Result<MetricQuery, Problem> {
+    let has_time = pairs
+        .iter()
+        .any(|(name, text)| ["range", "from", "to"].contains(&name.as_str()) && !text.is_empty());
+    let defaults = [("metric", "*", true), ("range", RANGE_DEFAULT, !has_time)];
+    let defaults = defaults
+        .into_iter()
+        .filter(|(.., is_missing)| *is_missing)
+        .map(|(name, text, _)| (name.to_owned(), text.to_owned()));
+    let number = MetricQuery::parse(&QueryParams::from_pairs(pairs.into_iter().chain(defaults))?)?;
+    let filters = number.filters.iter().map(|filter| ("filter", &filter.dimension));
+    for (field, name) in filters.chain(number.group_by.iter().map(|name| ("group_by", name))) {
+        check_dimension(field, name)?;
+    }
+    Ok(number)
+}
+
+/// One duration for all ways, or one for each.
+fn step_windows(text: &str, steps: usize) -> Result<Vec<i64>, Problem> {
+    let windows = text
+        .split(',')
+        .map(|text| duration("step_window", text))
+        .collect::<Result<Vec<i64>, _>>()?;
+    match windows.len() {
+        1 => Ok(vec![windows[0]; steps - 1]),
+        count if count == steps - 1 => Ok(windows),
+        count => {
+            let detail = format!(
+                "{count} times for {} pairs of steps: give one for all of them, or one for each",
+                steps - 1
+            );
+            Err(bad("step_window", detail))
+        }
+    }
+}
+
+/// `refund@1-3` may not come between the first and the third step, `refund` between any two.
+fn exclusions(text: &str, steps: usize) -> Result<Vec<(Step, Range<usize>)>, Problem> {
+    let one = |text: &str| {
+        let between = text.rsplit_once('@').and_then(|(event, ways)| {
+            let (from, to) = ways.split_once('-')?;
+            Some((event, from.parse::<usize>().ok()?, to.parse::<usize>().ok()?))
+        });
+        let Some((event, from, to)) = between else {
+            return Ok((steps::step("exclude", text)?, 0..steps - 1));
+        };
+        if from == 0 || from >= to || to > steps {
+            return Err(bad(
+                "exclude",
+                format!("`@{from}-{to}` must name two steps in their order, from 1 to {steps}"),
+            ));
+        }
+        Ok((steps::step("exclude", event)?, from - 1..to - 1))
+    };
+    let all = steps::parse("exclude", text)?.into_iter().map(one).collect::<Result<Vec<_>, _>>()?;
+    if all.len() > EXCLUSIONS_MAX {
+        return Err(bad("exclude", format!("more than {EXCLUSIONS_MAX}; join events as `a|b`"))
+            .limit(EXCLUSIONS_MAX as u64));
+    }
+    Ok(all)
+}
+
+/// A query, prepared at a certain time.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PreparedFunnel {
+    pub asked: RowsAsked,
+    pub funnel: Funnel,
+    /// Time range in which people enter.
+    pub range: TimeRange,
+    /// Start of each step of time. Empty without a series.
+    pub starts: Vec<i64>,
+    pub touch: Touch,
+}
+
+/// A step of a funnel. People who reached the step before either reached this one too, or are
+/// counted as `dropped`, `open` or `excluded`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FunnelStep {
+    /// The step as it was requested. With `order=any`, how many of them: `any 2 steps`.
+    pub event: String,
+    /// Number of people who reached this step, or a later one. With `count=entries` or
+    /// `count=sessions`, the number of these.
+    pub people: u64,
+    /// Their share of those who reached the step before, from 0 to 1. Null for the first step, and
+    /// if nobody reached the one before.
+    #[schema(required)]
+    pub from_previous: Option<f64>,
+    /// Median time since the step before, in seconds. Null if unknown.
+    #[schema(required)]
+    pub median_s: Option<f64>,
+    /// People who reached the step before, but did not reach this one in time.
+    pub dropped: u64,
+    /// People who may still reach this step, because their time is not over.
+    pub open: u64,
+    /// People who did not reach this step because of an excluded event (`exclude`).
+    pub excluded: u64,
+}
+
+/// People who entered the funnel in one step of time.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FunnelPoint {
+    /// Start of the step of time.
+    #[schema(format = DateTime)]
+    pub time: String,
+    /// Number of people who reached each step of the funnel.
+    pub people: Vec<u64>,
+    /// People who may still reach a further step.
+    pub open: u64,
+    /// Share of people who reached the last step, from 0 to 1. Null if nobody entered.
+    #[schema(required)]
+    pub conversion: Option<f64>,
+}
+
+/// How far the people of one group came.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FunnelGroup {
+    /// Value of each `group_by` dimension. Absent without `group_by`, and if the row combines all
+    /// groups beyond `top`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub group: Option<BTreeMap<String, Option<String>>>,
+    /// Whether this row combines all groups beyond `top`. Absent if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub rest: bool,
+    /// Share of people who reached the last step, from 0 to 1. Null if nobody entered.
+    #[schema(required)]
+    pub conversion: Option<f64>,
+    /// The same, but only for people who entered so long ago that their time is over. Null if there
+    /// are none.
+    #[schema(required)]
+    pub conversion_settled: Option<f64>,
+    /// The steps, in their order.
+    pub steps: Vec<FunnelStep>,
+    /// Numbers by time of entry. Only with `step`. Somebody who entered in several steps of time is
+    /// counted in each.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub series: Option<Vec<FunnelPoint>>,
+}
+
+/// How many people reached each step of a funnel.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FunnelAnswer {
+    /// The groups, largest first; only one without `group_by`.
+    pub data: Vec<FunnelGroup>,
+    pub receipt: JourneyReceipt,
+}
+
+pub(super) fn share(part: u64, whole: u64) -> Option<f64> {
+    (whole > 0).then(|| part as f64 / whole as f64)
+}
+
+impl FunnelQuery {
+    /// Counts people and creates the answer. `None` if the query was cancelled.
+    pub fn answer(
+        &self,
+        prepared: &PreparedFunnel,
+        people: &People,
+        groups: &Gathering,
+        receipt: JourneyReceipt,
+        should_stop: Stop<'_>,
+    ) -> Option<FunnelAnswer> {
+        let PreparedFunnel { funnel, starts, touch, .. } = prepared;
+        let is_grouped = !self.number.group_by.is_empty();
+        let mut counted: Vec<(u32, Counts)> =
+            tally(people, funnel, *touch, should_stop)?.into_iter().collect();
+        let sample = people.so_many();
+        counted.iter_mut().for_each(|(_, counts)| counts.multiply(sample));
+        counted.sort_by_cached_key(|(group, counts)| {
+            (std::cmp::Reverse(counts.people[0]), groups.group(*group).cloned())
+        });
+        let apart = if is_grouped {
+            self.number.top.unwrap_or(GROUPS_DEFAULT).min(counted.len())
+        } else {
+            0
+        };
+        let mut rest = Counts::new(funnel.steps);
+        counted.drain(apart..).for_each(|(_, counts)| rest.merge(&counts));
+        let lines: HashMap<u32, usize> =
+            counted.iter().enumerate().map(|(line, (group, _))| (*group, line)).collect();
+        let series = if starts.is_empty() {
+            Vec::new()
+        } else {
+            Series { starts, lines: &lines }.tally(people, funnel, *touch, should_stop)?
+        };
+        let multiplied = |mut line: Vec<Counts>| {
+            line.iter_mut().for_each(|counts| counts.multiply(sample));
+            line
+        };
+        let mut series = series.into_iter().map(multiplied);
+        let mut data: Vec<FunnelGroup> = Vec::with_capacity(apart + 1);
+        for (number, counts) in counted {
+            let texts = groups
+                .group(number)
+                .cloned()
+                .unwrap_or_else(|| vec![None; self.number.group_by.len()]);
+            let group = self.number.group_by.iter().cloned().zip(texts).collect();
+            data.push(self.group(Some(group), counts, starts, series.next()));
+        }
+        if !is_grouped || rest.people[0] > 0 {
+            data.push(FunnelGroup {
+                rest: is_grouped,
+                ..self.group(None, rest, starts, series.next())
+            });
+        }
+        Some(FunnelAnswer { data, receipt: receipt.of(people) })
+    }
+
+    /// The name of a step if the order is free: it is reached with any of the events.
+    fn any_of(&self, steps: usize) -> String {
+        match steps {
+            1 => "any step".to_owned(),
+            all if all == self.steps.len() => format!("all {all} steps"),
+            some => format!("any {some} steps"),
+        }
+    }
+
+    /// The steps that may have no events at all, judging by an answer.
+    pub fn unreached(&self, answer: &FunnelAnswer) -> Vec<&Step> {
+        let is_empty = |step: usize| answer.data.iter().all(|group| group.steps[step].people == 0);
+        let place = |at: usize| if self.order == Order::Any { self.steps.len() - 1 } else { at };
+        let steps = self.steps.iter().enumerate();
+        steps.filter(|(at, _)| is_empty(place(*at))).map(|(_, step)| step).collect()
+    }
+
+    fn group(
+        &self,
+        group: Option<BTreeMap<String, Option<String>>>,
+        mut counts: Counts,
+        starts: &[i64],
+        by_time: Option<Vec<Counts>>,
+    ) -> FunnelGroup {
+        let steps = self.steps.iter().enumerate().map(|(at, step)| {
+            let before = at.checked_sub(1);
+            let of_before = |counts: &[u64]| before.map_or(0, |before| counts[before]);
+            let (entered, open, excluded) =
+                (of_before(&counts.people), of_before(&counts.open), of_before(&counts.excluded));
+            let people = counts.people[at];
+            FunnelStep {
+                event: if self.order == Order::Any {
+                    self.any_of(at + 1)
+                } else {
+                    step.to_string()
+                },
+                people,
+                from_previous: share(people, entered),
+                median_s: counts.median_ms(at).map(|ms| ms as f64 / SECOND_MS as f64),
+                dropped: entered.saturating_sub(people + open + excluded),
+                open,
+                excluded,
+            }
+        });
+        let steps: Vec<FunnelStep> = steps.collect();
+        let last = self.steps.len() - 1;
+        let point = |(start, counts): (&i64, Counts)| FunnelPoint {
+            time: rfc3339(*start),
+            conversion: share(counts.people[last], counts.people[0]),
+            open: counts.open.iter().sum(),
+            people: counts.people,
+        };
+        FunnelGroup {
+            group,
+            rest: false,
+            conversion: share(counts.people[last], counts.people[0]),
+            conversion_settled: share(counts.settled_converted, counts.settled),
+            steps,
+            series: by_time.map(|by_time| starts.iter().zip(by_time).map(point).collect()),
+        }
+    }
+}

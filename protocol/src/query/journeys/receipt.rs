@@ -1,0 +1,153 @@
+//! What an answer about people covers.
+
+use serde::{Deserialize, Serialize};
+use tallymesh_journeys::{People, Row, Stop, Tally};
+use utoipa::ToSchema;
+
+use super::gather::{FoundRows, Gathering};
+use crate::error::Problem;
+use crate::hash::ShardId;
+use crate::query::answer::{ShardsAnswered, incomplete};
+use crate::query::request::{Partial, TimeRange};
+use crate::time::rfc3339;
+
+/// What an answer about people covers, and how exact it is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct JourneyReceipt {
+    /// Whether every shard answered, and all events of the range are still stored.
+    pub complete: bool,
+    /// Start of the time range in which people entered. Later events of theirs also count, as long
+    /// as they have time for them.
+    #[schema(format = DateTime)]
+    pub from: String,
+    /// End of that range, exclusive.
+    #[schema(format = DateTime)]
+    pub to: String,
+    pub shards: ShardsAnswered,
+    /// Events that arrived before this time may be missing, because raw events are only stored for
+    /// `retention.raw`. Null if none are missing.
+    #[schema(required, format = DateTime)]
+    pub kept_since: Option<String>,
+    /// Number of events that were evaluated.
+    pub events: u64,
+    /// Events that cannot belong to anybody, because they have no `user_id`, `anonymous_id` or
+    /// `session_id`.
+    pub nameless_events: u64,
+    /// Number of devices and sessions that were later recognised as those of a user. Their earlier
+    /// events count for that user.
+    pub linked: u64,
+    /// Number of people with so many events that only some were evaluated. These are usually
+    /// scripts, or ids that many people share.
+    pub flagged_people: u64,
+    /// Smallest share of any of these events that sampling has kept (`sampling`); 1 means all.
+    pub sampled: f64,
+    /// Set to n if only one person in n was evaluated, and the numbers were multiplied by n
+    /// (`sample`). Absent otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub one_person_of: Option<u64>,
+    /// Amount of data that was read, in bytes.
+    pub scanned_bytes: u64,
+    /// Where the events were read from: `raw` for the shards, `files` for history files.
+    pub sources: Vec<String>,
+    /// Age of the cached answer, in milliseconds. Null if it was computed for this request.
+    #[schema(required)]
+    pub cache_age_ms: Option<u64>,
+    /// Duration of the query, in milliseconds.
+    pub took_ms: u64,
+}
+
+/// Reads everybody, and counts nothing.
+struct Look;
+
+impl Tally for Look {
+    fn add(&mut self, _: &[Row]) {}
+
+    fn merge(&mut self, _: Self) {}
+}
+
+impl JourneyReceipt {
+    /// Adds what is only known after reading everybody, for answers that count nobody. `None` if
+    /// the query was cancelled.
+    pub fn seen(self, people: &People, should_stop: Stop<'_>) -> Option<Self> {
+        people.count(|| Look, should_stop)?;
+        Some(self.of(people))
+    }
+
+    /// Adds what is only known after people were counted.
+    pub(super) fn of(self, people: &People) -> Self {
+        let nameless_events = self.nameless_events + people.nameless();
+        let one_person_of = Some(people.so_many()).filter(|so_many| *so_many > 1);
+        Self {
+            events: people.rows(),
+            nameless_events,
+            linked: people.linked(),
+            flagged_people: people.cut(),
+            one_person_of,
+            ..self
+        }
+    }
+}
+
+/// The combined answers of the shards.
+#[derive(Debug)]
+pub struct GatheredRows {
+    pub all: Gathering,
+    pub shards: ShardsAnswered,
+}
+
+impl GatheredRows {
+    /// `shards` is the number of all shards.
+    ///
+    /// # Errors
+    /// A problem with the query itself; 503 or 504 when shards are missing and it does not allow
+    /// that.
+    pub fn new(
+        shards: u32,
+        answers: Vec<(ShardId, Result<FoundRows, Problem>)>,
+        partial: Partial,
+    ) -> Result<Self, Problem> {
+        let (mut all, mut answered, mut failed) = (Gathering::default(), 0, Vec::new());
+        for (shard, answer) in answers {
+            match answer {
+                Ok(found) => {
+                    answered += 1;
+                    all.add(found);
+                }
+                Err(problem) if !problem.code.is_retryable() => return Err(problem),
+                Err(problem) => failed.push((shard, problem)),
+            }
+        }
+        if answered < shards && (partial == Partial::Fail || answered == 0) {
+            return Err(incomplete(shards, answered, &failed));
+        }
+        Ok(Self { all, shards: ShardsAnswered { asked: shards, answered } })
+    }
+
+    /// The receipt, as far as it is known before people are counted.
+    pub fn receipt(&self, range: TimeRange) -> JourneyReceipt {
+        let found = &self.all.found;
+        let is_kept = found.kept_since_ms.is_none_or(|since_ms| since_ms <= range.from_ms);
+        JourneyReceipt {
+            complete: self.shards.answered == self.shards.asked && is_kept && !found.is_cut,
+            from: rfc3339(range.from_ms),
+            to: rfc3339(range.to_ms),
+            shards: self.shards,
+            kept_since: found.kept_since_ms.map(rfc3339),
+            events: 0,
+            nameless_events: found.nameless,
+            linked: 0,
+            flagged_people: 0,
+            sampled: 1.0,
+            one_person_of: None,
+            scanned_bytes: found.scanned_bytes,
+            sources: [Some("raw"), found.has_read_files.then_some("files")]
+                .into_iter()
+                .flatten()
+                .map(str::to_owned)
+                .collect(),
+            cache_age_ms: None,
+            took_ms: 0,
+        }
+    }
+}

@@ -1,0 +1,641 @@
+//! Prepares a query for the shards, and turns their answers into that of the client:
+//! `MetricQuery -> PreparedQuery -> Answer`.
+
+mod counted;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use crate::aggregate::{Accumulator, Distinct};
+use crate::cardinality::OTHER;
+use crate::definition::DefinitionSet;
+use crate::error::{ErrorCode, Problem, nearest};
+use crate::hash::ShardId;
+use crate::limits::{ANSWER_CELLS_MAX, EVENTS_CELLS_MAX, ROWS_MAX};
+use crate::time::rfc3339;
+
+pub use self::counted::Counted;
+use super::GroupKey;
+use super::answer::{Answer, Covered, PartialAnswer, Receipt, ShardsAnswered, incomplete};
+use super::merge::{
+    EarlierStep, Layout, Merged, Merger, PagePosition, TopCells, lay_out, value_of,
+};
+use super::plan::{QueryPlan, plan, plan_earlier, plan_lead};
+use super::request::{
+    Aggregate, MetricQuery, MetricSelector, Order, Partial, Running, ScanPlan, ShardQuery, Slice,
+    Step, StepWidth, TimeRange,
+};
+use crate::retention::Retention;
+use combine::combine;
+pub use exact::PARTS;
+pub use resolve::{Resolved, metric_for};
+
+/// One time range of the query: the requested one, or the one it is compared with.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QueryRange {
+    pub plan: QueryPlan,
+    pub shard_query: Arc<ShardQuery>,
+    /// Number of steps before those of the plan, which are only read for moving averages.
+    lead: u32,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct PreparedQuery {
+    pub query: MetricQuery,
+    /// The requested range, at the time of the first page.
+    pub range: TimeRange,
+    /// Where the last page ended.
+    after: Option<PagePosition>,
+    pub current: QueryRange,
+    pub earlier: Option<QueryRange>,
+    group_names: Vec<String>,
+    now_ms: i64,
+    /// One query for each metric in a formula; empty if this is no formula. The other fields are
+    /// then those of the first one.
+    parts: Vec<Arc<PreparedQuery>>,
+}
+
+/// The merged answers of the shards for one [`QueryRange`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Gathered {
+    merged: Merged,
+    shards: ShardsAnswered,
+    /// Whether some shard has already deleted requested windows.
+    is_cut: bool,
+}
+
+impl QueryRange {
+    fn of(plan: QueryPlan, query: &MetricQuery, resolved: &Resolved, tenant: &str) -> Self {
+        let shard_query = Arc::new(ShardQuery {
+            tenant: tenant.to_owned(),
+            metric: resolved.selector.clone(),
+            group_by: resolved.group_by.clone(),
+            filters: resolved.filters.clone(),
+            plan: plan.scan.clone(),
+            wants: Aggregate::wants(&query.aggregates),
+            cells_max: if matches!(resolved.selector, MetricSelector::Events(_)) {
+                EVENTS_CELLS_MAX
+            } else {
+                ANSWER_CELLS_MAX
+            },
+            apart: None,
+        });
+        Self { plan, shard_query, lead: 0 }
+    }
+
+    /// The complete range that is read, including steps for moving averages.
+    pub fn reads(&self) -> TimeRange {
+        let range = self.plan.range;
+        let first_ms =
+            self.shard_query.plan.slices.first().map_or(range.from_ms, |slice| slice.from_ms);
+        TimeRange { from_ms: first_ms.min(range.from_ms), ..range }
+    }
+
+    /// Adds steps before those of the plan.
+    fn led(self, Lead { scan, steps }: Lead) -> Self {
+        let shard_query = ShardQuery { plan: scan, ..ShardQuery::clone(&self.shard_query) };
+        Self { shard_query: Arc::new(shard_query), lead: steps, ..self }
+    }
+
+    fn telling_apart(&self, groups: &[GroupKey]) -> Self {
+        let shard_query =
+            ShardQuery { apart: Some(groups.to_vec()), ..ShardQuery::clone(&self.shard_query) };
+        Self { plan: self.plan.clone(), shard_query: Arc::new(shard_query), lead: self.lead }
+    }
+}
+
+impl Gathered {
+    /// The cells by group and step of the plan. Every shard has answered, unless the query allows
+    /// otherwise.
+    pub fn merged(&self) -> &Merged {
+        &self.merged
+    }
+
+    /// Whether some shard has already deleted requested windows.
+    pub fn is_cut(&self) -> bool {
+        self.is_cut
+    }
+}
+
+impl PreparedQuery {
+    /// Resolves names and plans the scan. `now_ms` is the end of a range without one.
+    ///
+    /// # Errors
+    /// 422: a cursor of another query, an unknown dimension, too many points, or a step that the
+    /// stored windows cannot provide.
+    pub fn new(
+        query: MetricQuery,
+        tenant: &str,
+        definitions: &DefinitionSet,
+        retention: Retention,
+        now_ms: i64,
+    ) -> Result<Self, Problem> {
+        Self::while_made(query, tenant, definitions, retention, now_ms, &|_| false)
+    }
+
+    /// Like [`Self::new`], while the windows of some metrics are being computed. Queries for these
+    /// metrics read raw events.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn while_made(
+        query: MetricQuery,
+        tenant: &str,
+        definitions: &DefinitionSet,
+        retention: Retention,
+        now_ms: i64,
+        is_being_made: &dyn Fn(&str) -> bool,
+    ) -> Result<Self, Problem> {
+        // A range up to now ended at that earlier moment.
+        let now_ms = query.as_of_ms.map_or(now_ms, |as_of_ms| as_of_ms.min(now_ms));
+        if query.formula.is_some() {
+            let part = |part: MetricQuery| {
+                Self::while_made(part, tenant, definitions, retention, now_ms, is_being_made)
+                    .map(Arc::new)
+                    .map_err(in_formula)
+            };
+            let parts = query.parts().map(part).collect::<Result<Vec<_>, _>>()?;
+            let first = parts.first().map(|first| Self::clone(first));
+            let first = first
+                .ok_or_else(|| Problem::new(ErrorCode::Internal, "a formula without parts"))?;
+            return Ok(Self { query, parts, ..first });
+        }
+        let (range, after) = match &query.cursor {
+            None => (query.period.at(now_ms, &query.zone)?, None),
+            Some(cursor) => cursor::decode(query.fingerprint(), cursor)
+                .map(|(range, position)| (range, Some(position)))?,
+        };
+        let resolved = if retention.events && !query.counts_people() && is_being_made(&query.metric)
+        {
+            Resolved::of_events(&query, definitions)
+        } else if retention.events {
+            Resolved::with_events(&query, definitions)?
+        } else {
+            Resolved::of(&query, definitions)?
+        };
+        let leg = |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant);
+        let plans = |step: Step| -> Result<_, Problem> {
+            let current = plan(range, step, &query.zone, retention, now_ms)?;
+            let before = match query.running {
+                Some(Running::Average { steps }) => {
+                    plan_lead(&current, steps - 1, &query.zone, retention, now_ms)
+                }
+                Some(Running::Total) | None => None,
+            };
+            let compare = query.compare.map(|compare| query.period.compared(compare));
+            let earlier = compare.map(|compare| {
+                plan_earlier(
+                    &current,
+                    before.as_ref(),
+                    range,
+                    compare,
+                    &query.zone,
+                    retention,
+                    now_ms,
+                )
+            });
+            Ok(((current, before), earlier.transpose()?))
+        };
+        // The earlier range may only have coarser windows. `auto` chooses a step that both can
+        // provide.
+        let coarser = || {
+            [StepWidth::Hour, StepWidth::Day]
+                .into_iter()
+                .find_map(|width| plans(Step::Every(width)).ok())
+        };
+        let (current, earlier) = match plans(query.step) {
+            Err(problem)
+                if query.step == Step::Auto && problem.code == ErrorCode::GrainUnavailable =>
+            {
+                coarser().ok_or(problem)?
+            }
+            plans => plans?,
+        };
+        let (current, before) = current;
+        let (current, earlier) = match before {
+            None => (leg(current), earlier.map(leg)),
+            // The additional steps are read together with the others, and removed from the answer.
+            Some(before) => {
+                let shown = current.starts.len();
+                let earlier = earlier.map(|earlier| {
+                    let lead = Lead::of(&earlier, shown);
+                    leg(earlier.without(lead.steps)).led(lead)
+                });
+                (leg(current).led(Lead::of(&before, shown)), earlier)
+            }
+        };
+        let group_names = resolved.group_names;
+        Ok(Self { current, earlier, group_names, now_ms, range, after, query, parts: Vec::new() })
+    }
+
+    /// Like [`Self::new`], for time windows that were already planned
+    /// ([`crate::query::plan::plan_windows`]). `step`, `cursor` and comparisons are ignored, and
+    /// the result is read from [`Gathered::merged`].
+    ///
+    /// # Errors
+    /// 422: an unknown dimension.
+    pub fn of_windows(
+        query: MetricQuery,
+        tenant: &str,
+        definitions: &DefinitionSet,
+        plan: QueryPlan,
+        now_ms: i64,
+    ) -> Result<Self, Problem> {
+        let resolved = Resolved::of(&query, definitions)?;
+        let current = QueryRange::of(plan, &query, &resolved, tenant);
+        let (range, group_names) = (current.plan.range, resolved.group_names);
+        Ok(Self {
+            range,
+            after: None,
+            current,
+            earlier: None,
+            group_names,
+            now_ms,
+            query,
+            parts: Vec::new(),
+        })
+    }
+
+    /// For a query with `top`: the query that ranks the groups over the whole range. Its
+    /// [leaders](Self::leaders) are then [requested separately](Self::telling_apart).
+    pub fn ranking(&self) -> Option<Self> {
+        let top = self.query.top?;
+        let aggregates = self.query.aggregates.iter().take(1).cloned().collect();
+        let query = MetricQuery {
+            aggregates,
+            order: Order::ValueDescending,
+            limit: top,
+            top: None,
+            compare: None,
+            running: None,
+            ..self.query.clone()
+        };
+        let slices = self
+            .current
+            .plan
+            .scan
+            .slices
+            .iter()
+            .map(|slice| Slice { bucket: 0, ..*slice })
+            .collect();
+        let scan = ScanPlan { slices, buckets: 1 };
+        let wants = Aggregate::wants(&query.aggregates);
+        let shard_query = ShardQuery {
+            plan: scan.clone(),
+            wants,
+            ..ShardQuery::clone(&self.current.shard_query)
+        };
+        let plan = QueryPlan {
+            scan,
+            step: None,
+            starts: vec![self.current.plan.range.from_ms],
+            ..self.current.plan.clone()
+        };
+        let current = QueryRange { plan, shard_query: Arc::new(shard_query), lead: 0 };
+        Some(Self { query, current, earlier: None, ..self.clone() })
+    }
+
+    /// The leading groups, given the answer to [`Self::ranking`].
+    pub fn leaders(&self, ranked: &Gathered) -> Vec<GroupKey> {
+        let (Some(top), Some(first)) = (self.query.top, self.query.aggregates.first()) else {
+            return Vec::new();
+        };
+        let merged = &ranked.merged;
+        let mut ranks: Vec<(Option<f64>, u32)> =
+            merged.cells.iter().map(|cell| (value_of(first, &cell.values), cell.group)).collect();
+        // Groups without a value come last, as always.
+        ranks.sort_by(|a, b| {
+            let by_value = match (a.0, b.0) {
+                (Some(a), Some(b)) => b.total_cmp(&a),
+                (a, b) => a.is_none().cmp(&b.is_none()),
+            };
+            by_value.then(a.1.cmp(&b.1))
+        });
+        ranks
+            .iter()
+            .take(top)
+            .filter_map(|(_, group)| merged.groups.get(*group as usize).cloned())
+            .collect()
+    }
+
+    /// The same query, with these groups separately and all others combined.
+    pub fn telling_apart(&self, groups: &[GroupKey]) -> Self {
+        let earlier = self.earlier.as_ref().map(|leg| leg.telling_apart(groups));
+        Self { current: self.current.telling_apart(groups), earlier, ..self.clone() }
+    }
+
+    /// The queries for a formula, each to be answered on its own. Empty for other queries.
+    pub fn parts(&self) -> &[Arc<Self>] {
+        &self.parts
+    }
+
+    /// Computes the answer for a formula from the answers for its [parts](Self::parts), in their
+    /// order.
+    ///
+    /// # Errors
+    /// 422 for more rows than an answer may have, and for metrics with different dimensions.
+    pub fn combine(&self, answers: Vec<Answer>) -> Result<Answer, Problem> {
+        match &self.query.formula {
+            Some(formula) => combine(self, formula, answers),
+            None => Err(Problem::new(ErrorCode::Internal, "this is no formula")),
+        }
+    }
+
+    /// The moment for which the query was planned.
+    pub(crate) fn now_ms(&self) -> i64 {
+        self.now_ms
+    }
+
+    /// Names of the values in the answer, in the order of the query.
+    pub fn labels(&self) -> Vec<String> {
+        let of_aggregates =
+            || self.query.aggregates.iter().map(|aggregate| aggregate.label().to_owned()).collect();
+        self.query.formula.as_ref().map_or_else(of_aggregates, |formula| formula.labels())
+    }
+
+    /// Whether raw events are read, because no windows have what the query needs.
+    pub fn reads_events(&self) -> bool {
+        matches!(self.current.shard_query.metric, MetricSelector::Events(_))
+    }
+
+    /// Names of the group dimensions, in the order of the query.
+    pub fn group_names(&self) -> &[String] {
+        &self.group_names
+    }
+
+    /// Merges the answers for one range. `asked` is the total number of shards; one without an
+    /// entry in `answers` did not answer.
+    ///
+    /// # Errors
+    /// A problem with the query itself; 503 or 504 if shards are missing and the query does not
+    /// allow that; 404 if no shard knows the metric.
+    pub fn gather(
+        &self,
+        asked: u32,
+        answers: Vec<(ShardId, Result<PartialAnswer, Problem>)>,
+    ) -> Result<Gathered, Problem> {
+        let mut merger = Merger::new(ANSWER_CELLS_MAX);
+        let (mut answered, mut is_cut) = (0, false);
+        let mut failed: Vec<(ShardId, Problem)> = Vec::new();
+        // If only some groups are requested separately, the last one contains all others.
+        let rest = self.current.shard_query.apart.as_ref().map(Vec::len);
+        for (shard, answer) in answers {
+            match answer {
+                Ok(mut answer) => {
+                    if let Some(group) = rest.and_then(|rest| answer.groups.get_mut(rest)) {
+                        group.clear();
+                    }
+                    is_cut |= answer.is_cut;
+                    merger.push(answer)?;
+                    answered += 1;
+                }
+                Err(problem) if !problem.code.is_retryable() => return Err(problem),
+                Err(problem) => failed.push((shard, problem)),
+            }
+        }
+        if answered < asked && (self.query.partial == Partial::Fail || answered == 0) {
+            return Err(incomplete(asked, answered, &failed));
+        }
+        let merged = merger.finish(self.top_cells())?;
+        let named_by_event = match &self.current.shard_query.metric {
+            MetricSelector::Event(_) => true,
+            MetricSelector::Events(read) => read.names.iter().flatten().eq([&self.query.metric]),
+            MetricSelector::All | MetricSelector::Defined(_) | MetricSelector::AllDefined => false,
+        };
+        if named_by_event && !merged.metric_known && answered == asked {
+            return Err(unknown_metric(&self.query.metric, [], merged.other.names_beyond));
+        }
+        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut })
+    }
+
+    /// An optimisation if only a few cells will be read.
+    fn top_cells(&self) -> Option<TopCells> {
+        let query = &self.query;
+        let is_first_page = !query.exact
+            && query.running.is_none()
+            && query.order == Order::ValueDescending
+            && self.after.is_none()
+            && self.earlier.is_none();
+        let is_set =
+            |aggregate: &&Aggregate| matches!(aggregate, Aggregate::Users | Aggregate::Sessions);
+        if !is_first_page || query.aggregates.iter().filter(is_set).count() != 1 {
+            return None;
+        }
+        let sets: fn(&mut Accumulator) -> &mut Distinct = match query.aggregates.first()? {
+            Aggregate::Users => |values| &mut values.users,
+            Aggregate::Sessions => |values| &mut values.sessions,
+            _ => return None,
+        };
+        Some(TopCells { sets, cells: query.limit })
+    }
+
+    /// Creates the answer. `freshness_ms` is the age of the oldest data that was read, `took_ms`
+    /// the time since the request arrived.
+    ///
+    /// # Errors
+    /// 422 if filled steps make the answer too large.
+    pub fn answer(
+        &self,
+        mut current: Gathered,
+        mut earlier: Option<Gathered>,
+        freshness_ms: u64,
+        took_ms: u64,
+    ) -> Result<Answer, Problem> {
+        let mut group_names = Cow::Borrowed(self.group_names.as_slice());
+        // Without cells there are no partitions.
+        if self.query.exact && !current.merged.cells.is_empty() {
+            group_names.to_mut().push(exact::PART.to_owned());
+        }
+        for merged in
+            [Some(&mut current), earlier.as_mut()].into_iter().flatten().map(|g| &mut g.merged)
+        {
+            if self.group_names.is_empty() && merged.groups.is_empty() {
+                merged.groups.push(vec![None; group_names.len()]);
+            }
+        }
+        let covers = |gathered: &Gathered, leg: &QueryRange| {
+            gathered.shards.answered == gathered.shards.asked
+                && !gathered.is_cut
+                && !leg.plan.reaches_expired
+        };
+        if let Some(running) = self.query.running {
+            let legs = [
+                (Some(&mut current), Some(&self.current)),
+                (earlier.as_mut(), self.earlier.as_ref()),
+            ];
+            for (gathered, leg) in legs.into_iter().filter_map(|(gathered, leg)| gathered.zip(leg))
+            {
+                let begun = leg.lead
+                    + leg.plan.starts.partition_point(|start| *start <= self.now_ms) as u32;
+                let is_complete = covers(gathered, leg);
+                gathered.merged = std::mem::take(&mut gathered.merged).run(
+                    running,
+                    &self.query.aggregates,
+                    leg.lead,
+                    begun,
+                    is_complete,
+                )?;
+            }
+        }
+        let complete = covers(&current, &self.current)
+            && earlier
+                .as_ref()
+                .zip(self.earlier.as_ref())
+                .is_none_or(|(gathered, leg)| covers(gathered, leg));
+        let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
+        let covers =
+            if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
+        let layout = Layout {
+            aggregates: &self.query.aggregates,
+            group_names: &group_names,
+            starts: self.current.plan.step.map(|_| self.current.plan.starts.as_slice()),
+            order: self.query.order,
+            limit: if self.query.exact { ROWS_MAX } else { self.query.limit },
+            after: self.after.as_ref(),
+            fill: self.query.fill,
+            complete,
+            now_ms: self.now_ms,
+            covers: &covers,
+            earlier: &earlier_steps,
+        };
+        let page = lay_out(&layout, &current.merged, earlier.as_ref().map(|e| &e.merged))?;
+        if self.query.top.is_some() && page.next.is_some() {
+            return Err(too_many_rows(
+                self.query.limit,
+                "use fewer groups (`top`), or a longer step",
+            ));
+        }
+        if self.query.exact && page.next.is_some() {
+            return Err(too_many_rows(
+                ROWS_MAX / PARTS as usize,
+                "`exact=1` only supports few groups and steps",
+            ));
+        }
+        let rows =
+            if self.query.exact { exact::added_up(&self.query, page.rows) } else { page.rows };
+        let range = self.current.plan.range;
+        // No metric has a key, so nothing was ever written, and no window can be open or closed.
+        let is_blank =
+            self.current.shard_query.metric == MetricSelector::All && !current.merged.metric_known;
+        Ok(Answer {
+            data: rows.into(),
+            cursor: page
+                .next
+                .map(|position| cursor::encode(self.query.fingerprint(), self.range, &position)),
+            receipt: Receipt {
+                complete,
+                from: rfc3339(range.from_ms),
+                to: rfc3339(range.to_ms),
+                rounded: self.current.plan.rounded
+                    || self.earlier.as_ref().is_some_and(|leg| leg.plan.rounded),
+                compared: self.earlier.as_ref().map(|leg| Covered::of(leg.plan.range)),
+                shards: current.shards,
+                late_open: None,
+                watermark: current.merged.watermark_ms.filter(|_| !is_blank).map(rfc3339),
+                freshness_ms,
+                error: page.error,
+                sampled: 1.0,
+                other_share: current
+                    .merged
+                    .other_share()
+                    .max(earlier.as_ref().map_or(0.0, |e| e.merged.other_share())),
+                sources: vec![if self.reads_events() { "raw" } else { "hot" }.to_owned()],
+                grain: self.current.plan.grain.as_str().to_owned(),
+                cache_age_ms: None,
+                took_ms,
+            },
+        })
+    }
+}
+
+/// Prints the query string.
+impl std::fmt::Display for PreparedQuery {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.query.fmt(f)
+    }
+}
+
+/// Adapts an error about one part of a formula.
+pub fn in_formula(problem: Problem) -> Problem {
+    let is_of_part = matches!(problem.field.as_deref(), Some("metric" | "agg"));
+    if is_of_part { problem.field("formula") } else { problem }
+}
+
+/// Additional steps before those of the answer, for moving averages.
+struct Lead {
+    /// The slices including these steps.
+    scan: ScanPlan,
+    steps: u32,
+}
+
+impl Lead {
+    /// Takes the first steps of a plan; the last `shown` belong to the answer.
+    fn of(plan: &QueryPlan, shown: usize) -> Self {
+        Self { scan: plan.scan.clone(), steps: (plan.starts.len() - shown) as u32 }
+    }
+}
+
+/// The range that is read for each step. `None` if nothing is read.
+fn covered(plan: &QueryPlan) -> Vec<Option<TimeRange>> {
+    let mut steps = vec![None; plan.scan.buckets as usize];
+    for slice in &plan.scan.slices {
+        if let Some(step) = steps.get_mut(slice.bucket as usize) {
+            let from_ms = step.map_or(slice.from_ms, |step: TimeRange| step.from_ms);
+            *step = Some(TimeRange { from_ms, to_ms: slice.to_ms });
+        }
+    }
+    steps
+}
+
+fn earlier_steps(leg: &QueryRange) -> Vec<EarlierStep> {
+    let step = |(start_ms, covers): (&i64, Option<TimeRange>)| EarlierStep {
+        start_ms: *start_ms,
+        covers,
+        is_rounded: leg.plan.rounded,
+    };
+    leg.plan.starts.iter().zip(covered(&leg.plan)).map(step).collect()
+}
+
+/// 422: the answer would have more rows than allowed.
+pub fn too_many_rows(limit: usize, advice: &str) -> Problem {
+    Problem::new(
+        ErrorCode::TooManyCells,
+        format!("the answer has more than {limit} rows: {advice}"),
+    )
+    .field("limit")
+    .limit(limit as u64)
+}
+
+/// 404 with the most similar metric name.
+///
+/// `names_beyond` says that there are events with names beyond the budget, which may include this
+/// one.
+pub fn unknown_metric<'a>(
+    metric: &str,
+    names: impl IntoIterator<Item = &'a str>,
+    names_beyond: bool,
+) -> Problem {
+    let detail = if names_beyond {
+        format!(
+            "there is no metric `{metric}`; the budget of event names is used up, so if there are \
+             such events, they count in `{OTHER}`"
+        )
+    } else {
+        format!(
+            "no event named `{metric}` has been counted, and no metric is defined with this \
+         name"
+        )
+    };
+    Problem::new(ErrorCode::UnknownMetric, detail)
+        .field("metric")
+        .did_you_mean(nearest(metric, names))
+}
+
+pub(super) mod combine;
+pub(super) mod csv;
+pub(super) mod cursor;
+pub(super) mod exact;
+pub(super) mod people;
+pub(super) mod resolve;
+#[cfg(test)]
+mod tests;

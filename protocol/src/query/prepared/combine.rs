@@ -1,0 +1,188 @@
+//! Combines the answers for the parts of a formula, row by row.
+
+use std::collections::BTreeMap;
+
+use super::{PreparedQuery, too_many_rows};
+use crate::error::{ErrorCode, Problem};
+use crate::limits::ROWS_MAX;
+use crate::query::answer::{Answer, Compared, Receipt, Row};
+use crate::query::request::formula::{Figure, Formula};
+use crate::query::request::{Aggregate, Order};
+use crate::time::{SECOND_MS, rfc3339};
+
+type Values = BTreeMap<String, Option<f64>>;
+
+/// Position of a row: by time, then by group. Null comes late, and the remaining groups last.
+type Place<'r> = (Option<&'r str>, bool, Vec<(bool, &'r str)>);
+
+/// Where an operand is found: the index of the answer, and the name of the value there.
+struct Source<'f> {
+    part: usize,
+    aggregate: &'f Aggregate,
+}
+
+/// The values of one row: those of the requested range, or of the range it is compared with.
+struct Side<'r> {
+    values: Vec<Option<&'r Values>>,
+    /// Whether a missing value means 0.
+    is_known: bool,
+}
+
+impl Side<'_> {
+    fn value(&self, source: &Source<'_>) -> Option<f64> {
+        let value = self.values[source.part]
+            .and_then(|values| values.get(source.aggregate.label()).copied().flatten());
+        value.or_else(|| (self.is_known && source.aggregate.has_zero()).then_some(0.0))
+    }
+}
+
+/// Computes the answer for a formula from the answers for its parts, in their order.
+///
+/// # Errors
+/// 422 for more rows than an answer may have, and for parts with different groups.
+pub(crate) fn combine(
+    prepared: &PreparedQuery,
+    formula: &Formula,
+    answers: Vec<Answer>,
+) -> Result<Answer, Problem> {
+    let parts = prepared.parts();
+    let names = prepared.group_names();
+    if parts.iter().any(|part| part.group_names().len() != names.len()) {
+        let detail = "the metrics of the formula have different dimensions: group by one that all \
+         of them have";
+        return Err(Problem::new(ErrorCode::UnknownDimension, detail).field("group_by"));
+    }
+    if answers.iter().any(|answer| answer.cursor.is_some()) {
+        return Err(too_many_rows(ROWS_MAX, "group by less (`top`), or take a coarser step"));
+    }
+    let operands = formula.operands.iter().zip(&formula.places);
+    let sources: Vec<Source<'_>> = operands
+        .map(|(operand, part)| Source { part: *part, aggregate: &operand.aggregate })
+        .collect();
+    // For each position, the row of each part.
+    let mut lines: BTreeMap<Place<'_>, Vec<Option<&Row>>> = BTreeMap::new();
+    for (part, answer) in answers.iter().enumerate() {
+        for row in answer.data.iter() {
+            lines
+                .entry(place(row, parts[part].group_names()))
+                .or_insert_with(|| vec![None; answers.len()])[part] = Some(row);
+        }
+    }
+    // If parts were answered by different shards, their values cannot be combined.
+    let is_whole =
+        answers.iter().all(|answer| answer.receipt.shards.answered == answer.receipt.shards.asked);
+    let is_complete = answers.iter().all(|answer| answer.receipt.complete);
+    // Steps begin at full seconds, so they can be compared as text.
+    let now = rfc3339(prepared.now_ms().div_euclid(SECOND_MS) * SECOND_MS);
+    let errors: Vec<f64> = sources
+        .iter()
+        .map(|source| error_of(&answers[source.part].receipt, source.aggregate))
+        .collect();
+    let mut worst = 0.0_f64;
+    let mut rows = Vec::with_capacity(lines.len());
+    for (place, line) in &lines {
+        let Some(first) = line.iter().flatten().next() else { continue };
+        let has_begun = place.0.is_none_or(|time| time <= now.as_str());
+        let side = |of: fn(&Row) -> Option<&Values>, is_known: bool| Side {
+            values: line.iter().map(|row| row.and_then(of)).collect(),
+            is_known: is_complete && is_known,
+        };
+        let mut reckon = |side: &Side<'_>| -> Values {
+            let values: Vec<Option<f64>> =
+                sources.iter().map(|source| side.value(source)).collect();
+            let figure = |at: usize| {
+                values[at].map(|value| Figure { value, error: value.abs() * errors[at] })
+            };
+            let result = is_whole.then(|| formula.expression.evaluate(&figure)).flatten();
+            if let Some(Figure { value, error }) = result.filter(|figure| figure.value != 0.0) {
+                worst = worst.max(error / value.abs());
+            }
+            let scale = if formula.unit.as_deref() == Some("%") { 100.0 } else { 1.0 };
+            let mut all: Values =
+                formula.operands.iter().map(ToString::to_string).zip(values).collect();
+            all.insert(formula.name.clone(), result.map(|figure| figure.value * scale));
+            all
+        };
+        let values = reckon(&side(|row| Some(&row.values), has_begun));
+        let earlier = line.iter().flatten().find_map(|row| row.compare.as_ref());
+        let compare = earlier.map(|earlier| {
+            // If no part has a value for the earlier step, the formula has none either.
+            let all = line.iter().flatten().filter_map(|row| row.compare.as_ref());
+            let is_there = all.flat_map(|compared| compared.values.values()).any(Option::is_some);
+            let values = reckon(&side(
+                |row| row.compare.as_ref().map(|compared| &compared.values),
+                is_there,
+            ));
+            Compared { time: earlier.time.clone(), values, covers: earlier.covers.clone() }
+        });
+        let group = (!names.is_empty()).then(|| {
+            let own =
+                parts[line.iter().position(Option::is_some).unwrap_or_default()].group_names();
+            let value =
+                |name: &String| first.group.as_ref().and_then(|group| group.get(name)?.clone());
+            names.iter().cloned().zip(own.iter().map(value)).collect()
+        });
+        rows.push(Row {
+            time: first.time.clone(),
+            group,
+            rest: first.rest,
+            values,
+            covers: first.covers.clone(),
+            compare,
+        });
+    }
+    order(&mut rows, prepared.query.order, &formula.name);
+    if rows.len() > prepared.query.limit && prepared.query.limit == ROWS_MAX {
+        return Err(too_many_rows(ROWS_MAX, "group by less (`top`), or take a coarser step"));
+    }
+    rows.truncate(prepared.query.limit);
+    let mut errors: BTreeMap<String, f64> = formula
+        .operands
+        .iter()
+        .map(ToString::to_string)
+        .zip(errors)
+        .filter(|(_, error)| *error > 0.0)
+        .collect();
+    if worst > 0.0 {
+        errors.insert(formula.name.clone(), worst);
+    }
+    drop(lines);
+    let receipt = answers.into_iter().map(|answer| answer.receipt).reduce(Receipt::then);
+    let receipt =
+        receipt.ok_or_else(|| Problem::new(ErrorCode::Internal, "a formula without parts"))?;
+    Ok(Answer { data: rows.into(), cursor: None, receipt: Receipt { error: errors, ..receipt } })
+}
+
+fn place<'r>(row: &'r Row, names: &[String]) -> Place<'r> {
+    let value = |name: &String| row.group.as_ref().and_then(|group| group.get(name)?.as_deref());
+    let values = if row.rest {
+        Vec::new()
+    } else {
+        names.iter().map(value).map(|v| (v.is_none(), v.unwrap_or_default())).collect()
+    };
+    (row.time.as_deref(), row.rest, values)
+}
+
+fn error_of(receipt: &Receipt, aggregate: &Aggregate) -> f64 {
+    receipt.error.get(aggregate.label()).copied().unwrap_or(0.0)
+}
+
+/// Rows are sorted by time and group. When sorting by value, unknown values come late, and the
+/// remaining groups last.
+fn order(rows: &mut [Row], order: Order, name: &str) {
+    let value = |row: &Row| row.values.get(name).copied().flatten();
+    match order {
+        Order::Time => {}
+        Order::TimeDescending => rows.sort_by(|one, other| other.time.cmp(&one.time)),
+        Order::Value | Order::ValueDescending => rows.sort_by(|one, other| {
+            let by_value = match (value(one), value(other)) {
+                (Some(one), Some(other)) if order == Order::ValueDescending => {
+                    other.total_cmp(&one)
+                }
+                (Some(one), Some(other)) => one.total_cmp(&other),
+                (one, other) => one.is_none().cmp(&other.is_none()),
+            };
+            one.rest.cmp(&other.rest).then(by_value)
+        }),
+    }
+}

@@ -1,0 +1,129 @@
+//! Cursors for pages of rows. A cursor fixes the range for which the first page was read
+//! (`range=24h` moves on, but pages must not), and says where the last page ended.
+//!
+//! A cursor belongs to one query and is opaque. A checksum detects damaged or foreign ones. It is
+//! not signed, because it allows nothing that the query itself does not: its content is validated
+//! like any other parameter.
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::error::{ErrorCode, Problem};
+use crate::query::GroupKey;
+use crate::query::merge::PagePosition;
+use crate::query::request::TimeRange;
+
+/// Longest accepted cursor, in bytes: eight group values of maximum length, escaped.
+const CURSOR_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Serialize, Deserialize)]
+struct Fields {
+    from: i64,
+    to: i64,
+    time: i64,
+    group: GroupKey,
+    /// The bits of the value, because JSON has no infinity.
+    value: Option<u64>,
+}
+
+/// Encodes a cursor. `fingerprint` identifies the query, ignoring its page.
+pub(crate) fn encode(fingerprint: u64, range: TimeRange, position: &PagePosition) -> String {
+    let fields = Fields {
+        from: range.from_ms,
+        to: range.to_ms,
+        time: position.time_ms,
+        group: position.group.clone(),
+        value: position.value.map(f64::to_bits),
+    };
+    let mut bytes = serde_json::to_vec(&fields).unwrap_or_default();
+    bytes.extend_from_slice(&xxh3_64_with_seed(&bytes, fingerprint).to_le_bytes());
+    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+}
+
+/// Decodes a cursor.
+///
+/// # Errors
+/// 422 for anything that [`encode`] did not create for this query.
+pub(crate) fn decode(fingerprint: u64, text: &str) -> Result<(TimeRange, PagePosition), Problem> {
+    read(fingerprint, text).ok_or_else(|| {
+        let detail = "the cursor does not belong to this query: send the one of the last page, \
+         with the same parameters, or leave it out";
+        Problem::new(ErrorCode::BadParameter, detail).field("cursor")
+    })
+}
+
+fn read(fingerprint: u64, text: &str) -> Option<(TimeRange, PagePosition)> {
+    if text.len() > CURSOR_BYTES_MAX {
+        return None;
+    }
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+    let (json, checksum) = bytes.split_last_chunk::<8>()?;
+    if xxh3_64_with_seed(json, fingerprint) != u64::from_le_bytes(*checksum) {
+        return None;
+    }
+    let fields: Fields = serde_json::from_slice(json).ok()?;
+    let range = TimeRange { from_ms: fields.from, to_ms: fields.to };
+    // Anyone can compute the checksum, so the range must be checked.
+    if !range.is_possible() {
+        return None;
+    }
+    Some((
+        range,
+        PagePosition {
+            time_ms: fields.time,
+            group: fields.group,
+            value: fields.value.map(f64::from_bits),
+        },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_is_valid_only_for_its_query() {
+        let range = TimeRange { from_ms: -5, to_ms: 7 };
+        let position = PagePosition {
+            time_ms: 3,
+            group: vec![Some("a".to_owned()), None],
+            value: Some(f64::INFINITY),
+        };
+        let text = encode(1, range, &position);
+        assert_eq!(decode(1, &text), Ok((range, position.clone())));
+        for (from_ms, to_ms) in [
+            (i64::MIN, i64::MAX),
+            (i64::MAX, i64::MIN),
+            (0, 0),
+            (5, 3),
+            (0, i64::MAX),
+            (i64::MIN, 0),
+        ] {
+            let text = encode(1, TimeRange { from_ms, to_ms }, &position);
+            assert_eq!(
+                decode(1, &text).expect_err("no range").field.as_deref(),
+                Some("cursor"),
+                "{from_ms} to {to_ms}"
+            );
+        }
+        let mut forged = text.clone().into_bytes();
+        forged[5] ^= 1;
+        let forged = String::from_utf8(forged).expect("ascii");
+        for (fingerprint, text) in [
+            (2, text.as_str()),
+            (1, &text[..text.len() - 4]),
+            (1, &forged),
+            (1, ""),
+            (1, "AAAA"),
+            (1, "%%%"),
+        ] {
+            assert_eq!(
+                decode(fingerprint, text).expect_err("refused").field.as_deref(),
+                Some("cursor"),
+                "{text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Exact distinct users (`exact=1`), however many there are. The events are partitioned by the hash
+//! of their user. No user is in two partitions, so their numbers add up, and each partition is
+//! small enough for an exact set.
+
+use std::collections::BTreeMap;
+
+use crate::query::answer::Row;
+use crate::query::request::{Aggregate, MetricQuery, Order};
+
+/// Name of the partition among the groups of a row, until the partitions are added up. No property
+/// has this name.
+pub(crate) const PART: &str = "\0part";
+/// Number of partitions. The set of each has at most [`crate::limits::ANSWER_EXACT_ENTRIES_MAX`]
+/// members.
+pub const PARTS: u64 = 64;
+
+/// Time and group of a row.
+type Place = (Option<String>, Option<BTreeMap<String, Option<String>>>);
+
+/// Adds up the partitions of each row, and sorts and truncates the result.
+pub(crate) fn added_up(query: &MetricQuery, rows: Vec<Row>) -> Vec<Row> {
+    let mut whole: BTreeMap<Place, Row> = BTreeMap::new();
+    for mut row in rows {
+        row.group = row.group.take().map(|mut group| {
+            group.remove(PART);
+            group
+        });
+        row.group = row.group.filter(|group| !group.is_empty());
+        let Some(sum) = whole.get_mut(&(row.time.clone(), row.group.clone())) else {
+            whole.insert((row.time.clone(), row.group.clone()), row);
+            continue;
+        };
+        for (label, value) in row.values {
+            let all = sum.values.entry(label).or_default();
+            *all = match (*all, value) {
+                (Some(one), Some(other)) => Some(one + other),
+                (one, other) => one.or(other),
+            };
+        }
+    }
+    let mut rows: Vec<Row> = whole.into_values().collect();
+    let first = query.aggregates.first().map(Aggregate::label).unwrap_or_default();
+    let value = |row: &Row| row.values.get(first).copied().flatten();
+    match query.order {
+        Order::Time => {}
+        Order::TimeDescending => rows.sort_by(|one, other| other.time.cmp(&one.time)),
+        Order::Value => rows.sort_by(|one, other| {
+            let (one, other) =
+                (value(one).unwrap_or(f64::INFINITY), value(other).unwrap_or(f64::INFINITY));
+            one.total_cmp(&other)
+        }),
+        Order::ValueDescending => rows.sort_by(|one, other| {
+            let (one, other) = (
+                value(one).unwrap_or(f64::NEG_INFINITY),
+                value(other).unwrap_or(f64::NEG_INFINITY),
+            );
+            other.total_cmp(&one)
+        }),
+    }
+    rows.truncate(query.limit);
+    rows
+}

@@ -1,0 +1,605 @@
+//! Resolves the names in a query: determines which keys are read, and the positions of the
+//! dimensions in them.
+
+use super::people;
+use crate::definition::{DefinitionSet, FieldRef, MetricDefinition};
+use crate::error::{ErrorCode, Problem, nearest};
+use crate::filter::Filter;
+use crate::query::ad_hoc::{AdHocQuery, events_behind};
+use crate::query::request::{DimensionFilter, DimensionRef, MetricQuery, MetricSelector};
+
+/// The parts of a query that depend on metric definitions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Resolved {
+    pub selector: MetricSelector,
+    pub group_by: Vec<DimensionRef>,
+    /// Names of the `group_by` dimensions in the answer. A query for `country` is answered with
+    /// `country_code`.
+    pub group_names: Vec<String>,
+    pub filters: Vec<DimensionFilter>,
+}
+
+impl Resolved {
+    /// Resolves the names. A defined metric takes precedence over an event of the same name. Only
+    /// the shards know whether an event name exists.
+    ///
+    /// # Errors
+    /// 422 for a dimension that the metric does not have, with the most similar one, or otherwise
+    /// with a command to define a metric that has it.
+    pub fn of(query: &MetricQuery, definitions: &DefinitionSet) -> Result<Self, Problem> {
+        if query.counts_people() {
+            return Err(people::not_there());
+        }
+        let own_value =
+            definitions.get(&query.metric).map_or(FieldRef::Value, |defined| defined.value.clone());
+        let other_value = query.value.as_ref().filter(|field| FieldRef::parse(field) != own_value);
+        if let Some(field) = other_value.or(query.users_of.as_ref()) {
+            let detail = format!(
+                "`{}` does not count by `{field}`, and raw events are not stored (`retention.raw`)",
+                query.metric
+            );
+            return Err(Problem::new(ErrorCode::UnknownDimension, detail).field("agg"));
+        }
+        let selector = match query.metric.as_str() {
+            "*" => MetricSelector::All,
+            name if definitions.get(name).is_some() => MetricSelector::Defined(name.to_owned()),
+            name => MetricSelector::Event(name.to_owned()),
+        };
+        let dimensions = Dimensions {
+            metric: &query.metric,
+            names: definitions.dimensions_of(&query.metric),
+            has_event: !matches!(selector, MetricSelector::Defined(_)),
+        };
+        let mut resolved =
+            Self { selector, group_by: Vec::new(), group_names: Vec::new(), filters: Vec::new() };
+        for asked in &query.group_by {
+            let (reference, name) = dimensions
+                .find("group_by", asked)
+                .map_err(|problem| with_way_out(problem, query, definitions))?;
+            if !resolved.group_by.contains(&reference) {
+                resolved.group_by.push(reference);
+                resolved.group_names.push(name.to_owned());
+            }
+        }
+        for filter in &query.filters {
+            let (dimension, _) = dimensions
+                .find("filter", &filter.dimension)
+                .map_err(|problem| with_way_out(problem, query, definitions))?;
+            let Filter { negated, values, like, .. } = filter.clone();
+            resolved.filters.push(DimensionFilter { dimension, negated, values, like });
+        }
+        if query.exact {
+            let detail = "`exact=1` reads raw events, and these are not stored (`retention.raw`)";
+            return Err(Problem::new(ErrorCode::BadParameter, detail).field("exact"));
+        }
+        if query.as_of_ms.is_some() {
+            let detail = "`as_of` reads raw events by their arrival, and these are not stored \
+             (`retention.raw`)";
+            return Err(Problem::new(ErrorCode::BadParameter, detail).field("as_of"));
+        }
+        Ok(resolved)
+    }
+
+    /// Like [`Self::of`], if raw events are stored, which have every property.
+    ///
+    /// # Errors
+    /// 422 for a name that is probably a typo.
+    pub fn with_events(query: &MetricQuery, definitions: &DefinitionSet) -> Result<Self, Problem> {
+        if query.counts_people() {
+            people::check(query)?;
+            return Ok(Self::of_events(query, definitions));
+        }
+        match Self::of(query, definitions) {
+            Err(mut problem) => match &problem.did_you_mean {
+                Some(_) => {
+                    problem.detail.push_str(
+                        "; if events say it in a property, put `properties.` before its name",
+                    );
+                    Err(problem)
+                }
+                None => {
+                    let read = Self::of_events(query, definitions);
+                    check_past(query, &read)?;
+                    Ok(read)
+                }
+            },
+            resolved => resolved,
+        }
+    }
+
+    /// Resolves the names for raw events, whatever metrics exist.
+    pub fn of_events(query: &MetricQuery, definitions: &DefinitionSet) -> Self {
+        let (names, own) = events_behind(&query.metric, definitions);
+        let (mut fields, mut group_names) = (Vec::<String>::new(), Vec::new());
+        for asked in &query.group_by {
+            let field = FieldRef::parse(asked);
+            if fields.iter().all(|known| FieldRef::parse(known) != field) {
+                fields.push(asked.clone());
+                let name = match field {
+                    FieldRef::Event => "event",
+                    FieldRef::DeviceType => "device_type",
+                    FieldRef::CountryCode => "country_code",
+                    _ => asked,
+                };
+                group_names.push(name.to_owned());
+            }
+        }
+        let own_value = || {
+            definitions
+                .get(&query.metric)
+                .map_or_else(|| "value".to_owned(), |defined| defined.definition.value.clone())
+        };
+        let ad_hoc = AdHocQuery {
+            names,
+            filters: query.filters.iter().cloned().chain(own).collect(),
+            value: query.value.clone().unwrap_or_else(own_value),
+            users_of: query.users_of.clone(),
+            is_exact: query.exact,
+            as_of_ms: query.as_of_ms,
+            fields,
+        };
+        let groups = ad_hoc.fields.len() + usize::from(query.exact);
+        let group_by = (0..groups).map(DimensionRef::Index).collect();
+        Self {
+            selector: MetricSelector::Events(Box::new(ad_hoc)),
+            group_by,
+            group_names,
+            filters: Vec::new(),
+        }
+    }
+}
+
+/// Profiles only have current values, not those at the time of an event.
+fn check_past(query: &MetricQuery, read: &Resolved) -> Result<(), Problem> {
+    let MetricSelector::Events(read) = &read.selector else { return Ok(()) };
+    let names = read.fields.iter().chain(read.filters.iter().map(|filter| &filter.dimension));
+    match names
+        .filter(|_| query.as_of_ms.is_some())
+        .find(|name| matches!(FieldRef::parse(name), FieldRef::Profile(_)))
+    {
+        Some(name) => {
+            let detail = format!(
+                "`{name}` is the present value in the profile, not that of an earlier time: leave \
+                 out `as_of`, or this property"
+            );
+            Err(Problem::new(ErrorCode::BadParameter, detail).field("as_of"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// A definition for a metric that can answer the query, so that raw events need not be read again.
+///
+/// # Errors
+/// 422: there is one already, or there cannot be any.
+pub fn metric_for(
+    query: &MetricQuery,
+    definitions: &DefinitionSet,
+) -> Result<MetricDefinition, Problem> {
+    let refused =
+        |field: &str, detail: String| Problem::new(ErrorCode::BadParameter, detail).field(field);
+    if query.formula.is_some() {
+        return Err(refused(
+            "formula",
+            "a metric cannot count a formula: keep each of its metrics, and use a formula of those"
+                .to_owned(),
+        ));
+    }
+    if !matches!(Resolved::with_events(query, definitions)?.selector, MetricSelector::Events(_)) {
+        return Err(refused(
+            "metric",
+            format!("`{}` already counts everything that this query needs", query.metric),
+        ));
+    }
+    if let Some(field) = &query.users_of {
+        return Err(refused(
+            "agg",
+            format!(
+                "a metric counts users, not `{field}`: this query is still answered from events"
+            ),
+        ));
+    }
+    if query.exact {
+        return Err(refused(
+            "exact",
+            "a metric cannot count users exactly: leave out `exact` to keep the query".to_owned(),
+        ));
+    }
+    let asked = || {
+        query
+            .group_by
+            .iter()
+            .map(|name| ("group_by", name))
+            .chain(query.filters.iter().map(|filter| ("filter", &filter.dimension)))
+    };
+    let is_person = |name: &str| {
+        matches!(
+            FieldRef::parse(name),
+            FieldRef::UserId | FieldRef::AnonymousId | FieldRef::SessionId
+        )
+    };
+    if let Some((field, name)) = asked().find(|(_, name)| is_person(name)) {
+        let detail = format!(
+            "a metric cannot group by `{name}`, which has too many values: only queries of events \
+             can"
+        );
+        return Err(refused(field, detail));
+    }
+    let mut wanted = with_dimensions(query, definitions);
+    if wanted.event == [UNNAMED] {
+        let detail = "a defined metric counts events by their names: name one of them, or filter \
+         by `event`";
+        return Err(refused("metric", detail.to_owned()));
+    }
+    if query.group_by.iter().any(|name| FieldRef::parse(name) == FieldRef::Event)
+        && !wanted.dimensions.iter().any(|name| name == "event")
+    {
+        wanted.dimensions.insert(0, "event".to_owned());
+    }
+    if let Some(field) = &query.value {
+        wanted.value = match FieldRef::parse(field) {
+            FieldRef::Value => "value".to_owned(),
+            FieldRef::Property(name) => format!("properties.{name}"),
+            _ => {
+                return Err(refused(
+                    "agg",
+                    format!("`{field}` is not a number that a metric can aggregate"),
+                ));
+            }
+        };
+        if let Some(what) = wanted.name.strip_suffix("_by_") {
+            let of = field.strip_prefix("properties.").unwrap_or(field);
+            wanted.name =
+                format!("{what}_{of}").replace(|c: char| !c.is_alphanumeric() && c != '_', "_");
+        }
+    }
+    wanted.name.truncate(wanted.name.floor_char_boundary(NAME_BYTES_MAX));
+    Ok(wanted)
+}
+
+/// Longest generated name of such a metric, in bytes.
+const NAME_BYTES_MAX: usize = 100;
+/// Placeholder for an event name in a generated command.
+const UNNAMED: &str = "NAME_OF_YOUR_EVENT";
+
+/// Adds to the error how the query could be answered, unless the name is probably a typo.
+fn with_way_out(problem: Problem, query: &MetricQuery, definitions: &DefinitionSet) -> Problem {
+    if problem.did_you_mean.is_some() {
+        return problem;
+    }
+    let wanted = with_dimensions(query, definitions);
+    let fields = |names: &[String]| -> Vec<FieldRef> {
+        names.iter().map(|name| FieldRef::parse(name)).collect()
+    };
+    let has_all =
+        |own: &[FieldRef]| fields(&wanted.dimensions).iter().all(|field| own.contains(field));
+    let known = definitions.iter().find(|d| {
+        d.definition.event == wanted.event && d.filters.is_empty() && has_all(&d.dimensions)
+    });
+    let way_out = match known {
+        Some(known) => format!(". Ask for the metric `{}`, which has it", known.definition.name),
+        None => format!(
+            ". To count by it from now on, define the metric `{}` and ask for that: {}",
+            wanted.name,
+            wanted.curl()
+        ),
+    };
+    problem.naming(&way_out)
+}
+
+/// A metric definition with all dimensions of the query.
+fn with_dimensions(query: &MetricQuery, definitions: &DefinitionSet) -> MetricDefinition {
+    let of_event =
+        |filter: &&Filter| !filter.negated && FieldRef::parse(&filter.dimension) == FieldRef::Event;
+    let named = query
+        .filters
+        .iter()
+        .filter(of_event)
+        .flat_map(|filter| filter.values.iter().flatten().cloned());
+    let mut wanted = definitions.get(&query.metric).map_or_else(
+        || MetricDefinition {
+            name: String::new(),
+            event: if query.metric == "*" { named.collect() } else { vec![query.metric.clone()] },
+            dimensions: Vec::new(),
+            value: "value".to_owned(),
+            filter: Vec::new(),
+            description: String::new(),
+        },
+        |known| MetricDefinition { description: String::new(), ..known.definition.clone() },
+    );
+    if wanted.event.is_empty() {
+        wanted.event.push(UNNAMED.to_owned());
+    }
+    // Default metrics already have the event name as a dimension.
+    let has_event = definitions.get(&query.metric).is_none();
+    let mut asked = Vec::new();
+    for name in query.group_by.iter().chain(query.filters.iter().map(|filter| &filter.dimension)) {
+        let field = FieldRef::parse(name);
+        if !(has_event && field == FieldRef::Event)
+            && wanted.dimensions.iter().all(|known| FieldRef::parse(known) != field)
+        {
+            wanted.dimensions.push(name.clone());
+            asked.push(name.strip_prefix("properties.").unwrap_or(name));
+        }
+    }
+    let what = if query.metric == "*" { "events" } else { &query.metric };
+    wanted.name = format!("{what}_by_{}", asked.join("_and_"))
+        .replace(|c: char| !c.is_alphanumeric() && c != '_', "_");
+    wanted
+}
+
+struct Dimensions<'a> {
+    metric: &'a str,
+    names: Vec<String>,
+    has_event: bool,
+}
+
+impl Dimensions<'_> {
+    /// Other names for the existing dimensions that people are likely to use.
+    fn aliases(&self) -> impl Iterator<Item = &str> {
+        let is_known =
+            |alias: &str| self.names.iter().any(|n| FieldRef::parse(n) == FieldRef::parse(alias));
+        ["country", "device"].into_iter().filter(move |alias| is_known(alias))
+    }
+
+    /// Finds a dimension by its name, or by what it refers to (`country`, `properties.x`).
+    fn find(&self, field: &str, asked: &str) -> Result<(DimensionRef, &str), Problem> {
+        let reference = FieldRef::parse(asked);
+        let exact = self.names.iter().position(|n| n == asked);
+        if let Some(i) =
+            exact.or_else(|| self.names.iter().position(|n| FieldRef::parse(n) == reference))
+        {
+            return Ok((DimensionRef::Index(i), &self.names[i]));
+        }
+        if reference == FieldRef::Event && self.has_event {
+            return Ok((DimensionRef::EventName, "event"));
+        }
+        let known: Vec<&str> = self
+            .names
+            .iter()
+            .map(String::as_str)
+            .chain(self.has_event.then_some("event"))
+            .collect();
+        let list = if known.is_empty() {
+            "it has none".to_owned()
+        } else {
+            format!("it has {}", known.join(", "))
+        };
+        Err(Problem::new(
+            ErrorCode::UnknownDimension,
+            format!("`{}` has no dimension `{asked}`; {list}", self.metric),
+        )
+        .field(field)
+        .did_you_mean(nearest(asked, known.iter().copied().chain(self.aliases()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::definition::DEFAULT_URL;
+    use crate::query::request::QueryParams;
+
+    fn resolve(pairs: &[(&str, &str)]) -> Result<Resolved, Problem> {
+        let definition = MetricDefinition {
+            name: "departures".to_owned(),
+            event: vec!["flight_departed".to_owned()],
+            dimensions: vec![
+                "carrier".to_owned(),
+                "properties.origin".to_owned(),
+                "country".to_owned(),
+            ],
+            value: "properties.air_time_min".to_owned(),
+            filter: Vec::new(),
+            description: String::new(),
+        };
+        let set = DefinitionSet::compile(1, vec![definition]).expect("valid");
+        let params =
+            QueryParams::from_pairs([("range", "1h")].iter().chain(pairs).copied()).expect("names");
+        Resolved::of(&MetricQuery::parse(&params).expect("valid"), &set)
+    }
+
+    #[test]
+    fn default_metrics_have_three_dimensions_and_the_event_name() {
+        let resolved = resolve(&[
+            ("metric", "*"),
+            ("group_by", "event,country,country_code,device"),
+            ("filter", "!source:web|"),
+        ])
+        .expect("known");
+        assert_eq!(resolved.selector, MetricSelector::All);
+        assert_eq!(
+            resolved.group_by,
+            [DimensionRef::EventName, DimensionRef::Index(2), DimensionRef::Index(1)]
+        );
+        assert_eq!(resolved.group_names, ["event", "country_code", "device_type"]);
+        let filter = DimensionFilter {
+            dimension: DimensionRef::Index(0),
+            negated: true,
+            values: vec![Some("web".to_owned()), None],
+            like: None,
+        };
+        assert_eq!(resolved.filters, [filter]);
+    }
+
+    #[test]
+    fn defined_metrics_have_their_own_dimensions_in_either_spelling() {
+        let resolved = resolve(&[
+            ("metric", "departures"),
+            ("group_by", "properties.carrier,origin,country_code"),
+        ])
+        .expect("known");
+        assert_eq!(resolved.selector, MetricSelector::Defined("departures".to_owned()));
+        assert_eq!(resolved.group_by, [0, 1, 2].map(DimensionRef::Index));
+        assert_eq!(resolved.group_names, ["carrier", "properties.origin", "country"]);
+    }
+
+    #[test]
+    fn unknown_properties_are_read_from_events_except_misspelt_ones() {
+        let ask = |text: &str| {
+            let params = text.split('&').filter_map(|pair| pair.split_once('='));
+            let query = MetricQuery::parse(
+                &QueryParams::from_pairs([("range", "1h")].into_iter().chain(params))
+                    .expect("names"),
+            );
+            query.and_then(|query| Resolved::with_events(&query, &DefinitionSet::default()))
+        };
+        let pages =
+            ask("metric=page_view&group_by=page,country&filter=campaign:spring&agg=sum(properties.amount),users(account)").expect("kept");
+        let MetricSelector::Events(ad_hoc) = &pages.selector else { panic!("{pages:?}") };
+        assert_eq!(
+            (pages.group_names, pages.filters),
+            (vec!["page".to_owned(), "country_code".to_owned()], Vec::new())
+        );
+        assert_eq!(ad_hoc.names, Some(["page_view".to_owned()].into()));
+        assert_eq!(
+            (ad_hoc.value.as_str(), ad_hoc.users_of.as_deref()),
+            ("properties.amount", Some("account"))
+        );
+        assert_eq!(ad_hoc.filters, [Filter::parse("campaign:spring").expect("a filter")]);
+        assert_eq!(
+            ask("metric=page_view&group_by=country&agg=sum(value)").expect("counted").selector,
+            MetricSelector::Event("page_view".to_owned())
+        );
+        let slip = ask("metric=page_view&group_by=contry_code").expect_err("a slip");
+        assert!(slip.did_you_mean.is_some() && slip.detail.contains("properties."), "{slip:?}");
+        assert!(ask("metric=page_view&group_by=properties.contry_code").is_ok());
+        for text in
+            ["metric=a&agg=sum(x),max(y)", "metric=a&agg=sum(x),max", "metric=a&agg=count(x)"]
+        {
+            assert_eq!(ask(text).expect_err(text).field.as_deref(), Some("agg"));
+        }
+    }
+
+    #[test]
+    fn an_ad_hoc_query_can_be_saved_as_a_metric() {
+        let known = MetricDefinition {
+            filter: vec!["plan:pro".to_owned()],
+            ..crate::definition::ready_made()
+        };
+        let set =
+            DefinitionSet::compile(1, vec![MetricDefinition { name: "known".to_owned(), ..known }])
+                .expect("valid");
+        let keep = |text: &str| {
+            let params = text.split('&').filter_map(|pair| pair.split_once('='));
+            let query = MetricQuery::parse(
+                &QueryParams::from_pairs([("range", "1h")].into_iter().chain(params))
+                    .expect("names"),
+            );
+            metric_for(&query.expect("a question"), &set)
+        };
+        for (text, name, events, dimensions, value) in [
+            (
+                "metric=signup&group_by=plan,country",
+                "signup_by_plan_and_country",
+                &["signup"][..],
+                &["plan", "country"][..],
+                "value",
+            ),
+            ("metric=buy&agg=sum(amount)", "buy_amount", &["buy"], &[], "properties.amount"),
+            (
+                "metric=buy&agg=p95(amount)&filter=properties.team:a",
+                "buy_by_team",
+                &["buy"],
+                &["properties.team"],
+                "properties.amount",
+            ),
+            (
+                "metric=*&filter=event:a|b&group_by=event,plan",
+                "events_by_plan",
+                &["a", "b"],
+                &["event", "plan"],
+                "value",
+            ),
+            (
+                "metric=known&group_by=plan",
+                "known_by_plan",
+                &["feature_used"],
+                &["feature", "plan"],
+                "value",
+            ),
+        ] {
+            let kept = keep(text).expect(text);
+            assert_eq!((kept.name.as_str(), kept.value.as_str()), (name, value), "{text}");
+            assert_eq!(
+                (&kept.event[..], &kept.dimensions[..]),
+                (
+                    &events.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()[..],
+                    &dimensions.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()[..]
+                ),
+                "{text}"
+            );
+            assert!(DefinitionSet::compile(1, vec![kept]).is_ok(), "{text}");
+        }
+        assert_eq!(
+            keep("metric=known&group_by=plan").expect("kept").filter,
+            ["plan:pro"],
+            "it counts what the other one does"
+        );
+        for (text, field) in [
+            ("metric=signup&group_by=country", "metric"),
+            ("metric=*&group_by=plan", "metric"),
+            ("metric=signup&agg=users(account)", "agg"),
+            ("metric=signup&filter=user_id:ada", "filter"),
+            ("metric=signup&exact=1&agg=users", "exact"),
+            ("metric=signup&group_by=contry", "group_by"),
+        ] {
+            assert_eq!(keep(text).expect_err(text).field.as_deref(), Some(field), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_dimension_is_refused_with_the_most_similar_one() {
+        for (metric, name, value, guess) in [
+            ("page_view", "group_by", "contry_code", Some("country_code")),
+            ("page_view", "group_by", "contry", Some("country")),
+            ("page_view", "filter", "devise:tv", Some("device")),
+            ("departures", "filter", "devise:tv", None),
+            ("departures", "filter", "carier:UA", Some("carrier")),
+            ("departures", "group_by", "event", None),
+            ("page_view", "filter", "zzz:1", None),
+        ] {
+            let problem = resolve(&[("metric", metric), (name, value)]).expect_err("unknown");
+            assert_eq!(
+                (problem.code, problem.status, problem.field.as_deref()),
+                (ErrorCode::UnknownDimension, 422, Some(name))
+            );
+            assert_eq!(problem.did_you_mean.as_deref(), guess, "{problem:?}");
+            assert_eq!(problem.detail.contains("/v1/definitions"), guess.is_none(), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_about_an_uncounted_dimension_contains_the_command_that_defines_it() {
+        let detail = |pairs: &[(&str, &str)]| resolve(pairs).expect_err("unknown").detail;
+        let command = |body: &str| {
+            format!(
+                "curl {DEFAULT_URL}/v1/definitions -H 'content-type: application/json' -d '{body}'"
+            )
+        };
+        let plan = detail(&[
+            ("metric", "signup"),
+            ("group_by", "plan,country"),
+            ("filter", "properties.team:a"),
+        ]);
+        let body = r#"{"dimensions":["plan","country","properties.team"],"event":["signup"],"name":"signup_by_plan_and_country_and_team"}"#;
+        assert!(plan.ends_with(&command(body)), "{plan}");
+        let quoted = detail(&[("metric", "it's"), ("group_by", "plan")]);
+        assert!(
+            quoted.ends_with(&command(
+                r#"{"dimensions":["plan"],"event":["it'\''s"],"name":"it_s_by_plan"}"#
+            )),
+            "{quoted}"
+        );
+        let any = detail(&[("metric", "*"), ("group_by", "plan"), ("filter", "event:signup")]);
+        assert!(any.contains(r#""event":["signup"],"name":"events_by_plan""#), "{any}");
+        let own = detail(&[("metric", "departures"), ("group_by", "gate")]);
+        assert!(
+            own.contains(r#""dimensions":["carrier","properties.origin","country","gate"]"#)
+                && own.contains("air_time_min"),
+            "{own}"
+        );
+        let there = detail(&[("metric", "flight_departed"), ("group_by", "carrier")]);
+        assert!(there.ends_with("Ask for the metric `departures`, which has it"), "{there}");
+    }
+}

@@ -1,0 +1,241 @@
+//! Messages between a node and its SQL process, as JSON. The node sends [`Asked`]. While the
+//! process works on it, it requests the files of tables from the node ([`Find`], [`Read`]). Both
+//! sides always belong to the same build, so the messages have no version.
+
+pub mod text;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Path at which the process answers [`Asked`], and then the path for its description
+/// ([`Described`]).
+pub const ASK: &str = "/ask";
+pub const DESCRIBE: &str = "/describe";
+/// Paths at which the node answers [`Find`], [`Read`] and [`Count`].
+pub const FIND: &str = "/find";
+pub const READ: &str = "/read";
+pub const COUNT: &str = "/count";
+
+/// Beginning of the error message if a statement names a column that the table lacks.
+pub const NO_COLUMN: &str = "there is no column";
+
+/// Name of the setting by which a session chooses whether the metric engine answers what it can, or
+/// everything is read from files.
+pub const METRIC_ENGINE: &str = "metric_engine";
+
+/// HTTP/2 limit for streams that were reset before the other side accepted them. With the library's
+/// default of 20, a query that ends early and reads many files would close the connection.
+pub const DROPPED_MAX: usize = 100_000;
+
+/// Exit code of the process if a query that was already answered would not stop. No other query is
+/// to blame then.
+pub const EXIT_OVERRUN: i32 = 86;
+
+/// Resource limits for the process, passed as its only argument.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Setup {
+    /// Memory of all queries together.
+    pub memory_bytes: u64,
+    pub queries_max: usize,
+    /// Directory for data that does not fit into memory.
+    pub spill_dir: String,
+}
+
+/// The last frame of an answer to a [`PgClient`]: there are no more rows, or more than there may
+/// be.
+pub const ALL_ROWS: u8 = b'.';
+pub const MORE_ROWS: u8 = b'+';
+
+/// What a client of the PostgreSQL protocol sends with its statement. The answer consists of frames
+/// of that protocol: the parameters if it asked for them, the columns, and the rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PgClient {
+    pub database: String,
+    pub user: String,
+    /// `UTC`, another name, or an offset.
+    pub time_zone: String,
+    pub settings: BTreeMap<String, String>,
+    /// Whether it only asks which parameters and columns there are.
+    pub is_described: bool,
+    /// Types of the parameters, as numbered by PostgreSQL. 0 means unspecified.
+    pub types: Vec<u32>,
+    pub values: Vec<PgValue>,
+    /// Whether it wants columns in binary: one value for all columns, or one for each. Empty means
+    /// text.
+    pub binary: Vec<bool>,
+    /// Set if it wants lines of text instead of rows.
+    pub copy: Option<CopyText>,
+}
+
+/// How `COPY … TO STDOUT` writes a line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyText {
+    /// CSV, or PostgreSQL's own text format.
+    pub is_csv: bool,
+    /// Whether the first line has the names of the columns.
+    pub has_header: bool,
+    /// The byte between two values.
+    pub delimiter: u8,
+    /// What stands for null.
+    pub null: String,
+}
+
+/// The value of a parameter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PgValue {
+    /// `None` for null.
+    pub bytes: Option<Vec<u8>>,
+    pub is_binary: bool,
+}
+
+/// Format of the result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Format {
+    #[default]
+    Json,
+    Csv,
+    Arrow,
+}
+
+/// An SQL statement with its limits.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Asked {
+    /// Identifies the statement when the process requests files.
+    pub number: u64,
+    pub sql: String,
+    /// Parameters by name, without the `$`.
+    pub parameters: BTreeMap<String, Value>,
+    /// Settings for this statement, such as [`METRIC_ENGINE`].
+    pub settings: BTreeMap<String, Value>,
+    pub format: Format,
+    pub rows_max: usize,
+    /// Whether a result with more rows is an error, instead of being truncated.
+    pub is_whole: bool,
+    pub time_ms: u64,
+    pub scan_bytes_max: u64,
+    /// Disk space for data that does not fit into memory.
+    pub spill_bytes_max: u64,
+    pub tables: Vec<Table>,
+    /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
+    #[serde(default)]
+    pub client: Option<PgClient>,
+}
+
+/// The files of a table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    pub name: String,
+    /// The columns that all its files have, as a Parquet schema.
+    pub columns: String,
+    /// Event properties that have a column in some files.
+    pub properties: Vec<PropertyColumn>,
+    /// Dimensions of windows that have no column of their own.
+    pub dimensions: Vec<String>,
+    /// Only for tables of windows.
+    pub windows: Option<Windows>,
+}
+
+/// Which windows a table has, UTC milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Windows {
+    pub width_ms: i64,
+    /// Range of the times at which they begin, as far as the node knows. The end is exclusive.
+    pub from_ms: i64,
+    pub to_ms: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PropertyColumn {
+    pub property: String,
+    pub column: String,
+    pub kind: Kind,
+}
+
+/// Type of a property column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    Text,
+    Number,
+    Boolean,
+}
+
+/// Requests the files of a table. The answer is [`Found`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Find {
+    pub number: u64,
+    pub table: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    pub files: Vec<File>,
+    /// Only for tables of events. Files may contain some whose retention is over.
+    pub kept: Option<Kept>,
+}
+
+/// The retention of events that arrived before these times is over, UTC milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    pub since_ms: i64,
+    /// By event name, for events with a retention of their own.
+    pub events: BTreeMap<String, i64>,
+}
+
+/// A Parquet file of a table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct File {
+    /// Name of the file. The same name always means the same content.
+    pub name: String,
+    pub bytes: u64,
+    pub rows: u64,
+    /// Range of the times in the file, UTC milliseconds. The end is exclusive.
+    pub from_ms: i64,
+    pub to_ms: i64,
+    /// No event in the file arrived before this time, UTC milliseconds.
+    pub arrived_from_ms: i64,
+    /// Path on this machine. If there is none, the node is asked for the content.
+    pub path: Option<String>,
+}
+
+/// Requests a part of a file. The answer is its plain content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Read {
+    pub number: u64,
+    pub name: String,
+    pub from: u64,
+    pub to: u64,
+}
+
+/// Requests what some windows of a table add up to. The answer is encoded by
+/// [`crate::query::wire`]; its groups have the values of `columns`, and its steps are
+/// `stretches`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    pub number: u64,
+    pub table: String,
+    /// Only metrics and events with these names.
+    pub names: Option<Vec<String>>,
+    /// Only defined metrics, or only the others.
+    pub defined: Option<bool>,
+    /// Columns to group by: the name of the metric, whether it is defined, dimensions.
+    pub columns: Vec<String>,
+    /// Rows with other values in these columns are not needed.
+    pub only: BTreeMap<String, Vec<String>>,
+    /// Ranges of the times at which the windows begin, UTC milliseconds. The ends are exclusive. If
+    /// there are windows in the first range or in the last one, files are read instead.
+    pub stretches: Vec<(i64, i64)>,
+    pub parts: Parts,
+}
+
+/// The parts of the windows that are needed besides the number of events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parts {
+    pub values: bool,
+    pub users: bool,
+    pub sessions: bool,
+    pub quantiles: bool,
+}
