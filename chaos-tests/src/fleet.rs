@@ -279,7 +279,8 @@ impl Fleet {
             if patience.is_over().await {
                 let waited = patience.waited();
                 bail!(
-                    "timed out after {waited:.0?} (limit on an idle machine: {limit:?}) waiting until {what}: {missing}\n{}",
+                    "timed out after {waited:.0?} (limit on an idle machine: {limit:?}) waiting \
+                     until {what}: {missing}\n{}",
                     self.logs()
                 );
             }

@@ -53,7 +53,8 @@ impl Tally {
                         Ok(())
                     }
                     (want, got) => anyhow::bail!(
-                        "{place}: {label} is {got:?}, should be {want:?} (within {relative} relative)"
+                        "{place}: {label} is {got:?}, should be {want:?} (within {relative} \
+                         relative)"
                     ),
                 }
             };

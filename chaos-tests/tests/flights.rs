@@ -223,7 +223,8 @@ async fn flights_imported_through_ten_kills_and_sent_twice_equal_an_independent_
         duplicates += again;
     }
     say(&format!(
-        "flights: {} kills left {} requests open; of {} events sent twice {counted} were acked as new, {duplicates} as duplicates",
+        "flights: {} kills left {} requests open; of {} events sent twice {counted} were acked as \
+         new, {duplicates} as duplicates",
         import.kills,
         import.unknown,
         events.len()

@@ -70,7 +70,8 @@ fn nothing_is_lost_or_counted_twice_in_any_seed() {
         }
     });
     eprintln!(
-        "{done} seeds from {from}: {acks} acks, {terms} terms, {installed} snapshots installed, {replaced} nodes replaced, {cut_short} cut short; failed: {failed:?}"
+        "{done} seeds from {from}: {acks} acks, {terms} terms, {installed} snapshots installed, \
+         {replaced} nodes replaced, {cut_short} cut short; failed: {failed:?}"
     );
     assert!(failed.is_empty(), "{} of {count} seeds fail: {failed:?}", failed.len());
     if count >= SEEDS {

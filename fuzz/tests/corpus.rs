@@ -58,7 +58,8 @@ fn try_input(name: &str, input: &[u8], origin: &str) {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("finding-{name}"));
         std::fs::write(&path, input).expect("written");
         panic!(
-            "{origin} fails; saved as {}: add it to the corpus of {name} once the error is fixed (ops/fuzz/README.md)",
+            "{origin} fails; saved as {}: add it to the corpus of {name} once the error is fixed \
+             (ops/fuzz/README.md)",
             path.display()
         );
     }

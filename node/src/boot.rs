@@ -56,15 +56,18 @@ pub enum BootError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(
-        "cannot listen on {addr}: {source}; is another node running? choose another address with --http"
+        "cannot listen on {addr}: {source}; is another node running? choose another address with \
+         --http"
     )]
     Listen { addr: String, source: std::io::Error },
     #[error(
-        "cannot listen for Kafka producers on {addr}: {source}; choose another kafka.addr, or leave it out"
+        "cannot listen for Kafka producers on {addr}: {source}; choose another kafka.addr, or \
+         leave it out"
     )]
     ListenForKafka { addr: String, source: std::io::Error },
     #[error(
-        "cannot listen for PostgreSQL clients on {addr}: {source}; choose another sql.postgres, or leave it out"
+        "cannot listen for PostgreSQL clients on {addr}: {source}; choose another sql.postgres, \
+         or leave it out"
     )]
     ListenForPostgres { addr: String, source: std::io::Error },
     #[error("{0}")]
@@ -80,7 +83,8 @@ pub fn configured(sources: &Sources) -> Result<Config, ConfigError> {
     if cfg!(feature = "lake") || config.lake.url.is_empty() {
         return Ok(config);
     }
-    let problem = "needs a build with the feature `lake`, which releases have and `make demo` does not. Without this setting, files stay beside the shards";
+    let problem = "needs a build with the feature `lake`, which releases have and `make demo` \
+                   does not. Without this setting, files stay beside the shards";
     Err(ConfigError::Invalid { key: "lake.url", problem: problem.to_owned() })
 }
 

@@ -337,7 +337,8 @@ pub fn question(asked: &Value) -> Result<MetricQuery, Problem> {
     if params.get("metric").or(params.get("formula")).is_none() {
         return Err(bad(
             "metric",
-            "`metric` is missing: an event name, a defined metric, or `*` for every event; or a `formula`",
+            "`metric` is missing: an event name, a defined metric, or `*` for every event; or a \
+             `formula`",
         ));
     }
     any_time().with(&params)

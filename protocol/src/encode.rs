@@ -603,7 +603,8 @@ impl AcceptedTimes {
             ""
         };
         let detail = format!(
-            "{} is older than the {days:.0} days that are kept: {what}raise `retention.day` to count it",
+            "{} is older than the {days:.0} days that are kept: {what}raise `retention.day` to \
+             count it",
             rfc3339(time_ms)
         );
         Rejection::new(RejectCode::Expired, Some("timestamp"), detail)

@@ -65,8 +65,8 @@ pub enum FilterError {
     #[error("`\\` must be followed by `|`, `:`, `,`, `\"` or `\\`")]
     BadEscape,
     #[error(
-        "the text is missing: `path*=price` matches paths that contain `price`; for an empty value \
-         write `path:`"
+        "the text is missing: `path*=price` matches paths that contain `price`; for an empty \
+         value write `path:`"
     )]
     NoText,
     #[error("the expression cannot be read: {0}")]

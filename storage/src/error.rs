@@ -20,7 +20,8 @@ pub enum StorageError {
     WriterLost,
     /// Nothing was written. The same request may be made again later.
     #[error(
-        "the log has {queued_bytes} bytes waiting to be written, at most {limit_bytes}: try again later"
+        "the log has {queued_bytes} bytes waiting to be written, at most {limit_bytes}: try again \
+         later"
     )]
     Overloaded { queued_bytes: usize, limit_bytes: usize },
     #[error("{0}")]

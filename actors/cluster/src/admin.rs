@@ -390,15 +390,17 @@ impl Cluster {
         if self.connected().contains(&member) {
             if !held.is_empty() {
                 let why = format!(
-                    "node {name} is up and has copies of {} shards: move them away first (tallymesh cluster drain {name}); if no other node can take them, stop it and \
-                     remove it then",
+                    "node {name} is up and has copies of {} shards: move them away first \
+                     (tallymesh cluster drain {name}); if no other node can take them, stop it \
+                     and remove it then",
                     held.len()
                 );
                 return Err(AdminError(why));
             }
             if state.is_active(member) {
                 return Err(AdminError(format!(
-                    "node {name} is up and active: drain it first (tallymesh cluster drain {name}), or stop it"
+                    "node {name} is up and active: drain it first (tallymesh cluster drain \
+                     {name}), or stop it"
                 )));
             }
         }
@@ -409,7 +411,8 @@ impl Cluster {
             .collect();
         if !without_quorum.is_empty() {
             let why = format!(
-                "{} shards have no majority without node {name}, because most of their copies are on nodes that are down (shards {}). Bring it back; if it is lost for good, \
+                "{} shards have no majority without node {name}, because most of their copies are \
+                 on nodes that are down (shards {}). Bring it back; if it is lost for good, \
                  `tallymesh cluster recover` continues with what is left",
                 without_quorum.len(),
                 without_quorum.join(", ")

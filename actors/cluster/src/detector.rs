@@ -271,7 +271,8 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
                     let ms = cluster.clock_offset().ms();
                     tracing::error!(
                         off_ms = -ms,
-                        "this node's clock differs from those of the other nodes: it leads no shards until they agree"
+                        "this node's clock differs from those of the other nodes: it leads no \
+                         shards until they agree"
                     );
                 }
                 Some(false) => {

@@ -124,12 +124,22 @@ impl Cluster {
                 let encode = |answers: &[(ShardId, ShardAnswer)]| {
                     tallymesh_protocol::query::wire::encode_answers(answers)
                 };
-                encode(&answers).or_else(|error| {
-                    // An answer that exceeds a message would also be too large for the client.
-                    let detail = format!("the answer is too large to be sent between nodes ({error}): ask for a shorter range, a coarser step or fewer groups");
-                    let problem = Problem::new(ErrorCode::TooManyCells, detail);
-                    encode(&answers.iter().map(|(shard, _)| (*shard, Err(problem.clone()))).collect::<Vec<_>>())
-                }).map_err(failed)
+                encode(&answers)
+                    .or_else(|error| {
+                        // An answer that exceeds a message would also be too large for the client.
+                        let detail = format!(
+                            "the answer is too large to be sent between nodes ({error}): ask for \
+                             a shorter range, a coarser step or fewer groups"
+                        );
+                        let problem = Problem::new(ErrorCode::TooManyCells, detail);
+                        encode(
+                            &answers
+                                .iter()
+                                .map(|(shard, _)| (*shard, Err(problem.clone())))
+                                .collect::<Vec<_>>(),
+                        )
+                    })
+                    .map_err(failed)
             }
             RpcKind::ReadIndex if request.shard == META => {
                 let meta =

@@ -294,7 +294,8 @@ pub enum MetaCommand {
 const LOST_CHANGES_MAX: u64 = 1_000;
 
 /// What a node is told that comes back with the data of a removed member.
-pub const REPLACED: &str = "this node was replaced or removed while it was away; to make it join as a new one, start it with an empty directory";
+pub const REPLACED: &str = "this node was replaced or removed while it was away; to make it join \
+                            as a new one, start it with an empty directory";
 
 impl MetaState {
     pub fn is_bootstrapped(&self) -> bool {
@@ -547,7 +548,8 @@ impl MetaState {
         if joining.reads < written {
             let reads = joining.reads;
             return Err(format!(
-                "the cluster writes log format {written}, which the build of this node (up to {reads}) does not read: upgrade it first"
+                "the cluster writes log format {written}, which the build of this node (up to \
+                 {reads}) does not read: upgrade it first"
             ));
         }
         let members: Vec<KnownMember> = self.present().map(|(_, member)| known(member)).collect();

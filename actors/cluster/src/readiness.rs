@@ -83,8 +83,9 @@ impl Cluster {
         let missing: Vec<String> = missing.iter().map(at).collect();
         let (reached, missing) = (reached.len(), missing.join(", "));
         Err(format!(
-            "this node reaches {reached} of {members} nodes, which is no majority; not reached: {missing}. If their addresses are others by now, start this node with one of those in \
-             --join"
+            "this node reaches {reached} of {members} nodes, which is no majority; not reached: \
+             {missing}. If their addresses are others by now, start this node with one of those \
+             in --join"
         ))
     }
 

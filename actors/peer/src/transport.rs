@@ -508,7 +508,8 @@ impl ConnectionLoop {
                 // Either the data directory was copied or the node moved. That is known once the
                 // existing session turns out dead; until then it counts.
                 let reason = format!(
-                    "node {} is connected from {} already, with the same id: one of the two directories is a copy; empty that one",
+                    "node {} is connected from {} already, with the same id: one of the two \
+                     directories is a copy; empty that one",
                     stale.peer.name, stale.peer.address
                 );
                 let now = self.now();
@@ -531,8 +532,9 @@ impl ConnectionLoop {
         let now = self.now();
         if self.duplicates.is_duplicate(peer.node, peer.boot, now) {
             let reason = format!(
-                "node {} was connected from elsewhere beside this one, with the same id: this is a copy of its directory. If it is to take the place of the \
-                 original, start it again; else empty it",
+                "node {} was connected from elsewhere beside this one, with the same id: this is \
+                 a copy of its directory. If it is to take the place of the original, start it \
+                 again; else empty it",
                 peer.name
             );
             self.not_accepted(peer.address, reason);

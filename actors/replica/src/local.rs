@@ -278,7 +278,8 @@ impl LocalShards {
         let drained = join_all(running.iter().map(|shard| shard.drained()));
         if tokio::time::timeout(DRAIN_TIME_MAX, drained).await.is_err() {
             tracing::warn!(
-                "shutdown: queued batches were not written in time; their clients got no acknowledgement"
+                "shutdown: queued batches were not written in time; their clients got no \
+                 acknowledgement"
             );
         }
         supervisor.stop_actor(maintenance::SNAPSHOTS).await;

@@ -105,7 +105,8 @@ fn log_decision(command: &MetaCommand) {
         }
         MetaCommand::Widened { agreed_ms: None, .. } => {
             tracing::warn!(
-                "not all shards agreed to the new distribution of hot events in time: trying again later"
+                "not all shards agreed to the new distribution of hot events in time: trying \
+                 again later"
             );
         }
         _ => {}

@@ -427,7 +427,8 @@ fn report(
         why.sort_unstable();
         why.dedup();
         findings.push(format!(
-            "{failed_while_graceful} requests failed though nodes were only asked to end, or to give or take shards: {}",
+            "{failed_while_graceful} requests failed though nodes were only asked to end, or to \
+             give or take shards: {}",
             why.join("; ")
         ));
     }

@@ -83,8 +83,9 @@ impl ClickHouse {
     async fn up(&self) -> Result<()> {
         if self.child.lock().is_none() {
             // The last query keeps the process running.
-            let script = "SYSTEM START LISTEN HTTP; SELECT sleepEachRow(1) FROM numbers(100000000) \
-                          SETTINGS max_block_size = 1, function_sleep_max_microseconds_per_block = 0 FORMAT Null";
+            let script = "SYSTEM START LISTEN HTTP; SELECT sleepEachRow(1) FROM \
+                          numbers(100000000) SETTINGS max_block_size = 1, \
+                          function_sleep_max_microseconds_per_block = 0 FORMAT Null";
             let (host, port) = self.address.split_once(':').context("a port")?;
             let mut command = Command::new(&self.program);
             command.arg("--path").arg(self.dir.path()).args([
@@ -167,11 +168,13 @@ impl ClickHouse {
     async fn compare(&self, table: &str, want: &Tallies) -> Result<usize> {
         const LABELS: [&str; 5] = ["time", "event", "source", "device_type", "country_code"];
         let sql = format!(
-            "SELECT formatDateTime(toStartOfDay(time), '%Y-%m-%dT00:00:00Z') AS day, metric, source, device_type, country_code, \
-             sum(events), sum(count), uniqCombined64Merge(13)(users), uniqCombined64Merge(13)(sessions), sum(value_count) > 0 AS has_values, \
-             if(has_values, sum(value_sum), NULL), if(has_values, min(value_min), NULL), if(has_values, max(value_max), NULL), \
-             if(has_values, quantilesDDMerge(0.01, 0.5, 0.9, 0.95, 0.99)(value)[2], NULL) \
-             FROM analytics.{table} FINAL WHERE kind = 'event' GROUP BY day, metric, source, device_type, country_code"
+            "SELECT formatDateTime(toStartOfDay(time), '%Y-%m-%dT00:00:00Z') AS day, metric, \
+             source, device_type, country_code, sum(events), sum(count), \
+             uniqCombined64Merge(13)(users), uniqCombined64Merge(13)(sessions), sum(value_count) \
+             > 0 AS has_values, if(has_values, sum(value_sum), NULL), if(has_values, \
+             min(value_min), NULL), if(has_values, max(value_max), NULL), if(has_values, \
+             quantilesDDMerge(0.01, 0.5, 0.9, 0.95, 0.99)(value)[2], NULL) FROM analytics.{table} \
+             FINAL WHERE kind = 'event' GROUP BY day, metric, source, device_type, country_code"
         );
         let rows = self.ask(&sql).await?.into_iter().map(|row| {
             let group: serde_json::Map<String, Value> = LABELS

@@ -40,14 +40,16 @@ const STATED_ERROR: f64 = 0.02;
 const TABLES: [(&str, &str); 2] = [
     (
         "rollups_1h",
-        "SELECT epoch_ms(time) // 3600000, metric, sum(events)::BIGINT, sum(coalesce(count, events))::DOUBLE, \
-         tm_distinct(users, users_hll)::BIGINT, tm_distinct(sessions, sessions_hll)::BIGINT, sum(value_sum) \
-         FROM tm.default.rollups_1h WHERE NOT defined GROUP BY 1, 2",
+        "SELECT epoch_ms(time) // 3600000, metric, sum(events)::BIGINT, sum(coalesce(count, \
+         events))::DOUBLE, tm_distinct(users, users_hll)::BIGINT, tm_distinct(sessions, \
+         sessions_hll)::BIGINT, sum(value_sum) FROM tm.default.rollups_1h WHERE NOT defined GROUP \
+         BY 1, 2",
     ),
     (
         "events",
-        "SELECT epoch_ms(time) // 3600000, event, count(*), sum(coalesce(weight, 1)), count(DISTINCT user_id), count(DISTINCT session_id), \
-         sum(value * coalesce(weight, 1)) FROM tm.default.events GROUP BY 1, 2",
+        "SELECT epoch_ms(time) // 3600000, event, count(*), sum(coalesce(weight, 1)), \
+         count(DISTINCT user_id), count(DISTINCT session_id), sum(value * coalesce(weight, 1)) \
+         FROM tm.default.events GROUP BY 1, 2",
     ),
 ];
 
@@ -110,7 +112,8 @@ impl DuckDb {
                 }
             };
             let sql = format!(
-                "SELECT sum(events)::BIGINT FROM tm.default.{table} AT (VERSION => {}) WHERE NOT defined",
+                "SELECT sum(events)::BIGINT FROM tm.default.{table} AT (VERSION => {}) WHERE NOT \
+                 defined",
                 snapshot.id
             );
             match self.ask(node, &sql).await {
@@ -120,7 +123,10 @@ impl DuckDb {
                     load.tables_read.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                     if events != snapshot.events || events > most {
                         let says = snapshot.events;
-                        load.findings.add(format!("{table} says that it has {says} events, DuckDB reads {events}, {most} were ever sent"));
+                        load.findings.add(format!(
+                            "{table} says that it has {says} events, DuckDB reads {events}, \
+                             {most} were ever sent"
+                        ));
                     }
                 }
                 // The store is unreachable, or a new leader has started its own list of snapshots.
@@ -175,7 +181,8 @@ impl DuckDb {
                 let (differences, lost, twice) =
                     (compared.differences.len(), compared.lost, compared.twice);
                 anyhow::bail!(
-                    "{table}, read by DuckDB: {differences} differences, {lost} events too few, {twice} too many: {first}"
+                    "{table}, read by DuckDB: {differences} differences, {lost} events too few, \
+                     {twice} too many: {first}"
                 );
             }
             values += compared.values;

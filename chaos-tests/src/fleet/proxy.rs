@@ -159,7 +159,8 @@ impl Proxy {
         let strangers = self.counts.strangers.lock();
         if !strangers.is_empty() {
             bail!(
-                "connections between nodes come from {strangers:?}, not from the nodes' own addresses: faults of the network would not be seen"
+                "connections between nodes come from {strangers:?}, not from the nodes' own \
+                 addresses: faults of the network would not be seen"
             );
         }
         let (streams, datagrams) = (

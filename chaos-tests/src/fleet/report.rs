@@ -239,7 +239,8 @@ impl fmt::Display for Report {
             let Requests { ok, flagged, refused, unknown } = requests;
             writeln!(
                 f,
-                "{name:<11} {ok} ok, {flagged} flagged, {refused} refused, {unknown} without an answer"
+                "{name:<11} {ok} ok, {flagged} flagged, {refused} refused, {unknown} without an \
+                 answer"
             )?;
         }
         writeln!(f, "at the end  {} batches sent again", self.resent_at_end)?;
@@ -247,7 +248,8 @@ impl fmt::Display for Report {
             |times: Times| format!("p50 {} p99 {} max {} ms", times.p50, times.p99, times.max);
         writeln!(
             f,
-            "read        {} in quiet; during faults, at nodes that were well, {} for all or nothing, {} for all or a flagged part",
+            "read        {} in quiet; during faults, at nodes that were well, {} for all or \
+             nothing, {} for all or a flagged part",
             quiet(self.read_ms_quiet),
             quiet(self.read_ms_during_faults),
             quiet(self.partial_read_ms_during_faults)
@@ -288,7 +290,8 @@ impl fmt::Display for Report {
         if !self.faults.is_empty() {
             writeln!(
                 f,
-                "\nms p50/p99/max   times  write gap (led by a victim)  write gap (others)      read gap                heal"
+                "\nms p50/p99/max   times  write gap (led by a victim)  write gap (others)      \
+                 read gap                heal"
             )?;
         }
         for (kind, of) in &self.faults {

@@ -97,7 +97,8 @@ impl Store {
         let [id, secret] = keys;
         let address = proxy.address;
         let secret = format!(
-            "CREATE SECRET (TYPE s3, KEY_ID '{id}', SECRET '{secret}', REGION '{region}', ENDPOINT '{address}', URL_STYLE 'path', USE_SSL false)"
+            "CREATE SECRET (TYPE s3, KEY_ID '{id}', SECRET '{secret}', REGION '{region}', \
+             ENDPOINT '{address}', URL_STYLE 'path', USE_SSL false)"
         );
         Ok(Arc::new(Self { proxy, duckdb_secret: secret, place, region, server }))
     }

@@ -77,7 +77,8 @@ async fn five_nodes_with_five_copies_outlive_two_at_once_and_hand_over_without_a
         let (took, slower) = (gap.p50, report.times_slower);
         anyhow::ensure!(
             took < ELECTION_MS * slower.max(1.0) || slower > SLOW,
-            "{kind}: half of the write gaps took {took} ms and more: that is an election ({slower} times slower than idle)"
+            "{kind}: half of the write gaps took {took} ms and more: that is an election \
+             ({slower} times slower than idle)"
         );
     }
     Ok(())

@@ -224,9 +224,12 @@ impl Access {
             Named => caller.may(Query),
             Filtered(scope) => caller.may(scope).and_then(|()| caller.may_ask_freely()),
             Tenant(Ingest) => caller.may(Ingest),
-            Tenant(scope) if caller.is_narrowed() => {
-                caller.may(scope).and_then(|()| refused("this key is restricted to a part of the data, and this route concerns all of it"))
-            }
+            Tenant(scope) if caller.is_narrowed() => caller.may(scope).and_then(|()| {
+                refused(
+                    "this key is restricted to a part of the data, and this route concerns all of \
+                     it",
+                )
+            }),
             Tenant(scope) => caller.may(scope),
             Cluster(scope) => caller.runs_the_cluster(scope),
         }

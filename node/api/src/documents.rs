@@ -53,7 +53,8 @@ fn check_name(name: &str) -> Result<(), Problem> {
         || !name.bytes().all(is_good)
     {
         let detail = format!(
-            "a name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`: it is part of the URL and of a file name"
+            "a name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`: it is part of \
+             the URL and of a file name"
         );
         return Err(Problem::new(ErrorCode::BadParameter, detail)
             .field("name")

@@ -140,7 +140,8 @@ impl Shared {
         match &start {
             b"GET " | b"POST" | b"HEAD" | b"PUT " | b"OPTI" | b"PRI " | b"DELE" | b"PATC" => {
                 let text = format!("this port is for Kafka producers; HTTP is served at {http}\n");
-                let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\ncontent-length: ";
+                let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: \
+                            close\r\ncontent-length: ";
                 Some(OtherProtocol {
                     answer: format!("{head}{}\r\n\r\n{text}", text.len()),
                     reason: format!("the client speaks HTTP, which is served at {http}"),
@@ -148,7 +149,9 @@ impl Shared {
             }
             [HANDSHAKE, 3, ..] => Some(OtherProtocol {
                 answer: String::new(),
-                reason: "the client speaks TLS, but no certificate is configured (http.tls_cert, for this port too)".to_owned(),
+                reason: "the client speaks TLS, but no certificate is configured (http.tls_cert, \
+                         for this port too)"
+                    .to_owned(),
             }),
             _ => None,
         }

@@ -31,8 +31,8 @@ const SETTLE_LATENESS: &str = "windows.lateness=2s";
 
 /// Measure the performance of a node.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Without --url, this starts a node in a separate process, with a new data directory in the current one, and deletes it afterwards.
+#[command(after_help = "Without --url, this starts a node in a separate process, with a new data \
+                        directory in the current one, and deletes it afterwards.
 Build with --release, and do not use the machine for anything else meanwhile.
 
 Examples:
@@ -43,8 +43,7 @@ Examples:
     tallymesh bench ingest --events 3000000 --offer 400000
 
   Latency of four queries over a day of events:
-    tallymesh bench query --events 3000000 --settle"
-)]
+    tallymesh bench query --events 3000000 --settle")]
 pub struct BenchArgs {
     #[command(subcommand)]
     what: What,

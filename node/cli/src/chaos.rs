@@ -223,7 +223,8 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     if let Some(kind) = args.faults.iter().find(|kind| !options.is_large_enough_for(**kind)) {
         let (least, copies) = (kind.nodes_min(options.fleet.copies()), options.fleet.copies());
         return Err(CliError::Usage(format!(
-            "--faults {kind} needs {least} nodes with {copies} replicas of each shard; use --nodes {least}"
+            "--faults {kind} needs {least} nodes with {copies} replicas of each shard; use \
+             --nodes {least}"
         )));
     }
     if args.no_faults {

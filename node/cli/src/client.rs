@@ -110,7 +110,8 @@ pub enum CliError {
     Usage(String),
     /// Exit code 3.
     #[error(
-        "no node answers at {url}: {detail}\nStart one with `tallymesh serve` or `tallymesh demo`, or choose another address with --url."
+        "no node answers at {url}: {detail}\nStart one with `tallymesh serve` or `tallymesh \
+         demo`, or choose another address with --url."
     )]
     Unreachable { url: String, detail: String },
     /// Exit code 3: a node answered, but the result could not be determined.
@@ -325,7 +326,8 @@ impl Client {
 fn about_certificate(url: &str, detail: &str) -> Option<CliError> {
     let why = detail.strip_prefix("invalid peer certificate: ")?;
     let what_to_do = if why.contains("CaUsedAsEndEntity") {
-        "\nIt is a CA certificate. Create one for the node with `-addext basicConstraints=critical,CA:FALSE`."
+        "\nIt is a CA certificate. Create one for the node with `-addext \
+         basicConstraints=critical,CA:FALSE`."
     } else if why.contains("UnknownIssuer") {
         "\nUse --ca FILE with the CA that signed it. A self-signed certificate is its own CA."
     } else {

@@ -126,7 +126,8 @@ fn print_banner(args: &DemoArgs, url: &str, totals: &Totals, took: Duration, inc
 
   Look     {incident}
   Ask      curl -s '{url}/v1/query?metric=*&agg=count,users&range=24h&group_by=event'
-           {program} query --metric feature_usage --agg count,users --range 24h --group-by feature --order -value --url {url}
+           {program} query --metric feature_usage --agg count,users --range 24h --group-by feature \
+         --order -value --url {url}
   Watch    {program} tail --url {url}
 
   Press Ctrl-C to stop.

@@ -38,7 +38,8 @@ pub const ADMIN_KEY: &str = "admin-key";
 #[derive(Debug, thiserror::Error)]
 pub enum CertsError {
     #[error(
-        "`{0}` cannot be a node's name: use 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`, beginning with a letter or digit, and not `ca`"
+        "`{0}` cannot be a node's name: use 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and \
+         `.`, beginning with a letter or digit, and not `ca`"
     )]
     Name(String),
     #[error("{path}: {error}")]

@@ -132,7 +132,8 @@ impl Config {
         if self.cluster.bootstrap_expect > 0 && founders.is_empty() {
             return invalid(
                 "cluster.bootstrap_expect",
-                "is set, but cluster.join is empty: name the address of the other nodes with --join",
+                "is set, but cluster.join is empty: name the address of the other nodes with \
+                 --join",
             );
         }
         if usize::from(self.cluster.bootstrap_expect) > INITIAL_MEMBERS_MAX {
@@ -156,7 +157,8 @@ impl Config {
                 return invalid(
                     "cluster.replication",
                     format!(
-                        "is {copies}, but a cluster founded by {nodes} nodes can have at most {most} replicas"
+                        "is {copies}, but a cluster founded by {nodes} nodes can have at most \
+                         {most} replicas"
                     ),
                 );
             }
@@ -363,7 +365,8 @@ impl Config {
                     return invalid(
                         key,
                         format!(
-                            "names `{event}`, but events that begin with `{kind}` are never sampled: each of them matters"
+                            "names `{event}`, but events that begin with `{kind}` are never \
+                             sampled: each of them matters"
                         ),
                     );
                 }
@@ -402,7 +405,8 @@ impl Config {
                 return invalid(
                     KEY,
                     format!(
-                        "spreads `{event}` over {shards} shards, which is not a power of two; choose {below} or {above}"
+                        "spreads `{event}` over {shards} shards, which is not a power of two; \
+                         choose {below} or {above}"
                     ),
                 );
             }

@@ -6,8 +6,9 @@ use url::Url;
 
 /// Recipients of one channel.
 const RECIPIENTS_MAX: usize = 50;
-const HOW_TO_WRITE: &str = "`server` is an SMTP server, such as smtp://user:password@mail.example.com:587; \
-    in the password, write # as %23, / as %2F, ? as %3F and % as %25";
+const HOW_TO_WRITE: &str = "`server` is an SMTP server, such as \
+                            smtp://user:password@mail.example.com:587; in the password, write # \
+                            as %23, / as %2F, ? as %3F and % as %25";
 
 /// An SMTP server, parsed from its URL.
 pub struct Server {
@@ -76,7 +77,8 @@ impl Server {
 pub fn mailbox(text: &str) -> Result<Mailbox, String> {
     let bad = || {
         format!(
-            "`{text}` is not a single mail address, such as ops@example.com or \"Ops <ops@example.com>\"; write several as a list"
+            "`{text}` is not a single mail address, such as ops@example.com or \"Ops \
+             <ops@example.com>\"; write several as a list"
         )
     };
     let is_one = text.matches('@').count() == 1 && !text.contains([',', ';']);
@@ -86,7 +88,8 @@ pub fn mailbox(text: &str) -> Result<Mailbox, String> {
         Ok(mailbox)
     } else {
         Err(format!(
-            "`{text}`: not every server accepts such letters; write a domain that has them as xn--…"
+            "`{text}`: not every server accepts such letters; write a domain that has them as \
+             xn--…"
         ))
     }
 }
@@ -98,7 +101,7 @@ pub fn mailbox(text: &str) -> Result<Mailbox, String> {
 pub fn check(server: &str, from: &str, to: &[String]) -> Result<(), (&'static str, String)> {
     if server.is_empty() {
         let why = "`server` is an SMTP server, such as smtp://user:password@mail.example.com:587; \
-            the operator can set one for all channels (`alerts.mail_server`)";
+                   the operator can set one for all channels (`alerts.mail_server`)";
         return Err(("server", why.to_owned()));
     }
     Server::parse(server).map_err(|why| ("server", why))?;

@@ -12,7 +12,8 @@ pub struct Network {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not an address or a network; write 10.1.2.3, 10.0.0.0/8, or private for all private networks"
+    "`{0}` is not an address or a network; write 10.1.2.3, 10.0.0.0/8, or private for all private \
+     networks"
 )]
 pub struct BadNetwork(String);
 

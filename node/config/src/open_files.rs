@@ -21,7 +21,8 @@ pub fn connections_that_fit(connections_max: usize) -> usize {
         tracing::warn!(
             files,
             connections = fit,
-            "the limit of open files is below http.connections_max; raise it (ulimit -n, LimitNOFILE=) to accept more connections"
+            "the limit of open files is below http.connections_max; raise it (ulimit -n, \
+             LimitNOFILE=) to accept more connections"
         );
     }
     fit

@@ -33,7 +33,8 @@ pub const SHARED: [(&str, &str); 17] = [
     ),
     (
         "retention.minute",
-        "how long counts by minute are kept, by event time; a longer time brings back nothing that was deleted",
+        "how long counts by minute are kept, by event time; a longer time brings back nothing \
+         that was deleted",
     ),
     ("retention.hour", "the same for counts by hour"),
     ("retention.day", "the same for counts by day"),
@@ -54,7 +55,8 @@ pub const SHARED: [(&str, &str); 17] = [
     ("sampling.people", "share of the people whose events of that name are all kept, by name"),
     (
         "hot_events.automatic",
-        "whether an event name is spread over more shards when one shard gets far more events than the others",
+        "whether an event name is spread over more shards when one shard gets far more events \
+         than the others",
     ),
     (
         "hot_events.shards",
@@ -91,7 +93,8 @@ impl Config {
             if !SHARED.iter().any(|(shared, _)| shared == name) {
                 let names: Vec<&str> = SHARED.iter().map(|(name, _)| *name).collect();
                 return Err(ConfigError::Value(format!(
-                    "`{name}` is not a setting that all nodes share; those are replication, {}. Others are in each node's configuration",
+                    "`{name}` is not a setting that all nodes share; those are replication, {}. \
+                     Others are in each node's configuration",
                     names.join(", ")
                 )));
             }
@@ -135,7 +138,9 @@ impl Config {
             .map(|url| format!(" --url {url}"))
             .unwrap_or_default();
         Some(format!(
-            "this node's configuration, or a default of its version, differs from the cluster's settings, which apply: {}. To change them for all nodes: tallymesh cluster settings{url} {}",
+            "this node's configuration, or a default of its version, differs from the cluster's \
+             settings, which apply: {}. To change them for all nodes: tallymesh cluster \
+             settings{url} {}",
             told.join(", "),
             set.join(" ")
         ))

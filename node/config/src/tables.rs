@@ -57,7 +57,10 @@ impl FromStr for TableName {
             text.split_once('.').and_then(|(tenant, table)| Self::new(&Tenant::new(tenant), table));
         let tables = TABLES.map(|(name, _)| name).join(", ");
         named.ok_or_else(|| {
-            format!("names `{text}`, which is not a table; write a tenant and one of {tables}, as in \"default.rollups_1h\"")
+            format!(
+                "names `{text}`, which is not a table; write a tenant and one of {tables}, as in \
+                 \"default.rollups_1h\""
+            )
         })
     }
 }

@@ -59,8 +59,12 @@ fn unknown_keys_are_named_with_a_guess() {
 fn later_layers_win() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let file = dir.path().join("c.toml");
-    std::fs::write(&file, "[node]\nname = \"file\"\ndata_dir = \"file\"\n[http]\naddr = \"127.0.0.1:1\"\n[cluster]\nname = \"file\"")
-        .expect("written");
+    std::fs::write(
+        &file,
+        "[node]\nname = \"file\"\ndata_dir = \"file\"\n[http]\naddr = \
+         \"127.0.0.1:1\"\n[cluster]\nname = \"file\"",
+    )
+    .expect("written");
     let config = Config::load(&Sources {
         file: Some(file),
         env: vec![
@@ -231,7 +235,8 @@ fn of_three(dir: &Path, node: Option<&str>, more: &str) -> Result<Config, Config
     std::fs::write(&cookie, "of a file and long enough").expect("written");
     let entry = |n: u8| {
         format!(
-            "[[nodes]]\nname = \"n{n}\"\nhttp = \"127.0.0.{n}:70\"\npeer = \"127.0.0.{n}:71\"\ndata_dir = \"/data/{{node}}\"\n"
+            "[[nodes]]\nname = \"n{n}\"\nhttp = \"127.0.0.{n}:70\"\npeer = \
+             \"127.0.0.{n}:71\"\ndata_dir = \"/data/{{node}}\"\n"
         )
     };
     let nodes: String = (1..=3).map(entry).collect();
@@ -285,8 +290,12 @@ fn one_file_describes_all_nodes_and_each_finds_itself_by_its_name() {
 fn who_is_told_beside_the_file_where_to_listen_is_dialled_where_the_file_says() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let file = dir.path().join("cluster.toml");
-    std::fs::write(&file, "[[nodes]]\nname = \"n1\"\npeer = \"127.0.0.1:71\"\n[peer]\ncookie = \"long enough for this test\"\n")
-        .expect("written");
+    std::fs::write(
+        &file,
+        "[[nodes]]\nname = \"n1\"\npeer = \"127.0.0.1:71\"\n[peer]\ncookie = \"long enough for \
+         this test\"\n",
+    )
+    .expect("written");
     let env = vec![("TALLYMESH_PEER__ADDR".to_owned(), "0.0.0.0:71".to_owned())];
     let config =
         Config::load(&Sources { file: Some(file), env, ..Sources::default() }).expect("valid");

@@ -15,7 +15,8 @@ pub enum UnitError {
     )]
     Size(String),
     #[error(
-        "`{0}` is not a duration; write a number with ms, s, m, h, d, w or y, for example \"90d\" or \"1h30m\""
+        "`{0}` is not a duration; write a number with ms, s, m, h, d, w or y, for example \"90d\" \
+         or \"1h30m\""
     )]
     Duration(String),
     #[error("`{0}` is not a share; write 0% to 100%")]

@@ -41,7 +41,8 @@ impl Grid {
             let last = until_ms.div_euclid(span.step_ms);
             if last - first >= (PROMQL_INNER_POINTS_MAX - times_ms.len()) as i64 {
                 return Err(Failure::bad_data(format!(
-                    "ranges of {} with a value every {} have more than {PROMQL_INNER_POINTS_MAX} values per series; use a longer step or a shorter range",
+                    "ranges of {} with a value every {} have more than {PROMQL_INNER_POINTS_MAX} \
+                     values per series; use a longer step or a shorter range",
                     format_duration(span.range_ms),
                     format_duration(span.step_ms)
                 )));

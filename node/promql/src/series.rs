@@ -67,7 +67,8 @@ pub fn series(
     let samples = rows.len() * windows.len();
     *samples_left = samples_left.checked_sub(samples).ok_or_else(|| {
         Failure::execution(format!(
-            "the expression has more than {PROMQL_SAMPLES_MAX} values (series x points); use a longer step or fewer labels in `{}`",
+            "the expression has more than {PROMQL_SAMPLES_MAX} values (series x points); use a \
+             longer step or fewer labels in `{}`",
             leaf.text
         ))
     })?;
@@ -85,13 +86,16 @@ pub fn series(
     for (labels, cells) in rows {
         let mut values = match leaf.aggregate {
             Aggregate::Count => counts(&cells, &read),
-            _ => merged_values(&leaf.aggregate, &cells, &read, &mut merges_left).ok_or_else(|| {
-                let label = leaf.aggregate.label();
-                Failure::execution(format!(
-                    "overlapping ranges of {label} need more than {PROMQL_MERGES_MAX} merges; use a longer step or a shorter range in `{}`",
-                    leaf.text
-                ))
-            })?,
+            _ => merged_values(&leaf.aggregate, &cells, &read, &mut merges_left).ok_or_else(
+                || {
+                    let label = leaf.aggregate.label();
+                    Failure::execution(format!(
+                        "overlapping ranges of {label} need more than {PROMQL_MERGES_MAX} merges; \
+                         use a longer step or a shorter range in `{}`",
+                        leaf.text
+                    ))
+                },
+            )?,
         };
         let present = match present {
             // Without labels there is always exactly one series.
@@ -136,7 +140,8 @@ fn by_labels<'a>(
 ) -> Result<BTreeMap<BTreeMap<String, String>, Cells<'a>>, Failure> {
     if merged.groups.len() > PROMQL_SERIES_MAX {
         return Err(Failure::execution(format!(
-            "`{}` has more than {PROMQL_SERIES_MAX} series; aggregate it with sum by (...), add matchers, or name the labels in __by__",
+            "`{}` has more than {PROMQL_SERIES_MAX} series; aggregate it with sum by (...), add \
+             matchers, or name the labels in __by__",
             leaf.text
         )));
     }

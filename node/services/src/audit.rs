@@ -90,7 +90,8 @@ impl Auditor {
                     {
                         is_in_doubt = false;
                         tracing::info!(
-                            "starting an audit, because the last one before the restart found differences"
+                            "starting an audit, because the last one before the restart found \
+                             differences"
                         );
                         self.router.begin_audit(order_of_now(clock.wall_ms())).await;
                     }

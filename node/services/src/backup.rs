@@ -138,7 +138,8 @@ impl Backups {
             let own = std::path::absolute(&self.data_dir).unwrap_or_else(|_| self.data_dir.clone());
             if path.starts_with(&own) {
                 return Err(bad(format!(
-                    "{} is in the data directory of the node, and would be lost with it: choose another place",
+                    "{} is in the data directory of the node, and would be lost with it: choose \
+                     another place",
                     path.display()
                 )));
             }

@@ -242,7 +242,8 @@ impl Export {
         let replicas = Arc::new(Replicas::new(&self.target, &hosts));
         if let Some(refused) = replicas.of(0).migrate_to_write().await? {
             tracing::warn!(
-                "ClickHouse lacks views of this version; create them as an administrator with `tallymesh clickhouse migrate`: {refused}"
+                "ClickHouse lacks views of this version; create them as an administrator with \
+                 `tallymesh clickhouse migrate`: {refused}"
             );
         }
         replicas.of(0).claim(self.router.cluster_id()).await?;
@@ -351,7 +352,8 @@ impl Export {
         if let Some(failure) = status.failure {
             let what = if failure.passes { "retrying" } else { "needs a manual fix" };
             return Some(format!(
-                "cannot export rollups to ClickHouse ({what}): {failure}. {} hourly rollups are waiting",
+                "cannot export rollups to ClickHouse ({what}): {failure}. {} hourly rollups are \
+                 waiting",
                 status.waiting
             ));
         }
@@ -361,7 +363,8 @@ impl Export {
         let minutes = (self.now_ms() - status.compared_ms?) / MINUTE_MS;
         let why = status.overdue?;
         Some(format!(
-            "the data in ClickHouse was last compared with this cluster's {minutes} minutes ago: {why}. {} time ranges are left",
+            "the data in ClickHouse was last compared with this cluster's {minutes} minutes ago: \
+             {why}. {} time ranges are left",
             status.compare_left
         ))
     }
@@ -378,7 +381,8 @@ impl Export {
         out.single(
             "tallymesh_clickhouse_waiting_hours",
             Gauge,
-            "Changed hours that are not in ClickHouse yet, counted for each metric. This is not a waiting time.",
+            "Changed hours that are not in ClickHouse yet, counted for each metric. This is not a \
+             waiting time.",
             status.waiting as f64,
         );
         out.single(
@@ -394,7 +398,8 @@ impl Export {
             "When rollups were last written to ClickHouse. Unix time, 0 for never.",
             unix_s(progress.written_ms),
         );
-        let help = "Start of the last complete comparison with ClickHouse, for the shard where it is longest ago. Unix time, 0 for none.";
+        let help = "Start of the last complete comparison with ClickHouse, for the shard where it \
+                    is longest ago. Unix time, 0 for none.";
         out.single(
             "tallymesh_clickhouse_last_comparison_timestamp_seconds",
             Gauge,
@@ -425,14 +430,16 @@ impl Export {
             "Bytes of rollups and raw events written to ClickHouse, before compression.",
             self.bytes.get() as f64,
         );
-        let help = "Hours that were missing or different in ClickHouse and were written again, counted for each metric.";
+        let help = "Hours that were missing or different in ClickHouse and were written again, \
+                    counted for each metric.";
         out.single(
             "tallymesh_clickhouse_repaired_hours_total",
             Counter,
             help,
             status.repaired as f64,
         );
-        let help = "Rows marked as gone in ClickHouse, because the restored cluster does not have their windows.";
+        let help = "Rows marked as gone in ClickHouse, because the restored cluster does not have \
+                    their windows.";
         out.single(
             "tallymesh_clickhouse_withdrawn_rows_total",
             Counter,
@@ -446,8 +453,10 @@ impl Export {
 /// writes.
 fn set_back(shard: ShardId, applied: u64) -> Failure {
     let text = format!(
-        "ClickHouse has rows of this cluster that are newer than its own log (shard {shard} ends at entry {applied}). Either the cluster was restored from a copy: then \
-         `tallymesh clickhouse take-over` replaces the newer rows. Or this is a copy of a cluster that still runs: then give it a database of its own (clickhouse.database)"
+        "ClickHouse has rows of this cluster that are newer than its own log (shard {shard} ends \
+         at entry {applied}). Either the cluster was restored from a copy: then `tallymesh \
+         clickhouse take-over` replaces the newer rows. Or this is a copy of a cluster that still \
+         runs: then give it a database of its own (clickhouse.database)"
     );
     Failure { passes: false, code: None, text }
 }

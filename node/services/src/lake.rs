@@ -155,7 +155,8 @@ impl History {
                 if now != failure {
                     match &now {
                         Some(failure) => tracing::warn!(
-                            "cannot upload history files to the store; they stay on this disk: {failure}"
+                            "cannot upload history files to the store; they stay on this disk: \
+                             {failure}"
                         ),
                         None => tracing::info!("history files are uploaded to the store again"),
                     }
@@ -356,7 +357,8 @@ impl History {
         }
         if let Some(node) = self.users.absent(store, router).await? {
             return Err(format!(
-                "{node} does not see the same store: `lake.url` has to be the same place for all nodes"
+                "{node} does not see the same store: `lake.url` has to be the same place for all \
+                 nodes"
             ));
         }
         let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
@@ -434,7 +436,8 @@ impl History {
             (Some(content), _) => Ok(content.clone()),
             (None, Some(store)) if kept.is_stored() => store.fetch(&kept.file).await,
             (None, None) if kept.is_stored() => Err(format!(
-                "{} is in a store that is not configured on this node: set `lake.url` as on the others",
+                "{} is in a store that is not configured on this node: set `lake.url` as on the \
+                 others",
                 kept.file.name
             )),
             (None, _) => Err(format!("{} is missing on the disk of this node", kept.file.name)),
@@ -443,8 +446,10 @@ impl History {
 
     /// Reads a file that only the store has, for a backup. It is not added to the local cache.
     pub async fn stored(&self, file: &HistoryFile) -> Result<Bytes, String> {
-        let store =
-            self.store.as_ref().ok_or("some history is in a store that is not configured on this node: set `lake.url` as on the others")?;
+        let store = self.store.as_ref().ok_or(
+            "some history is in a store that is not configured on this node: set `lake.url` as on \
+             the others",
+        )?;
         let bytes = store
             .read(&file.name)
             .await?
@@ -559,7 +564,10 @@ impl HistoryReader for History {
         let place = self.store.as_ref().map(|store| store.place().to_owned()).unwrap_or_default();
         HistoryStatus {
             warning: self.users.have_duplicate().then(|| {
-                format!("another node uses {place} with a copy of this node's data: give one of them another lake.url; until then nothing is deleted there")
+                format!(
+                    "another node uses {place} with a copy of this node's data: give one of them \
+                     another lake.url; until then nothing is deleted there"
+                )
             }),
             place,
             stored: tiering.stored,

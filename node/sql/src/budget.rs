@@ -52,7 +52,8 @@ fn is_operator(word: Keyword) -> bool {
 pub fn check(sql: &str) -> Result<(), Problem> {
     if sql.len() > STATEMENT_BYTES_MAX {
         let detail = format!(
-            "the statement has {} bytes, and may have {STATEMENT_BYTES_MAX}: give long lists as a parameter",
+            "the statement has {} bytes, and may have {STATEMENT_BYTES_MAX}: give long lists as a \
+             parameter",
             sql.len()
         );
         return Err(refused(detail, STATEMENT_BYTES_MAX));
@@ -103,7 +104,8 @@ pub fn check(sql: &str) -> Result<(), Problem> {
         }
         if operators > OPERATORS_MAX {
             let detail = format!(
-                "the statement has more than {OPERATORS_MAX} operators: `x in (…)` says as much as a row of `or`, and lists can be parameters, as in `array_has($names, event)`"
+                "the statement has more than {OPERATORS_MAX} operators: `x in (…)` says as much \
+                 as a row of `or`, and lists can be parameters, as in `array_has($names, event)`"
             );
             return Err(refused(detail, OPERATORS_MAX).at(at(token.span.start)));
         }

@@ -22,12 +22,14 @@ const OWN: [(&str, &str, &str); 7] = [
     (
         "quantile",
         "quantile(value, rank)",
-        "the value at a rank from 0 to 1, within 1 %: quantile(value, 0.95), of rollups and of events",
+        "the value at a rank from 0 to 1, within 1 %: quantile(value, 0.95), of rollups and of \
+         events",
     ),
     (
         "date_trunc",
         "date_trunc(unit, time[, time_zone])",
-        "when the minute, hour, day, week, month or year of a time began, there: date_trunc('day', time, 'Asia/Kathmandu')",
+        "when the minute, hour, day, week, month or year of a time began, there: \
+         date_trunc('day', time, 'Asia/Kathmandu')",
     ),
     (
         "age",

@@ -165,7 +165,8 @@ impl Engine {
         for (name, value) in &asked.settings {
             if name != METRIC_ENGINE || !value.is_boolean() {
                 return plan_err!(
-                    "`settings` has {name}: {value}; there is `{METRIC_ENGINE}`, which is true or false"
+                    "`settings` has {name}: {value}; there is `{METRIC_ENGINE}`, which is true or \
+                     false"
                 );
             }
             config
@@ -225,7 +226,8 @@ impl Engine {
             for (name, value) in &asked.parameters {
                 let value = literal(value).ok_or_else(|| {
                     DataFusionError::Plan(format!(
-                        "the parameter {name} is an object; it can be a text, a number, true or false, or a list of one kind"
+                        "the parameter {name} is an object; it can be a text, a number, true or \
+                         false, or a list of one kind"
                     ))
                 })?;
                 values.insert(name.clone(), ScalarAndMetadata::from(value));
@@ -263,7 +265,8 @@ impl Engine {
                         std::process::exit(EXIT_OVERRUN);
                     });
                     let detail = format!(
-                        "no plan for this statement was found in {} s: take it apart, or use fewer queries inside it",
+                        "no plan for this statement was found in {} s: take it apart, or use \
+                         fewer queries inside it",
                         PLAN_TIME_MAX.as_secs()
                     );
                     Err(Problem::new(ErrorCode::BadParameter, detail)
@@ -348,7 +351,8 @@ async fn rows(
             if asked.is_whole {
                 let detail = match is_full {
                     true => format!(
-                        "the answer has more than {} rows: group by less, filter more, or say how many are enough with `limit`",
+                        "the answer has more than {} rows: group by less, filter more, or say how \
+                         many are enough with `limit`",
                         asked.rows_max
                     ),
                     false => format!(

@@ -104,9 +104,9 @@ fn of_root(error: &DataFusionError, names: &Names) -> Problem {
             )),
             other => bad(lower_first(&other.to_string())),
         },
-        DataFusionError::ResourcesExhausted(_) => bad(
-            "this query needs more memory than it may have (`sql.memory`): ask for less time, or group by less",
-        ),
+        DataFusionError::ResourcesExhausted(_) => bad("this query needs more memory than it may \
+                                                       have (`sql.memory`): ask for less time, \
+                                                       or group by less"),
         DataFusionError::Plan(text) if text.starts_with("table '") => {
             let name = quoted(text).unwrap_or_default();
             missing("table", name.rsplit('.').next().unwrap_or(name), &names.tables)
@@ -132,23 +132,24 @@ fn plain_problem(text: &str) -> Problem {
     }
     if let Some((_, name)) = text.split_once("No value found for placeholder with name ") {
         return bad(format!(
-            "the statement has {name}, and there is no parameter of that name: send it under `parameters`"
+            "the statement has {name}, and there is no parameter of that name: send it under \
+             `parameters`"
         ));
     }
     if let Some((_, rest)) = text.split_once("Column in SELECT must be in GROUP BY") {
         let column = rest.split('"').nth(1).unwrap_or_default();
         let column = column.rsplit('.').next().unwrap_or(column);
         return bad(format!(
-            "{column} stands beside a sum or a count, and is not in `group by`: add it there, or say which one is meant, as in `max({column})`"
+            "{column} stands beside a sum or a count, and is not in `group by`: add it there, or \
+             say which one is meant, as in `max({column})`"
         ));
     }
     if has(&format!("\"{}\": List", IDENTITIES[0])) {
         return bad("people are counted over any rows with `users(users)` and `users(sessions)`");
     }
     if has(&format!("\"{}\": List", VALUES[0])) {
-        return bad(
-            "`value` of rollups is for `quantile(value, 0.95)`; there are `sum`, `min`, `max` and `value_count`, too",
-        );
+        return bad("`value` of rollups is for `quantile(value, 0.95)`; there are `sum`, `min`, \
+                    `max` and `value_count`, too");
     }
     if let Some(zone) = text
         .split_once("Invalid timezone")

@@ -20,14 +20,16 @@ use crate::config::backup::{as_path, check_url};
 
 const EXAMPLES: &str = "\
 Examples:
-  To a directory on the node's machine, or to a bucket, with credentials from the node's environment:
+  To a directory on the node's machine, or to a bucket, with credentials from the node's \
+                        environment:
     tallymesh backup /backups/tallymesh
     tallymesh backup s3://backups/tallymesh
 
   How much would be copied:
     tallymesh backup s3://backups/tallymesh --dry-run
 
-  List the backups, and verify the newest one byte by byte; these commands need credentials of their own:
+  List the backups, and verify the newest one byte by byte; these commands need credentials of \
+                        their own:
     tallymesh backup list s3://backups/tallymesh
     tallymesh backup verify s3://backups/tallymesh
 
@@ -146,7 +148,8 @@ impl WhichArgs {
         if let Some(other) = all.iter().find(|backup| backup.cluster != newest.cluster) {
             let (one, other) = (&newest.cluster, &other.cluster);
             return Err(CliError::Usage(format!(
-                "there are backups of several clusters in {name}, such as {one} and {other}: choose one with --cluster"
+                "there are backups of several clusters in {name}, such as {one} and {other}: \
+                 choose one with --cluster"
             )));
         }
         Ok(newest.clone())
@@ -210,7 +213,8 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     let events = grouped(&backup["events"].to_string());
     if is_dry {
         println!(
-            "A backup would contain {events} events in {}. {} of that would have to be copied to {}.",
+            "A backup would contain {events} events in {}. {} of that would have to be copied to \
+             {}.",
             bytes("bytes"),
             bytes("new_bytes"),
             text("place")
@@ -219,7 +223,8 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     }
     let took_s = backup["took_ms"].as_f64().unwrap_or_default() / 1e3;
     println!(
-        "Backup {} is complete: {events} events in {}, of which {} were new. Node {} wrote it to {} in {took_s:.1} s.",
+        "Backup {} is complete: {events} events in {}, of which {} were new. Node {} wrote it to \
+         {} in {took_s:.1} s.",
         text("id"),
         bytes("bytes"),
         bytes("new_bytes"),
@@ -228,7 +233,8 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     );
     if backup["encrypted"] != true {
         eprintln!(
-            "It is not encrypted. Anybody who can read it has all events, the secrets of tenants and the passwords of alert channels: restrict access to it, or set backup.key_file."
+            "It is not encrypted. Anybody who can read it has all events, the secrets of tenants \
+             and the passwords of alert channels: restrict access to it, or set backup.key_file."
         );
     }
     if let Some(removed) = outcome["removed"].as_u64().filter(|removed| *removed > 0) {

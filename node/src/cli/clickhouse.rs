@@ -21,7 +21,8 @@ Examples:
     tallymesh clickhouse migrate --dry-run
 
   Create the tables as an administrator, so that nodes need only SELECT and INSERT:
-    tallymesh clickhouse migrate --config cluster.toml --set clickhouse.user=admin --set clickhouse.password_file=./admin-password";
+    tallymesh clickhouse migrate --config cluster.toml --set clickhouse.user=admin --set \
+                        clickhouse.password_file=./admin-password";
 
 #[derive(Debug, clap::Args)]
 pub struct ClickHouseArgs {
@@ -118,7 +119,8 @@ async fn take_over(source: SourceArgs) -> Result<(), CliError> {
     let (config, server) = source.load()?;
     match needed(server)?.take_over().await.map_err(failed)? {
         Some(cluster) => print_text(&format!(
-            "The counts of cluster {cluster} replace those in {}: its nodes begin within a minute\n",
+            "The counts of cluster {cluster} replace those in {}: its nodes begin within a \
+             minute\n",
             config.database
         )),
         None => print_text(&format!(

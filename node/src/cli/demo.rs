@@ -26,7 +26,11 @@ pub async fn run(args: DemoArgs) -> Result<(), CliError> {
 
 async fn run_one(args: DemoArgs) -> Result<(), CliError> {
     if args.restart {
-        return Err(CliError::Usage("--restart needs --nodes 2 or more: a single node runs in this process and ends with it".to_owned()));
+        return Err(CliError::Usage(
+            "--restart needs --nodes 2 or more: a single node runs in this process and ends with \
+             it"
+            .to_owned(),
+        ));
     }
     let mut config = config(&args)?;
     // The traffic has a key of its own, so that it goes on when somebody who tries the product

@@ -24,7 +24,8 @@ Examples:
     tallymesh restore /backups/tallymesh
     tallymesh serve
 
-  For a cluster of any size, restore on the first node, with its usual configuration; the others start with empty directories and join it:
+  For a cluster of any size, restore on the first node, with its usual configuration; the others \
+                        start with empty directories and join it:
     tallymesh restore s3://backups/tallymesh --config cluster.toml --node n1
 
   Restore a copy for experiments, next to the running cluster:
@@ -113,24 +114,29 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let took = bar.finish();
     let restored = restored.map_err(CliError::Failed)?;
     println!(
-        "Restored backup {} into {dir} in {:.1} s: {what}. All shards were opened and checked: they contain as many events as the backup.",
+        "Restored backup {} into {dir} in {:.1} s: {what}. All shards were opened and checked: \
+         they contain as many events as the backup.",
         found.id,
         took.as_secs_f64()
     );
     println!("It is a new cluster, {}, and independent of the old one.", restored.cluster_id);
     if restored.is_silent {
         println!(
-            "Alerts are silenced. Once the old cluster is gone, run: tallymesh alerts silence '*' --lift"
+            "Alerts are silenced. Once the old cluster is gone, run: tallymesh alerts silence '*' \
+             --lift"
         );
     }
     if let Some(horizon_ms) = restored.horizon_ms {
         println!(
-            "You can resend the events since the backup, and none is counted twice: event ids are now remembered for {}. Afterwards, reset that with: tallymesh cluster settings dedup.horizon=24h",
+            "You can resend the events since the backup, and none is counted twice: event ids are \
+             now remembered for {}. Afterwards, reset that with: tallymesh cluster settings \
+             dedup.horizon=24h",
             Period::ms(horizon_ms / 1_000 * 1_000)
         );
     }
     println!(
-        "Now start the node as usual, with this data directory. Other nodes join it with empty ones."
+        "Now start the node as usual, with this data directory. Other nodes join it with empty \
+         ones."
     );
     Ok(())
 }

@@ -10,21 +10,25 @@ use crate::config::Sources;
 
 const EXAMPLES: &str = "\
 Examples:
-  One node with all defaults: data in ./tallymesh-data, dashboard at http://127.0.0.1:7070
+  One node with all defaults: data in ./tallymesh-data, dashboard \
+                        at http://127.0.0.1:7070
     tallymesh serve
 
   With a configuration file, and one setting overridden:
     tallymesh serve --config cluster.toml --set retention.minute=30d
 
   Open to other machines, with an admin key, configured by the environment:
-    TALLYMESH_HTTP__ADDR=0.0.0.0:7070 TALLYMESH_AUTH__ADMIN_KEY=$(openssl rand -hex 32) tallymesh serve
+    TALLYMESH_HTTP__ADDR=0.0.0.0:7070 TALLYMESH_AUTH__ADMIN_KEY=$(openssl rand -hex 32) tallymesh \
+                        serve
 
-  One of three nodes that found a cluster (with the same --join on all three, and a different --node, --data-dir, --http and --peer on each):
+  One of three nodes that found a cluster (with the same --join on all three, and a different \
+                        --node, --data-dir, --http and --peer on each):
     tallymesh serve --node n1 --data-dir ./n1 --http 127.0.0.1:7070 --peer 127.0.0.1:7071 \\
       --join 127.0.0.1:7071,127.0.0.1:7072,127.0.0.1:7073 --set peer.cookie_file=./cookie
 
   The same if one DNS name stands for all three, such as that of a Kubernetes service:
-    tallymesh serve --node n1 --peer 10.0.0.1:7071 --join tallymesh-peers:7071 --expect 3 --set peer.cookie_file=./cookie
+    tallymesh serve --node n1 --peer 10.0.0.1:7071 --join tallymesh-peers:7071 --expect 3 --set \
+                        peer.cookie_file=./cookie
 
 On SIGTERM or Ctrl-C, the node finishes running requests and exits with code 0.";
 

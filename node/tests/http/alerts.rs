@@ -105,7 +105,8 @@ async fn send(node: &TestNode, event: &str, minutes_ago: std::ops::Range<i64>, e
         for number in 0..each {
             let (at, id) = (now_ms - ago * MINUTE_MS, format!("{event}-{ago}-{number}"));
             lines += &format!(
-                "{{\"event\":\"{event}\",\"event_id\":\"{id}\",\"timestamp\":{at},\"country_code\":\"DE\"}}\n"
+                "{{\"event\":\"{event}\",\"event_id\":\"{id}\",\"timestamp\":{at},\"country_code\"\
+                 :\"DE\"}}\n"
             );
         }
     }
@@ -518,7 +519,8 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
     // the last hour still have time.
     let line = |event: &str, ago: i64, at_ms: i64| {
         format!(
-            "{{\"event\":\"{event}\",\"event_id\":\"{event}-{ago}\",\"timestamp\":{at_ms},\"user_id\":\"u{ago}\"}}\n"
+            "{{\"event\":\"{event}\",\"event_id\":\"{event}-{ago}\",\"timestamp\":{at_ms},\"\
+             user_id\":\"u{ago}\"}}\n"
         )
     };
     let mut lines = String::new();
@@ -559,7 +561,8 @@ async fn the_cause_is_found_from_before_the_alert_noticed_and_kept_for_all() {
             if number > 0 || ago > 180 {
                 let at = now_ms - ago * MINUTE_MS;
                 lines += &format!(
-                    "{{\"event\":\"signup\",\"event_id\":\"{ago}-{number}\",\"timestamp\":{at},\"properties\":{{\"mail_domain\":\"{domain}\"}}}}\n"
+                    "{{\"event\":\"signup\",\"event_id\":\"{ago}-{number}\",\"timestamp\":{at},\"\
+                     properties\":{{\"mail_domain\":\"{domain}\"}}}}\n"
                 );
             }
         }

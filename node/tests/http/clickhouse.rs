@@ -53,7 +53,8 @@ async fn of_the_node(node: &TestNode) -> Numbers {
 
 async fn of_range(node: &TestNode, range: &str) -> Numbers {
     let query = format!(
-        "/v1/query?metric=*&{range}&step=1d&group_by=event,country_code&agg=events,count,users,sum&limit=10000"
+        "/v1/query?metric=*&{range}&step=1d&group_by=event,country_code&agg=events,count,users,\
+         sum&limit=10000"
     );
     let answer = node.get(&query).await;
     let rows = answer.body["data"].as_array().unwrap_or_else(|| panic!("{answer:?}"));
@@ -74,8 +75,9 @@ async fn of_range(node: &TestNode, range: &str) -> Numbers {
 async fn of_clickhouse(server: &Server, view: &str) -> Option<Numbers> {
     let day = if view.ends_with("daily") { "toString(date)" } else { "toString(toDate(time))" };
     let sql = format!(
-        "SELECT {day} AS day, metric, country_code, sum(events), sum(count), uniqCombined64Merge(13)(users), sum(value_sum) \
-         FROM analytics.{view} WHERE kind = 'event' GROUP BY day, metric, country_code"
+        "SELECT {day} AS day, metric, country_code, sum(events), sum(count), \
+         uniqCombined64Merge(13)(users), sum(value_sum) FROM analytics.{view} WHERE kind = \
+         'event' GROUP BY day, metric, country_code"
     );
     let rows: Vec<(String, String, String, f64, f64, f64, f64)> = server.ask(&sql).await.ok()?;
     Some(
@@ -243,7 +245,8 @@ async fn a_node_may_end_between_any_two_steps_and_what_it_had_sent_may_land_last
     let sql =
         "SELECT events, users FROM analytics.metrics_daily WHERE metric = 'visits' ORDER BY date";
     assert_eq!(server.ask::<(Value, Value)>(sql).await, Ok(counted.collect()));
-    let sql = "SELECT uniqExact(shard) FROM analytics.rollups_1d FINAL WHERE metric = 'visits' GROUP BY time, key";
+    let sql = "SELECT uniqExact(shard) FROM analytics.rollups_1d FINAL WHERE metric = 'visits' \
+               GROUP BY time, key";
     assert!(
         server
             .ask::<(u64,)>(sql)
@@ -334,8 +337,10 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
     };
     node.restart_with(with).await;
     let until = async |sent: i64| {
-        let sql = "SELECT count(), uniqExact(event_id), sum(toUInt64(event_id)), uniqExact(user_id), countIf(event_name = 'buy'), \
-                   min(toUnixTimestamp64Milli(timestamp)), countIf(source = 'web' AND properties = '{}') FROM analytics.product_events";
+        let sql = "SELECT count(), uniqExact(event_id), sum(toUInt64(event_id)), \
+                   uniqExact(user_id), countIf(event_name = 'buy'), \
+                   min(toUnixTimestamp64Milli(timestamp)), countIf(source = 'web' AND properties \
+                   = '{}') FROM analytics.product_events";
         let right = [(sent, sent, sent * (sent - 1) / 2, 97, sent / 5, NEW_YEAR_MS, sent)];
         in_time("the events", async {
             while !server
@@ -477,8 +482,9 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
     for batch in [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 9] {
         post(batch).await;
     }
-    let sql = "SELECT date, event_name, sum(unique_users) AS users, sum(event_count) AS events FROM analytics.dashboard_daily_metrics \
-               WHERE source = 'web' AND date BETWEEN '2026-01-01' AND '2026-12-31' GROUP BY date, event_name ORDER BY date ASC";
+    let sql = "SELECT date, event_name, sum(unique_users) AS users, sum(event_count) AS events \
+               FROM analytics.dashboard_daily_metrics WHERE source = 'web' AND date BETWEEN \
+               '2026-01-01' AND '2026-12-31' GROUP BY date, event_name ORDER BY date ASC";
     let right = [("2026-01-01".to_owned(), "page_view".to_owned(), 200u64, 10_000u64)];
     in_time("the daily table", async {
         while !server.ask::<(String, String, u64, u64)>(sql).await.is_ok_and(|rows| rows == right) {
@@ -496,7 +502,8 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
         ))
         .await
         .expect("a table");
-    let select = "SELECT toDate(time) AS date, name AS event, count() AS count FROM events GROUP BY date, event";
+    let select = "SELECT toDate(time) AS date, name AS event, count() AS count FROM events GROUP \
+                  BY date, event";
     let (code, table, said) = against(&node, &clickhouse, select).await;
     assert!(code == 0 && said.contains("1 of 1 counts agree"), "{code}\n{table}{said}");
     server.run(&format!("INSERT INTO default.events {rows}(10)")).await.expect("inserted");
@@ -545,7 +552,8 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
         while node.audit("from=2026-01-01&to=2026-01-03").await["result"] != "agrees" {}
     })
     .await;
-    let change = "ALTER TABLE analytics.rollups_1d UPDATE value_sum = value_sum + 1 WHERE 1 SETTINGS mutations_sync = 2";
+    let change = "ALTER TABLE analytics.rollups_1d UPDATE value_sum = value_sum + 1 WHERE 1 \
+                  SETTINGS mutations_sync = 2";
     server.run(change).await.expect("it is changed");
     let audit = node.audit("from=2026-01-01&to=2026-01-03").await;
     let [one] = audit["differences"].as_array().expect("a list").as_slice() else {

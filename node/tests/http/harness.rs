@@ -243,7 +243,15 @@ pub async fn check(url: &str) -> (i32, String) {
 }
 
 pub fn lines(range: std::ops::Range<u32>) -> String {
-    range.map(|i| format!("{{\"event\":\"page_view\",\"event_id\":\"e{i}\",\"source\":\"web\",\"user_id\":\"u{}\"}}\n", i % 7)).collect()
+    range
+        .map(|i| {
+            format!(
+                "{{\"event\":\"page_view\",\"event_id\":\"e{i}\",\"source\":\"web\",\"user_id\":\"\
+                 u{}\"}}\n",
+                i % 7
+            )
+        })
+        .collect()
 }
 
 pub fn gzip(bytes: &[u8]) -> Vec<u8> {

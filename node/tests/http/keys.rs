@@ -73,7 +73,9 @@ async fn from_the_first_key_on_nobody_gets_in_without() {
     }
     let health = async |key: Option<&str>| {
         let request = node.request(Method::GET, "/health");
-        answer(if let Some(key) = key { request.bearer_auth(key) } else { request }).await.body["buffered_events"].clone()
+        answer(if let Some(key) = key { request.bearer_auth(key) } else { request }).await.body
+            ["buffered_events"]
+            .clone()
     };
     assert_eq!(
         (health(None).await, health(Some(admin)).await),

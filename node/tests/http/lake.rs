@@ -44,7 +44,8 @@ pub async fn numbers(node: &TestNode) -> Vec<Value> {
         "from=2026-01-03&to=2026-01-04&step=1m",
     ] {
         let path = format!(
-            "/v1/query?metric=page_view&{range}&group_by=country_code&agg=events,users,sum,min,max,last,p95&limit=10000"
+            "/v1/query?metric=page_view&{range}&group_by=country_code&agg=events,users,sum,min,\
+             max,last,p95&limit=10000"
         );
         let answer = node.get(&path).await;
         assert!(answer.is_ok(), "{answer:?}");

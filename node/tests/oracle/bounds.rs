@@ -85,7 +85,8 @@ async fn the_truth_lies_within_the_stated_error() {
         let start = NOW - HOUR + from * MINUTE;
         let got = node
             .get(&format!(
-                "/v1/query?metric=view&agg=count,users,sessions,p50,p99&from={start}&to={}&filter=country:{}",
+                "/v1/query?metric=view&agg=count,users,sessions,p50,p99&from={start}&to={}&\
+                 filter=country:{}",
                 start + length * MINUTE,
                 names.join("%7C")
             ))

@@ -25,8 +25,9 @@ async fn answers_of_a_whole_node_equal_a_plain_count() {
         let mut world = World::new(seed).await;
         if let Err(wrong) = world.live(TURNS).await {
             panic!(
-                "seed {seed}, question {}: {wrong}\n\nagain: TALLYMESH_ORACLE_SEED={seed} TALLYMESH_ORACLE_WORLDS=1 \
-                 cargo test -p tallymesh-node --test it answers_of_a_whole_node",
+                "seed {seed}, question {}: {wrong}\n\nagain: TALLYMESH_ORACLE_SEED={seed} \
+                 TALLYMESH_ORACLE_WORLDS=1 cargo test -p tallymesh-node --test it \
+                 answers_of_a_whole_node",
                 world.asked
             );
         }
@@ -36,7 +37,8 @@ async fn answers_of_a_whole_node_equal_a_plain_count() {
         println!("seed {seed}: {} questions", world.asked);
     }
     println!(
-        "{asked} questions to {lived} nodes ({snapshots} started from snapshots, {blocks} had sealed windows), all answered as a plain count would"
+        "{asked} questions to {lived} nodes ({snapshots} started from snapshots, {blocks} had \
+         sealed windows), all answered as a plain count would"
     );
     assert!(worlds.is_some() || (snapshots > 0 && blocks > 0), "nothing but open rows was read");
 }

@@ -79,7 +79,8 @@ async fn a_shard_that_does_not_answer_fails_the_query_or_is_flagged_and_is_never
     assert_eq!(unknown.body["data"], json!([]), "{unknown:?}");
     let filled = node
         .get(&format!(
-            "/v1/query?metric=view&range=5m&step=1m&fill=zero&filter=source:{missing}&partial=allow"
+            "/v1/query?metric=view&range=5m&step=1m&fill=zero&filter=source:{missing}&\
+             partial=allow"
         ))
         .await;
     let values: Vec<&Value> = filled.body["data"]

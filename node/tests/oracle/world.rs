@@ -271,7 +271,8 @@ impl World {
             right != told.iter().find(|t| t.0 == *i).map(|t| t.1.as_str())
         });
         Err(format!(
-            "an ack of {} events: {} with (count, duplicates, generated) {counts:?}, should be {status} with {right:?}; refused {told:?}, should be {refused:?}\n{}",
+            "an ack of {} events: {} with (count, duplicates, generated) {counts:?}, should be \
+             {status} with {right:?}; refused {told:?}, should be {refused:?}\n{}",
             batch.len(),
             got.status,
             odd.map(|i| batch[i].json.clone()).unwrap_or_default()

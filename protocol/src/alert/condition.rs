@@ -162,14 +162,11 @@ impl Condition {
                 };
                 let by = by.ends_with('%').then(|| number(by)).flatten().filter(|by| *by > 0.0);
                 let by = by.ok_or_else(|| {
-                    format!(
-                        "`{text}`: a change is compared with a percentage, such \
-                     as 20%"
-                    )
+                    format!("`{text}`: a change is compared with a percentage, such as 20%")
                 })?;
                 if way == Way::Dropped && by >= 1.0 {
                     return Err("a number cannot drop by more than 100 %; use `absent` to notice \
-                     that there are no events"
+                                that there are no events"
                         .to_owned());
                 }
                 let against = match *against {

@@ -109,18 +109,16 @@ impl Rule {
         let names = || Fact::ALL.into_iter().map(Fact::as_str);
         let asked = [&self.query.metric, &self.query.formula, &self.query.promql, &self.when];
         if asked.into_iter().any(|text| !text.is_empty()) {
-            return Err(bad(
-                "a rule observes either the cluster or events: leave out `fleet`, or \
-             `query` and `when`"
-                    .to_owned(),
-            ));
+            return Err(bad("a rule observes either the cluster or events: leave out `fleet`, \
+                            or `query` and `when`"
+                .to_owned()));
         }
         let spaced = self.fleet.replace('<', " < ").replace('>', " > ");
         let words: Vec<&str> = spaced.split_whitespace().collect();
         let [name, sign @ ("<" | ">"), limit] = words.as_slice() else {
             return Err(bad(format!(
-                "`{}` is not a condition; write for example `disk_free < 10%`, `certificate < 14d` \
-                 or `nodes_down > 0`",
+                "`{}` is not a condition; write for example `disk_free < 10%`, `certificate < \
+                 14d` or `nodes_down > 0`",
                 self.fleet
             )));
         };

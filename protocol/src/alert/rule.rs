@@ -186,8 +186,8 @@ impl Rule {
         if per.is_some() && !matches!(condition, Condition::Compare { .. }) {
             return Err(bad(
                 "per",
-                "a share is compared with a number, such as `> 2%`: leave out `per`, or write such \
-                 a condition",
+                "a share is compared with a number, such as `> 2%`: leave out `per`, or write \
+                 such a condition",
             ));
         }
         let is_percentage =
@@ -201,7 +201,8 @@ impl Rule {
         if query.formula.is_some()
             && matches!(condition, Condition::Absent | Condition::Unusual { .. })
         {
-            let detail = "that is about the events of one metric; a formula is compared, as in `< 2`, `> 5%` or `dropped > 20% day`";
+            let detail = "that is about the events of one metric; a formula is compared, as in `< \
+                          2`, `> 5%` or `dropped > 20% day`";
             return Err(bad("when", detail));
         }
         if expression.is_some() && self.min_events > 0 {

@@ -108,13 +108,7 @@ impl Weekly {
         }
         for (name, text) in [("from", &self.from), ("to", &self.to)] {
             time(text).ok_or_else(|| {
-                bad(
-                    name,
-                    format!(
-                        "`{text}` is not a time of day; write for example \
-                 22:00"
-                    ),
-                )
+                bad(name, format!("`{text}` is not a time of day; write for example 22:00"))
             })?;
         }
         Zone::parse(&self.tz).map(drop)

@@ -150,8 +150,8 @@ impl Watched {
                 .any(|query| query.metric.contains(" / "))
             {
                 let detail = "`metric` is the name of one metric: for a share use `per`, as in \
-                 `metric = \"error_occurred\", per = \"page_view\"`, and for other combinations \
-                 `formula`";
+                              `metric = \"error_occurred\", per = \"page_view\"`, and for other \
+                              combinations `formula`";
                 return Err(bad("metric", detail));
             }
             return Ok(Asked { query, per, expression: None, followed: None });
@@ -218,7 +218,7 @@ impl Watched {
         }
         if !matches!(condition, Condition::Compare { .. } | Condition::Given) {
             let detail = "the value of an expression is compared with a number, such as `> 5`; \
-             without `when`, every series that it returns is an incident";
+                          without `when`, every series that it returns is an incident";
             return Err(bad("when", detail));
         }
         // This query is not sent.

@@ -149,7 +149,8 @@ impl Narrowing {
                 return bad(
                     field,
                     format!(
-                        "`{field}` has an entry of {} bytes; 1 to {DIMENSION_BYTES_MAX} are allowed",
+                        "`{field}` has an entry of {} bytes; 1 to {DIMENSION_BYTES_MAX} are \
+                         allowed",
                         odd.len()
                     ),
                 );
@@ -171,7 +172,7 @@ impl Narrowing {
                         "filter",
                         format!(
                             "`{text}`: a key can only be restricted to whole values, such as \
-                         `dimension:a|b`"
+                             `dimension:a|b`"
                         ),
                     );
                 }

@@ -65,7 +65,8 @@ pub enum BatchError {
     #[error("not an event batch")]
     Magic,
     #[error(
-        "batch version {0} is not supported (this build reads {BATCH_VERSION} and {BATCH_VERSION_RAW})"
+        "batch version {0} is not supported (this build reads {BATCH_VERSION} and \
+         {BATCH_VERSION_RAW})"
     )]
     Version(u32),
     #[error("batch bytes are not aligned to {BATCH_ALIGN}")]

@@ -289,7 +289,8 @@ impl Items {
         };
         let what = match raw {
             "{" | "[" => Some(
-                "an event has to be on one line here: send it as it is with `Content-Type: application/json`",
+                "an event has to be on one line here: send it as it is with `Content-Type: \
+                 application/json`",
             ),
             _ if rejection.detail.ends_with("trailing characters") && raw.contains("}{") => {
                 Some(ON_ONE_LINE)

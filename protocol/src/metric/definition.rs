@@ -230,7 +230,8 @@ impl DefinitionSet {
             };
             if name_is_bad(&definition.name) {
                 return Err(fail(format!(
-                    "the name must be 1-{EVENT_NAME_BYTES_MAX} bytes without control characters, and not `*`"
+                    "the name must be 1-{EVENT_NAME_BYTES_MAX} bytes without control characters, \
+                     and not `*`"
                 )));
             }
             if set.definitions.len() >= DEFINITIONS_MAX && set.definitions.len() < set.own {

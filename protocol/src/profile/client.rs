@@ -189,7 +189,8 @@ impl<'a> Sent<'a> {
             || name.chars().any(char::is_control)
         {
             return Err(format!(
-                "`{shown}` was left out: a name has 1-{PROFILE_NAME_BYTES_MAX} bytes and no control characters"
+                "`{shown}` was left out: a name has 1-{PROFILE_NAME_BYTES_MAX} bytes and no \
+                 control characters"
             ));
         }
         let value = match json {

@@ -439,7 +439,7 @@ impl PreparedEvents {
         let next = if is_full { events.last().map(|(place, _)| *place) } else { rest };
         if events.is_empty() && next.is_some_and(|next| next >= self.asked.before) {
             let detail = "events did not arrive in order of time, and too many would have to be \
-             read to find the newest: use a shorter range, or name a metric";
+                          read to find the newest: use a shorter range, or name a metric";
             return Err(Problem::new(ErrorCode::BadRange, detail)
                 .field("range")
                 .limit(SCAN_BYTES_MAX));

@@ -163,8 +163,8 @@ pub fn plan_windows(
         let (from_ms, to_ms) = (border.0, borders.get(at + 1).map_or(border.0, |next| next.0));
         if !kept.is_border(from_ms) {
             let detail = format!(
-                "{} is inside a window of {}, and finer ones are not stored that long: use a later \
-                 time, or whole hours or days",
+                "{} is inside a window of {}, and finer ones are not stored that long: use a \
+                 later time, or whole hours or days",
                 rfc3339(from_ms),
                 kept.finest_at(from_ms).as_str()
             );

@@ -622,8 +622,7 @@ pub fn unknown_metric<'a>(
         )
     } else {
         format!(
-            "no event named `{metric}` has been counted, and no metric is defined with this \
-         name"
+            "no event named `{metric}` has been counted, and no metric is defined with this name"
         )
     };
     Problem::new(ErrorCode::UnknownMetric, detail)

@@ -76,10 +76,7 @@ impl WriteToken {
     /// 422 for anything that [`Self::encode`] did not create.
     pub fn decode(text: &str) -> Result<Self, Problem> {
         read(text).ok_or_else(|| {
-            bad_token(
-                "the token is not valid: send it as the ack had it, or \
-         leave it out",
-            )
+            bad_token("the token is not valid: send it as the ack had it, or leave it out")
         })
     }
 }

@@ -50,7 +50,8 @@ pub enum WireError {
     #[error("neither a query nor answers between nodes")]
     Magic,
     #[error(
-        "version {0} of queries between nodes is not supported (this build reads {VERSION} to {VERSION_LIKE})"
+        "version {0} of queries between nodes is not supported (this build reads {VERSION} to \
+         {VERSION_LIKE})"
     )]
     Version(u16),
     #[error("a query or answers between nodes are damaged: {0}")]

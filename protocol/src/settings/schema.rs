@@ -154,7 +154,10 @@ mod one_or_many {
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Type>, D::Error> {
         let types = OneOrMany::deserialize(deserializer).map_err(|_| {
-            serde::de::Error::custom("`type` is one of string, number, integer, boolean, array, object, null, or a list of them")
+            serde::de::Error::custom(
+                "`type` is one of string, number, integer, boolean, array, object, null, or a \
+                 list of them",
+            )
         })?;
         Ok(match types {
             OneOrMany::One(one) => vec![one],

@@ -73,7 +73,8 @@ impl Stretch {
         let shards: Vec<String> = shards.iter().map(ShardId::to_string).collect();
         let (from, to) = (self.from_ms / 1_000, self.to_ms / 1_000);
         format!(
-            "shard IN ({}) AND time >= toDateTime({from}, 'UTC') AND time < toDateTime({to}, 'UTC')",
+            "shard IN ({}) AND time >= toDateTime({from}, 'UTC') AND time < toDateTime({to}, \
+             'UTC')",
             shards.join(", ")
         )
     }
@@ -82,7 +83,8 @@ impl Stretch {
 /// The end of a query that reads many rows, with its time limit.
 pub(crate) fn settings() -> String {
     format!(
-        "SETTINGS do_not_merge_across_partitions_select_final = 1, max_execution_time = {ASK_SECONDS_MAX}"
+        "SETTINGS do_not_merge_across_partitions_select_final = 1, max_execution_time = \
+         {ASK_SECONDS_MAX}"
     )
 }
 
@@ -98,7 +100,8 @@ pub async fn sums(
 ) -> Result<BTreeMap<(ShardId, i64), Sums>, Failure> {
     let start = if by == Grain::Day { "toStartOfDay(time)" } else { "toStartOfHour(time)" };
     let sql = format!(
-        "SELECT shard, toUnixTimestamp({start}) AS start, count(), sum(events), sum(key * events) FROM {} FINAL WHERE {} GROUP BY shard, start {}",
+        "SELECT shard, toUnixTimestamp({start}) AS start, count(), sum(events), sum(key * events) \
+         FROM {} FINAL WHERE {} GROUP BY shard, start {}",
         server.place().read_from(stretch.grain),
         stretch.filter(shards),
         settings()
@@ -125,7 +128,8 @@ pub async fn metrics(
     shards: &[ShardId],
 ) -> Result<BTreeMap<ShardId, BTreeMap<MetricName, Sums>>, Failure> {
     let sql = format!(
-        "SELECT shard, toInt8(kind), tenant, metric, count(), sum(events), sum(key * events) FROM {} FINAL WHERE {} GROUP BY shard, kind, tenant, metric {}",
+        "SELECT shard, toInt8(kind), tenant, metric, count(), sum(events), sum(key * events) FROM \
+         {} FINAL WHERE {} GROUP BY shard, kind, tenant, metric {}",
         server.place().read_from(stretch.grain),
         stretch.filter(shards),
         settings()
@@ -154,8 +158,8 @@ pub async fn months(server: &Server) -> Result<BTreeMap<(Grain, i64), u64>, Fail
     );
     let tables: Vec<String> = ROLLUPS.iter().map(|table| format!("'{table}'")).collect();
     let sql = format!(
-        "SELECT table, partition_id, groupBitXor(cityHash64(name, rows, hash_of_all_files)) FROM {parts} \
-         WHERE active AND database = '{}' AND table IN ({}) GROUP BY table, partition_id",
+        "SELECT table, partition_id, groupBitXor(cityHash64(name, rows, hash_of_all_files)) FROM \
+         {parts} WHERE active AND database = '{}' AND table IN ({}) GROUP BY table, partition_id",
         place.database,
         tables.join(", ")
     );
@@ -193,7 +197,8 @@ pub async fn written_before(
     };
     let of_metric = metric.map(of).unwrap_or_default();
     let sql = format!(
-        "SELECT toUnixTimestamp(time), key FROM {} FINAL WHERE {}{of_metric} AND version < {version} {}",
+        "SELECT toUnixTimestamp(time), key FROM {} FINAL WHERE {}{of_metric} AND version < \
+         {version} {}",
         server.place().read_from(stretch.grain),
         stretch.filter(&[shard]),
         settings()
@@ -219,8 +224,9 @@ pub async fn withdraw(
         let windows: Vec<String> =
             windows.iter().map(|(time_ms, key)| format!("({}, {key})", time_ms / 1_000)).collect();
         let sql = format!(
-            "INSERT INTO {table} ({COLUMNS}) SELECT * REPLACE({version} AS version, 1 AS gone) FROM \
-             (SELECT {COLUMNS} FROM {table} FINAL WHERE {} AND (toUnixTimestamp(time), key) IN ({}))",
+            "INSERT INTO {table} ({COLUMNS}) SELECT * REPLACE({version} AS version, 1 AS gone) \
+             FROM (SELECT {COLUMNS} FROM {table} FINAL WHERE {} AND (toUnixTimestamp(time), key) \
+             IN ({}))",
             stretch.filter(&[shard]),
             windows.join(", ")
         );
@@ -254,9 +260,10 @@ pub async fn events(
 ) -> Result<EventsByDay, Failure> {
     let (from, to, tenant) = (from_ms / 1_000, to_ms / 1_000, quoted(tenant));
     let sql = format!(
-        "SELECT toUnixTimestamp(toStartOfDay(time)) AS day, toInt8(kind), metric, sum(events) FROM {} FINAL \
-         WHERE tenant = '{tenant}' AND time >= toDateTime({from}, 'UTC') AND time < toDateTime({to}, 'UTC') GROUP BY day, kind, metric \
-         SETTINGS do_not_merge_across_partitions_select_final = 1",
+        "SELECT toUnixTimestamp(toStartOfDay(time)) AS day, toInt8(kind), metric, sum(events) \
+         FROM {} FINAL WHERE tenant = '{tenant}' AND time >= toDateTime({from}, 'UTC') AND time < \
+         toDateTime({to}, 'UTC') GROUP BY day, kind, metric SETTINGS \
+         do_not_merge_across_partitions_select_final = 1",
         server.place().read_from(grain)
     );
     let rows: Vec<(i64, u8, String, u64)> = server.ask(&sql).await?;

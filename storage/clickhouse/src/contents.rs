@@ -91,7 +91,8 @@ pub async fn by_day(
     shards: &[ShardId],
 ) -> Result<BTreeMap<(ShardId, i64), Held>, Failure> {
     let sql = format!(
-        "SELECT shard, toUnixTimestamp(toStartOfDay(time)) AS start, sum(value_sum), sum(finalizeAggregation(users)) FROM {} FINAL WHERE {} GROUP BY shard, start {}",
+        "SELECT shard, toUnixTimestamp(toStartOfDay(time)) AS start, sum(value_sum), \
+         sum(finalizeAggregation(users)) FROM {} FINAL WHERE {} GROUP BY shard, start {}",
         server.place().read_from(stretch.grain),
         stretch.filter(shards),
         settings()
@@ -115,7 +116,8 @@ pub async fn windows(
     shard: ShardId,
 ) -> Result<HashMap<(i64, u64), Window>, Failure> {
     let sql = format!(
-        "SELECT toUnixTimestamp(time), key, events, value_sum, finalizeAggregation(users) FROM {} FINAL WHERE {} {}",
+        "SELECT toUnixTimestamp(time), key, events, value_sum, finalizeAggregation(users) FROM {} \
+         FINAL WHERE {} {}",
         server.place().read_from(stretch.grain),
         stretch.filter(&[shard]),
         settings()

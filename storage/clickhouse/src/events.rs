@@ -10,8 +10,10 @@ use crate::rows::{put_nullable, put_text};
 
 pub const EVENTS: &str = "events";
 /// The columns, in the order in which they are written.
-pub(crate) const EVENT_COLUMNS: &str = "tenant, event, time, received, event_id, user_id, anonymous_id, session_id, source, device_type, country_code, value, weight, \
-                                        schema_version, properties, properties_omitted, shard, number, version";
+pub(crate) const EVENT_COLUMNS: &str = "tenant, event, time, received, event_id, user_id, \
+                                        anonymous_id, session_id, source, device_type, \
+                                        country_code, value, weight, schema_version, properties, \
+                                        properties_omitted, shard, number, version";
 /// The range of ClickHouse's `DateTime64`, UTC milliseconds: 1900 to 2299.
 const TIMES_MS: RangeInclusive<i64> = -2_208_988_800_000..=10_413_791_999_999;
 

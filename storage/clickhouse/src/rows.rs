@@ -7,8 +7,9 @@ use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, KeyView, encode_key};
 use crate::states::{put_distinct, put_quantiles, put_varint};
 
 /// The columns, in the order in which they are written.
-pub const COLUMNS: &str = "tenant, metric, kind, time, key, shard, source, device_type, country_code, dims, events, count, value_count, value_sum, value_min, value_max, users, \
-                           sessions, value, version, gone";
+pub const COLUMNS: &str = "tenant, metric, kind, time, key, shard, source, device_type, \
+                           country_code, dims, events, count, value_count, value_sum, value_min, \
+                           value_max, users, sessions, value, version, gone";
 
 /// Number of bits of a version that are the log index. The epoch is above them.
 const INDEX_BITS: u32 = 40;

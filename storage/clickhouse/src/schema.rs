@@ -143,8 +143,8 @@ fn on_cluster(statement: &str, database: &str, cluster: &str) -> Vec<String> {
         .find(|table| name.ends_with(&format!("TABLE IF NOT EXISTS {database}.{table}")));
     statements.extend(written.map(|table| {
         format!(
-            "CREATE TABLE IF NOT EXISTS {database}.{table}{ALL_SHARDS} ON CLUSTER '{cluster}' AS {database}.{table}\n\
-             ENGINE = Distributed('{cluster}', '{database}', '{table}')"
+            "CREATE TABLE IF NOT EXISTS {database}.{table}{ALL_SHARDS} ON CLUSTER '{cluster}' AS \
+             {database}.{table}\nENGINE = Distributed('{cluster}', '{database}', '{table}')"
         )
     }));
     statements
@@ -215,13 +215,14 @@ mod tests {
                 .find(|s| s.starts_with(start))
                 .unwrap_or_else(|| panic!("{start}: {statements:#?}"))
         };
-        assert!(
-            find("CREATE TABLE IF NOT EXISTS counts.rollups_1h ON")
-                .contains("ENGINE = ReplicatedReplacingMergeTree('/clickhouse/tables/{uuid}/{shard}', '{replica}', version, gone)")
-        );
+        assert!(find("CREATE TABLE IF NOT EXISTS counts.rollups_1h ON").contains(
+            "ENGINE = ReplicatedReplacingMergeTree('/clickhouse/tables/{uuid}/{shard}', \
+             '{replica}', version, gone)"
+        ));
         assert_eq!(
             find("CREATE TABLE IF NOT EXISTS counts.rollups_1d_all"),
-            "CREATE TABLE IF NOT EXISTS counts.rollups_1d_all ON CLUSTER 'main' AS counts.rollups_1d\nENGINE = Distributed('main', 'counts', 'rollups_1d')"
+            "CREATE TABLE IF NOT EXISTS counts.rollups_1d_all ON CLUSTER 'main' AS \
+             counts.rollups_1d\nENGINE = Distributed('main', 'counts', 'rollups_1d')"
         );
         assert!(
             find("CREATE OR REPLACE VIEW counts.metrics_daily")

@@ -80,7 +80,8 @@ impl TestServer {
         );
         // The server runs as long as the last query does.
         let script = "SYSTEM START LISTEN HTTP; SELECT sleepEachRow(1) FROM numbers(100000000) \
-                      SETTINGS max_block_size = 1, function_sleep_max_microseconds_per_block = 0 FORMAT Null";
+                      SETTINGS max_block_size = 1, function_sleep_max_microseconds_per_block = 0 \
+                      FORMAT Null";
         let mut command = Command::new(&program);
         command.arg("--path").arg(&self.dir).args([
             "--listen_host",

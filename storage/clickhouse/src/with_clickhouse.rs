@@ -96,17 +96,27 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
     );
     clickhouse.restart().await;
 
-    let by_country: Vec<(String, u64, u64, u64)> =
-        server.ask("SELECT country_code, events, users, sessions FROM analytics.breakdown_daily ORDER BY 1").await.expect("an answer");
+    let by_country: Vec<(String, u64, u64, u64)> = server
+        .ask(
+            "SELECT country_code, events, users, sessions FROM analytics.breakdown_daily ORDER BY \
+             1",
+        )
+        .await
+        .expect("an answer");
     assert_eq!(by_country, [("GB".to_owned(), 220, 200, 100), ("US".to_owned(), 100, 100, 50)]);
     let (date, users, unique, count): (String, u64, u64, f64) = one(
         &server,
-        "SELECT date, users, (SELECT unique_users FROM analytics.dashboard_daily_metrics), count FROM analytics.metrics_daily",
+        "SELECT date, users, (SELECT unique_users FROM analytics.dashboard_daily_metrics), count \
+         FROM analytics.metrics_daily",
     )
     .await;
     assert_eq!((date.as_str(), users, unique, count), ("2026-01-01", 200, 200, 320.0));
-    let (sum, average, least, most): (f64, f64, f64, f64) =
-        one(&server, "SELECT value_sum, value_avg, value_min, value_max FROM analytics.metrics_hourly WHERE metric = 'page_view'").await;
+    let (sum, average, least, most): (f64, f64, f64, f64) = one(
+        &server,
+        "SELECT value_sum, value_avg, value_min, value_max FROM analytics.metrics_hourly WHERE \
+         metric = 'page_view'",
+    )
+    .await;
     let values: Vec<u64> = (0..120).chain(50..150).chain(100..200).collect();
     let right = values.iter().sum::<u64>() as f64;
     assert_eq!((sum, average, least, most), (right, right / 320.0, 0.0, 199.0));
@@ -201,7 +211,8 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
 /// An administrator, and a user for nodes that can only read and write.
 const USERS: &str = "<clickhouse><profiles><default/></profiles><quotas><default/></quotas><users>
   <default><password/><networks><ip>::/0</ip></networks></default>
-  <node><password/><networks><ip>::/0</ip></networks><grants><query>GRANT SELECT, INSERT ON analytics.*</query></grants></node>
+  <node><password/><networks><ip>::/0</ip></networks><grants><query>GRANT SELECT, INSERT ON \
+                     analytics.*</query></grants></node>
 </users></clickhouse>";
 
 #[tokio::test]
@@ -230,12 +241,18 @@ async fn old_databases_are_migrated_and_views_are_optional() {
             .await
             .expect("it is noted");
     }
-    let states = "SELECT countIf(table LIKE 'breakdown%'), countIf(table LIKE 'states%') FROM system.columns \
-                  WHERE database = 'analytics' AND type LIKE 'AggregateFunction%'";
+    let states = "SELECT countIf(table LIKE 'breakdown%'), countIf(table LIKE 'states%') FROM \
+                  system.columns WHERE database = 'analytics' AND type LIKE 'AggregateFunction%'";
     assert_eq!(one::<(u8, u8)>(&admin, states).await, (6, 0), "many tools cannot open such a view");
     // Some installations already have a table with this name, from a common recipe.
     admin.run("DROP VIEW analytics.dashboard_daily_metrics").await.expect("it is dropped");
-    admin.run("CREATE TABLE analytics.dashboard_daily_metrics ENGINE = Log AS SELECT 7 AS event_count").await.expect("a table");
+    admin
+        .run(
+            "CREATE TABLE analytics.dashboard_daily_metrics ENGINE = Log AS SELECT 7 AS \
+             event_count",
+        )
+        .await
+        .expect("a table");
     let refused =
         node.migrate_to_write().await.expect("it can write").expect("it may not make views");
     assert!(refused.text.contains("0004_states.sql"), "{refused}");
@@ -323,8 +340,9 @@ async fn events_inserted_after_their_deletion_are_found_and_deleted_again() {
     let server = Server::new(&clickhouse.target("analytics"));
     server.migrate().await.expect("the schema");
     // Like from a leader that does not know yet that it was deposed.
-    let late = "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, properties_omitted, shard, number, version) \
-                SELECT 'default', 'buy', now64(3), now64(3), 1, '{}', 0, 2, number, number FROM numbers(10)";
+    let late = "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, \
+                properties_omitted, shard, number, version) SELECT 'default', 'buy', now64(3), \
+                now64(3), 1, '{}', 0, 2, number, number FROM numbers(10)";
     let gone = [(0, 3), (7, 8)];
     for _ in 0..2 {
         server.run(late).await.expect("they are written");
@@ -366,7 +384,8 @@ async fn clickhouse_merges_our_states_like_its_own() {
         rows.with(&key("whole", &[None; 3]), total as u16, DAY, 1, &events(0, total))
             .write(&server)
             .await;
-        let states = "hex(uniqCombined64MergeState(13)(users)), uniqCombined64Merge(13)(users) FROM states.rollups_1h FINAL";
+        let states = "hex(uniqCombined64MergeState(13)(users)), uniqCombined64Merge(13)(users) \
+                      FROM states.rollups_1h FINAL";
         let (merged, users): (String, f64) =
             one(&server, &format!("SELECT {states} WHERE metric = '{metric}'")).await;
         let (whole, _): (String, f64) = one(

@@ -34,7 +34,8 @@ pub(crate) const MESSAGE: &str = "message rollups {
     optional binary source (STRING) = 1000;
     optional binary device_type (STRING) = 1001;
     optional binary country_code (STRING) = 1002;
-    optional group dimensions (MAP) = 32 { repeated group key_value { required binary key (STRING) = 33; optional binary value (STRING) = 34; } }
+    optional group dimensions (MAP) = 32 { repeated group key_value { required binary key (STRING) \
+                                  = 33; optional binary value (STRING) = 34; } }
     required int64 events = 4;
     optional double count = 11;
     optional int64 value_count = 5;
@@ -48,11 +49,14 @@ pub(crate) const MESSAGE: &str = "message rollups {
     optional group users (LIST) = 12 { repeated group list { required int32 element = 13; } }
     optional group sessions (LIST) = 14 { repeated group list { required int32 element = 15; } }
     optional group users_hll (LIST) = 16 { repeated group list { required int32 element = 17; } }
-    optional group sessions_hll (LIST) = 18 { repeated group list { required int32 element = 19; } }
+    optional group sessions_hll (LIST) = 18 { repeated group list { required int32 element = 19; } \
+                                  }
     optional group bins (LIST) = 20 { repeated group list { required int32 element = 21; } }
     optional group bin_counts (LIST) = 22 { repeated group list { required int64 element = 23; } }
-    optional group weighted_bins (LIST) = 26 { repeated group list { required int32 element = 27; } }
-    optional group bin_weights (LIST) = 28 { repeated group list { required double element = 29; } }
+    optional group weighted_bins (LIST) = 26 { repeated group list { required int32 element = 27; \
+                                  } }
+    optional group bin_weights (LIST) = 28 { repeated group list { required double element = 29; } \
+                                  }
     required int32 shard = 24;
     required int32 key = 30;
 }";

@@ -62,8 +62,8 @@ pub enum LakeError {
     Store { place: String, source: object_store::Error },
     #[error(
         "{place} refuses requests of this node ({code}): its keys are wrong or have expired, or \
-         may not read, write, list and delete there. They come from the environment in which \
-         the node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role"
+         may not read, write, list and delete there. They come from the environment in which the \
+         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role"
     )]
     Denied { place: String, code: &'static str },
     #[error("{place} did not answer within {} s", CALL_TIMEOUT.as_secs())]
@@ -71,7 +71,8 @@ pub enum LakeError {
     #[error("{name} in {place} is damaged: it has a different checksum than the log says")]
     Damaged { place: String, name: String },
     #[error(
-        "{name} was archived: bring it back with `aws s3api restore-object --bucket {bucket} --key {key} --restore-request Days=7`"
+        "{name} was archived: bring it back with `aws s3api restore-object --bucket {bucket} \
+         --key {key} --restore-request Days=7`"
     )]
     Archived { name: String, bucket: String, key: String },
     #[error("the history directory {path}: {source}")]

@@ -48,7 +48,8 @@ fn request(port: u16, line: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     write!(
         stream,
-        "{line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+        "{line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: 0\r\nConnection: \
+         close\r\n\r\n"
     )?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -147,7 +148,8 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
         .expect_err("it is in an archive")
         .to_string();
     let command = format!(
-        "aws s3api restore-object --bucket bucket --key some/prefix/cluster/{} --restore-request Days=7",
+        "aws s3api restore-object --bucket bucket --key some/prefix/cluster/{} --restore-request \
+         Days=7",
         file.name
     );
     assert!(archived.contains(&command), "{archived}");

@@ -117,7 +117,8 @@ impl ArrivingFile {
             let _ = self.files.disk.remove(&self.path);
             let FileRef { bytes, crc32: wanted, .. } = self.file;
             let detail = format!(
-                "arrived with {} bytes and checksum {crc32:08x}, the snapshot says {bytes} and {wanted:08x}",
+                "arrived with {} bytes and checksum {crc32:08x}, the snapshot says {bytes} and \
+                 {wanted:08x}",
                 self.bytes
             );
             return Err(StorageError::damaged(self.path, 0, detail));

@@ -38,15 +38,16 @@ use recount::Recount;
 const ATTEMPTS_MAX: usize = 5;
 
 const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next snapshot, which was \
- requested, makes this part of the log unnecessary. Check the disk, and repeat the audit in a \
- minute.";
+                          requested, makes this part of the log unnecessary. Check the disk, and \
+                          repeat the audit in a minute.";
 const FILES_ADVICE: &str = "Answers are correct, but this copy cannot be loaded when the node \
- restarts. Check the disk. In a cluster, start the node with an empty data directory: it gets \
- its copies from the others. On a single node, restore the file from a backup: a file of this \
- name never changes.";
-const HISTORY_ADVICE: &str = "In a cluster this copy is rebuilt from the others automatically, and \
- they answer meanwhile. Check the disk. On a single node, queries that need this file fail, and \
- all others are answered: restore the file from a backup; a file of this name never changes.";
+                            restarts. Check the disk. In a cluster, start the node with an empty \
+                            data directory: it gets its copies from the others. On a single node, \
+                            restore the file from a backup: a file of this name never changes.";
+const HISTORY_ADVICE: &str = "In a cluster this copy is rebuilt from the others automatically, \
+                              and they answer meanwhile. Check the disk. On a single node, \
+                              queries that need this file fail, and all others are answered: \
+                              restore the file from a backup; a file of this name never changes.";
 
 /// A metric, named as in the keys of the shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -109,7 +109,8 @@ impl Cluster {
         if metadata && let Some(better) = ahead(META).first() {
             let better = self.name_of(*better);
             return Err(AdminError(format!(
-                "node {better} has newer cluster metadata than this one: run the recovery on {better}"
+                "node {better} has newer cluster metadata than this one: run the recovery on \
+                 {better}"
             )));
         }
         // The local replica may believe that it still leads.
@@ -146,7 +147,8 @@ impl Cluster {
         });
         let recovery = Recovery { lost, metadata, shards: shards.collect() };
         if !metadata && recovery.shards.is_empty() {
-            let why = "there is nothing to recover: every shard has a majority of its copies. Remove a node that is lost for good with `tallymesh cluster remove NODE`";
+            let why = "there is nothing to recover: every shard has a majority of its copies. \
+                       Remove a node that is lost for good with `tallymesh cluster remove NODE`";
             return Err(AdminError(why.to_owned()));
         }
         Ok(recovery)

@@ -34,7 +34,8 @@ pub fn decide(members: &[KnownMember], joining: NodeId, name: &str) -> JoinDecis
     }
     match members.iter().find(|member| member.name == name && member.node != joining) {
         Some(holder) if holder.alive => JoinDecision::Refuse(format!(
-            "another running node has the name {name} ({}): choose another --node, or stop that one if this is to replace it",
+            "another running node has the name {name} ({}): choose another --node, or stop that \
+             one if this is to replace it",
             holder.node
         )),
         _ if members.iter().any(|member| member.node == joining) => JoinDecision::AlreadyMember,

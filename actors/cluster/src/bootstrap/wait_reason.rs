@@ -48,48 +48,56 @@ impl fmt::Display for WaitReason {
             Self::Unreachable(at) => {
                 write!(
                     f,
-                    "initial nodes that cannot be reached yet: {}; the cluster starts once all of them are up",
+                    "initial nodes that cannot be reached yet: {}; the cluster starts once all of \
+                     them are up",
                     at.join(", ")
                 )
             }
             Self::InitialMembersDiffer { at, theirs } => {
                 write!(
                     f,
-                    "the node at {at} was started with other initial nodes ({}): give all of them the same --join, and the same --expect if any",
+                    "the node at {at} was started with other initial nodes ({}): give all of them \
+                     the same --join, and the same --expect if any",
                     theirs.join(", ")
                 )
             }
             Self::SettingsDiffer { at, theirs } => {
                 write!(
                     f,
-                    "the node at {at} is configured differently: {theirs}; initial nodes need the same settings"
+                    "the node at {at} is configured differently: {theirs}; initial nodes need the \
+                     same settings"
                 )
             }
             Self::NotDistinct { at } => {
                 write!(
                     f,
-                    "{} are the same node, or have the same name: initial nodes must be different ones",
+                    "{} are the same node, or have the same name: initial nodes must be different \
+                     ones",
                     at.join(" and ")
                 )
             }
             Self::TwoClusters { at } => {
                 write!(
                     f,
-                    "{} belong to different clusters: start the ones that do not belong here with empty directories",
+                    "{} belong to different clusters: start the ones that do not belong here with \
+                     empty directories",
                     at.join(" and ")
                 )
             }
             Self::Rejected(reason) => write!(f, "the cluster refuses this node: {reason}"),
             Self::NotInitialMember { address, initial_members } => write!(
                 f,
-                "there is no cluster to join yet, and this node does not start one: its address {address} is not among those of the initial nodes ({}). If it is one of them, give \
-                 --join the addresses that they advertise; if one name stands for all, say how many there are with --expect",
+                "there is no cluster to join yet, and this node does not start one: its address \
+                 {address} is not among those of the initial nodes ({}). If it is one of them, \
+                 give --join the addresses that they advertise; if one name stands for all, say \
+                 how many there are with --expect",
                 initial_members.join(", ")
             ),
             Self::Expected { number, there } if there.len() < usize::from(*number) => {
                 write!(
                     f,
-                    "{} of {number} initial nodes are up: {}; the cluster starts once all of them are",
+                    "{} of {number} initial nodes are up: {}; the cluster starts once all of them \
+                     are",
                     there.len(),
                     there.join(", ")
                 )
@@ -97,14 +105,16 @@ impl fmt::Display for WaitReason {
             Self::Expected { number, there } => {
                 write!(
                     f,
-                    "{} nodes want to start a cluster of {number}: {}; start the others without --expect",
+                    "{} nodes want to start a cluster of {number}: {}; start the others without \
+                     --expect",
                     there.len(),
                     there.join(", ")
                 )
             }
             Self::ForExistingCluster => write!(
                 f,
-                "this node starts a cluster of its own unless members of one that know its address connect within {} s",
+                "this node starts a cluster of its own unless members of one that know its \
+                 address connect within {} s",
                 SINGLE_NODE_WAIT.as_secs()
             ),
             Self::ForProposal => f.write_str("all initial nodes are up"),

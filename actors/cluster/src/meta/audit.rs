@@ -173,7 +173,8 @@ pub fn with_audit_entry(
         );
         let why = || {
             format!(
-                "node {} runs a version without support for API keys and tenant limits: upgrade it first",
+                "node {} runs a version without support for API keys and tenant limits: upgrade \
+                 it first",
                 older.name
             )
         };
@@ -184,10 +185,9 @@ pub fn with_audit_entry(
     if matches!(&command, MetaCommand::Document(change) if change.body.is_some())
         && !then.documents.can_be_sent()
     {
-        return Err(
-            "the documents of this cluster are too large to send to a new node: remove some"
-                .to_owned(),
-        );
+        return Err("the documents of this cluster are too large to send to a new node: remove \
+                    some"
+            .to_owned());
     }
     let (mut before, mut after) = (subject.value(state), subject.value(&then));
     if let (Of::Definitions(_), Value::Array(before), Value::Array(after)) =

@@ -21,7 +21,8 @@ pub fn with_configured(
     {
         let name = &changed.name;
         tracing::warn!(
-            "[[metrics]] defines `{name}` differently from the cluster, whose definition counts; to use the one of the file: {}",
+            "[[metrics]] defines `{name}` differently from the cluster, whose definition counts; \
+             to use the one of the file: {}",
             changed.curl()
         );
     }

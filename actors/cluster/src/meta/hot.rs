@@ -68,10 +68,9 @@ impl MetaState {
                 && *shards > self.hot.newest(event)
         };
         if shards.is_empty() || !shards.iter().all(fits) {
-            return Err(
-                "a width is a power of two, more than before and at most the number of shards"
-                    .to_owned(),
-            );
+            return Err("a width is a power of two, more than before and at most the number of \
+                        shards"
+                .to_owned());
         }
         let new = shards.keys().filter(|event| !self.hot.widths.contains_key(*event)).count();
         if self.hot.widths.len() + new > HOT_EVENTS_MAX {

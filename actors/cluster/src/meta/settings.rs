@@ -203,19 +203,24 @@ impl MetaState {
                 let nodes =
                     if members == 1 { "is 1 node" } else { &format!("are {members} nodes") };
                 return Err(format!(
-                    "replication = {copies} needs {copies} nodes, because each keeps at most one copy, and there {nodes}: start more first"
+                    "replication = {copies} needs {copies} nodes, because each keeps at most one \
+                     copy, and there {nodes}: start more first"
                 ));
             }
         }
         if shards.as_ref().is_some_and(ShardSettings::keeps_raw) && !self.all_read(FORMAT_RAW) {
             // Its copies would lack the raw events and differ from all others.
-            return Err("retention.raw: some node runs a build without support for raw events: upgrade all nodes first".to_owned());
+            return Err("retention.raw: some node runs a build without support for raw events: \
+                        upgrade all nodes first"
+                .to_owned());
         }
         if intake.as_ref().is_some_and(|intake| !intake.retention.is_none())
             && !self.all_read(FORMAT_OWN_RETENTION)
         {
             // It would treat data that has expired as complete.
-            return Err("retention: some node runs a build without retention for single metrics: upgrade all nodes first".to_owned());
+            return Err("retention: some node runs a build without retention for single metrics: \
+                        upgrade all nodes first"
+                .to_owned());
         }
         let before = self.own_retention();
         if let Some(wanted) = shards {

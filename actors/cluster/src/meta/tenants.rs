@@ -154,7 +154,8 @@ impl MetaState {
         let bytes = serde_json::to_vec(&all).map_or(usize::MAX, |json| json.len());
         if bytes > SCHEMAS_BYTES_MAX {
             return Err(format!(
-                "the schemas of a tenant may have at most {SCHEMAS_BYTES_MAX} bytes, and these would have {bytes}"
+                "the schemas of a tenant may have at most {SCHEMAS_BYTES_MAX} bytes, and these \
+                 would have {bytes}"
             ));
         }
         record.schemas = Arc::new(all);

@@ -91,20 +91,23 @@ pub enum Refused {
     #[error("the cookie differs: give both nodes the same one")]
     Cookie,
     #[error(
-        "it speaks versions {theirs_min} to {theirs_max}, this node {VERSION_MIN} to {VERSION_MAX}: upgrade the older one"
+        "it speaks versions {theirs_min} to {theirs_max}, this node {VERSION_MIN} to \
+         {VERSION_MAX}: upgrade the older one"
     )]
     Version { theirs_min: u8, theirs_max: u8 },
     #[error(
-        "its cluster is named `{theirs}`, this node's `{ours}`: correct the name, or the address that was dialled"
+        "its cluster is named `{theirs}`, this node's `{ours}`: correct the name, or the address \
+         that was dialled"
     )]
     ClusterName { ours: String, theirs: String },
     #[error(
-        "node {name} ({node}) belongs to cluster {theirs}, this node to {ours}: one of the two has another cluster's data; start it with an empty directory to make \
-         it join"
+        "node {name} ({node}) belongs to cluster {theirs}, this node to {ours}: one of the two \
+         has another cluster's data; start it with an empty directory to make it join"
     )]
     ClusterId { ours: String, theirs: String, node: NodeId, name: String },
     #[error(
-        "node {0} is this node's own id at another address: a data directory was copied; start one of the two with an empty directory"
+        "node {0} is this node's own id at another address: a data directory was copied; start \
+         one of the two with an empty directory"
     )]
     DuplicateNodeId(NodeId),
     #[error("it is this node itself")]
@@ -114,7 +117,8 @@ pub enum Refused {
     #[error("it speaks no TLS and this node does: give it the peer.tls_ settings")]
     PeerWithoutTls,
     #[error(
-        "it speaks TLS and this node does not: give this node the peer.tls_ settings, or take them from that one"
+        "it speaks TLS and this node does not: give this node the peer.tls_ settings, or take \
+         them from that one"
     )]
     PeerRequiresTls,
     #[error("its certificate is refused: {0}")]

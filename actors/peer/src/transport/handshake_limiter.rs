@@ -32,7 +32,8 @@ impl HandshakeLimiter {
         let count = open.entry(from).or_default();
         if *count >= HANDSHAKES_PER_ADDRESS_MAX {
             return Err(format!(
-                "{HANDSHAKES_PER_ADDRESS_MAX} connections of this address have not said yet who they are: that is the limit"
+                "{HANDSHAKES_PER_ADDRESS_MAX} connections of this address have not said yet who \
+                 they are: that is the limit"
             ));
         }
         *count += 1;

@@ -73,7 +73,8 @@ impl LocalShards {
             self.running().iter().filter_map(lacking).unzip();
         let why = why.into_iter().next()?;
         Some(format!(
-            "the disk has no room for snapshots of {}: make room, and they are written. Until then events are in the log alone, and are refused once that is full ({why})",
+            "the disk has no room for snapshots of {}: make room, and they are written. Until \
+             then events are in the log alone, and are refused once that is full ({why})",
             named_shards(&shards)
         ))
     }

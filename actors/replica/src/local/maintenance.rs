@@ -102,7 +102,8 @@ impl Maintenance {
                     metric = metric.metric,
                     keys = metric.keys,
                     other_events = metric.other_rows,
-                    "cardinality budget exceeded: new keys are counted in `{OTHER}`; /v1/metrics shows the dimensions that use it up"
+                    "cardinality budget exceeded: new keys are counted in `{OTHER}`; /v1/metrics \
+                     shows the dimensions that use it up"
                 );
             }
         }

@@ -122,27 +122,32 @@ impl QueryRun {
         } else {
             prepared.run(&|| self.should_stop())
         };
-        let answer = scanned.map(|answer| PartialAnswer { watermark_ms, ..answer }).map_err(|failed| match failed {
-            QueryFailed::TooManyCells { cells_max } => Problem::new(
-                ErrorCode::TooManyCells,
-                format!(
-                    "the answer has more than {cells_max} cells (groups x steps): ask for a shorter range, a coarser step or fewer groups"
-                ),
-            )
-            .limit(cells_max as u64),
-            QueryFailed::Cancelled => timed_out(),
-            QueryFailed::History => unreadable_file(),
-            QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
-                ErrorCode::BadRange,
-                format!(
-                    "no metric has what is asked, and in one shard of {} it would take {} MiB of events to answer: ask for a shorter range, or define a metric",
-                    self.local.count(),
-                    bytes >> 20
-                ),
-            )
-            .field("range")
-            .limit(bytes_max),
-        });
+        let answer =
+            scanned.map(|answer| PartialAnswer { watermark_ms, ..answer }).map_err(|failed| {
+                match failed {
+                    QueryFailed::TooManyCells { cells_max } => Problem::new(
+                        ErrorCode::TooManyCells,
+                        format!(
+                            "the answer has more than {cells_max} cells (groups x steps): ask for \
+                             a shorter range, a coarser step or fewer groups"
+                        ),
+                    )
+                    .limit(cells_max as u64),
+                    QueryFailed::Cancelled => timed_out(),
+                    QueryFailed::History => unreadable_file(),
+                    QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
+                        ErrorCode::BadRange,
+                        format!(
+                            "no metric has what is asked, and in one shard of {} it would take {} \
+                             MiB of events to answer: ask for a shorter range, or define a metric",
+                            self.local.count(),
+                            bytes >> 20
+                        ),
+                    )
+                    .field("range")
+                    .limit(bytes_max),
+                }
+            });
         self.answered.fetch_add(u32::from(answer.is_ok()), Ordering::Relaxed);
         (answer, seen_at)
     }

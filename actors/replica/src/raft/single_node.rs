@@ -102,7 +102,8 @@ impl SingleNodeReplica {
         let applied = state.shared().read().last_log_id.map_or(0, |id| id.index);
         let Some((term, last)) = led.filter(|(_, last)| *last == applied) else {
             return Err(format!(
-                "expected to lead the group alone and to have applied the whole log, up to {applied}: {led:?}"
+                "expected to lead the group alone and to have applied the whole log, up to \
+                 {applied}: {led:?}"
             ));
         };
         let saved = state.snapshots().current_index().unwrap_or(0);

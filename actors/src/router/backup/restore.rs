@@ -79,7 +79,8 @@ pub(in crate::router) fn check_whole(options: &NodeOptions) -> Result<(), StartE
     let Some(note) = read_note(options)? else { return Ok(()) };
     let dir = options.data_dir.display();
     Err(invalid(format!(
-        "{dir} has a part of the backup {}: run `tallymesh restore` again, which goes on with it, or empty the directory",
+        "{dir} has a part of the backup {}: run `tallymesh restore` again, which goes on with it, \
+         or empty the directory",
         note.backup
     )))
 }
@@ -114,7 +115,8 @@ fn previous_attempt(options: &NodeOptions, backup: &str) -> Result<Option<Note>,
         None => {
             if let Some(name) = occupant(dir).map_err(|e| StorageError::io("look into", dir, e))? {
                 return Err(invalid(format!(
-                    "{} is not empty, there is {name}: a backup is restored into an empty directory; choose another one with --data-dir, or move what is there away",
+                    "{} is not empty, there is {name}: a backup is restored into an empty \
+                     directory; choose another one with --data-dir, or move what is there away",
                     dir.display()
                 )));
             }

@@ -238,7 +238,8 @@ fn check_member(
     let shards = state.placement.len() as u16;
     if shards != options.shards {
         return Err(StartError::Invalid(format!(
-            "shards = {}, but the cluster was made with {shards}: the number of shards is fixed when a cluster is made; set cluster.shards = {shards}",
+            "shards = {}, but the cluster was made with {shards}: the number of shards is fixed \
+             when a cluster is made; set cluster.shards = {shards}",
             options.shards
         )));
     }
@@ -274,7 +275,8 @@ async fn apply_agreed(
     if let Some(why) = meta.stop_reason() {
         tracing::error!(
             why,
-            "metadata group stopped: the node uses the settings that it has, and they cannot be changed"
+            "metadata group stopped: the node uses the settings that it has, and they cannot be \
+             changed"
         );
     } else if mine.definitions != theirs.definitions
         && theirs.definitions_version <= mine.definitions_version

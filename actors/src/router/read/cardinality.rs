@@ -49,7 +49,8 @@ impl ShardRouter {
         let events = if new.is_empty() { Vec::new() } else { self.event_names(tenant).await };
         if let Some(name) = new.into_iter().find(|name| events.iter().any(|event| event == name)) {
             return Err(format!(
-                "metric `{name}`: events of that name have been counted, and the metric would hide them; choose another name, such as `{name}_by_plan`"
+                "metric `{name}`: events of that name have been counted, and the metric would \
+                 hide them; choose another name, such as `{name}_by_plan`"
             ));
         }
         let unfit = self.inner.meta.state().incompatible_definitions(tenant, definitions);

@@ -75,7 +75,10 @@ pub async fn read_new(load: Arc<Load>, every: Duration) {
             && !is_slow
         {
             let name = &load.fleet.nodes[node].name;
-            load.findings.add(format!("{name}: events of this hour, which are in memory, were not told with all nodes well: {asked:?}"));
+            load.findings.add(format!(
+                "{name}: events of this hour, which are in memory, were not told with all nodes \
+                 well: {asked:?}"
+            ));
         }
     }
 }

@@ -187,7 +187,8 @@ async fn pass(inner: Arc<Inner>, request: Request<Incoming>) -> io::Result<Respo
 fn refusal(of: &[(u16, &str)]) -> Response<Full<Bytes>> {
     let (status, code) = of.choose(&mut rand::rng()).copied().unwrap_or((500, "InternalError"));
     let text = format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>A fault of the test.</Message></Error>"
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>A fault \
+         of the test.</Message></Error>"
     );
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() =

@@ -81,7 +81,8 @@ impl Replicas {
             if known != checksum {
                 let counters = change.state.counters();
                 return Err(format!(
-                    "n{node} s{shard}: state {checksum:x} at {id}, another replica's was {known:x} ({counters:?})"
+                    "n{node} s{shard}: state {checksum:x} at {id}, another replica's was \
+                     {known:x} ({counters:?})"
                 ));
             }
         }

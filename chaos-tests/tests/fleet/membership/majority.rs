@@ -34,7 +34,8 @@ async fn a_minority_acks_nothing_and_says_so_and_the_majority_goes_on_when_it_is
         }
         Asked::Problem(503 | 504, _) => {}
         other => anyhow::bail!(
-            "a flagged answer or an error is what a minority answers to reads that allow it: {other:?}"
+            "a flagged answer or an error is what a minority answers to reads that allow it: \
+             {other:?}"
         ),
     }
     ensure!(test.fleet.http.ready(&test.fleet.nodes[0]).await.is_err(), "a minority is not ready");

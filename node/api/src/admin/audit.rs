@@ -246,7 +246,8 @@ pub(super) fn trouble(app: &App) -> Option<(String, bool)> {
     let layer = last.differences.first()?;
     let (layer_name, when) = (layer.as_str(), rfc3339(last.run as i64));
     let told = format!(
-        "the audit of {when} found differences, first in layer `{layer_name}`: see `tallymesh audit` or the page /audit"
+        "the audit of {when} found differences, first in layer `{layer_name}`: see `tallymesh \
+         audit` or the page /audit"
     );
     Some((told, layer < Layer::Tables))
 }

@@ -38,7 +38,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// Maximum number of people in one request.
 const PEOPLE_MAX: usize = 1_000;
-const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to nobody without the secret of this tenant.";
+const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to \
+                     nobody without the secret of this tenant.";
 
 /// Which events to delete. They have to match all fields.
 #[derive(Deserialize, ToSchema)]
@@ -279,7 +280,8 @@ fn all_can(app: &App) -> Result<(), Problem> {
     if app.router.agreed().state().all_read(FORMAT_TAKEN) {
         return Ok(());
     }
-    let detail = "some nodes of the cluster are of an older version, which cannot do this: upgrade them first";
+    let detail = "some nodes of the cluster are of an older version, which cannot do this: \
+                  upgrade them first";
     Err(Problem::new(ErrorCode::ShardUnavailable, detail))
 }
 

@@ -234,8 +234,8 @@ fn clock_is_off(app: &App) -> Option<String> {
     );
     offset.is_far_off().then(|| {
         format!(
-            "this machine's clock is {seconds:.1} s {which} those of the other nodes: this node uses their time, and leads no \
-             shards; correct its clock"
+            "this machine's clock is {seconds:.1} s {which} those of the other nodes: this node \
+             uses their time, and leads no shards; correct its clock"
         )
     })
 }
@@ -245,10 +245,17 @@ fn of_history(app: &App) -> Vec<String> {
     let status = app.router.local().history_status().unwrap_or_default();
     let stays = status.failure.map(|failure| {
         let shards = app.router.status();
-        let bytes: u64 =
-            shards.iter().filter(|shard| shard.is_open).map(|shard| shard.history.here.bytes + shard.history.raw_here.bytes).sum();
+        let bytes: u64 = shards
+            .iter()
+            .filter(|shard| shard.is_open)
+            .map(|shard| shard.history.here.bytes + shard.history.raw_here.bytes)
+            .sum();
         let waits = format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-        format!("history files cannot be written to {} and stay on this disk, {waits} of them now: {failure}", status.place)
+        format!(
+            "history files cannot be written to {} and stay on this disk, {waits} of them now: \
+             {failure}",
+            status.place
+        )
     });
     let given_up: u64 = app
         .router
@@ -260,10 +267,13 @@ fn of_history(app: &App) -> Vec<String> {
     let since = app.router.agreed().state().evicted;
     let gone = (given_up > 0).then(|| {
         let since = [("minutes", since.minute_ms), ("hours", since.hour_ms)];
-        let since: Vec<String> = since.into_iter().filter_map(|(grain, ms)| Some(format!("{grain} before {}", rfc3339(ms?)))).collect();
+        let since: Vec<String> = since
+            .into_iter()
+            .filter_map(|(grain, ms)| Some(format!("{grain} before {}", rfc3339(ms?))))
+            .collect();
         format!(
-            "the disk limit was reached (lake.disk_max), and {given_up} windows were deleted before their retention ended: {}; use \
-             a larger disk or an object store (lake.url)",
+            "the disk limit was reached (lake.disk_max), and {given_up} windows were deleted \
+             before their retention ended: {}; use a larger disk or an object store (lake.url)",
             since.join(" and ")
         )
     });
@@ -281,8 +291,8 @@ fn raw_events_gone(app: &App) -> Option<String> {
     (would_be_gone_ms < Some(before_ms)).then(|| {
         let before = rfc3339(before_ms);
         format!(
-            "the disk limit was reached (lake.disk_max), and raw events from before {before} were deleted before their \
-             retention ended; use a larger disk or an object store (lake.url)"
+            "the disk limit was reached (lake.disk_max), and raw events from before {before} were \
+             deleted before their retention ended; use a larger disk or an object store (lake.url)"
         )
     })
 }
@@ -299,7 +309,8 @@ fn over_budget(app: &App) -> Vec<String> {
             format!("keys of metric `{}` are", m.metric)
         };
         format!(
-            "{which} over the cardinality budget: {} rows count as `{OTHER}`; /v1/metrics shows which dimensions cause it",
+            "{which} over the cardinality budget: {} rows count as `{OTHER}`; /v1/metrics shows \
+             which dimensions cause it",
             m.other_rows
         )
     };

@@ -246,8 +246,9 @@ async fn create(
     if is_first
         && (tenant != Tenant::default() || !scopes.has(Scope::Admin) || expires_ms.is_some())
     {
-        let detail = "first create an admin key that does not expire (`tallymesh keys create --admin`): once there is a key, every \
-         request needs one, also those that create keys";
+        let detail = "first create an admin key that does not expire (`tallymesh keys create \
+                      --admin`): once there is a key, every request needs one, also those that \
+                      create keys";
         return Err(bad("scopes", detail).into());
     }
     let record = |digest| KeyRecord {
@@ -280,7 +281,8 @@ fn check(scopes: Scopes, narrowing: &Narrowing) -> Result<(), Problem> {
     if scopes.has(Scope::Sql) && narrowing.is_of_reads() {
         return Err(bad(
             "scopes",
-            "SQL can read all data: a key that is restricted to a part of it cannot have that scope",
+            "SQL can read all data: a key that is restricted to a part of it cannot have that \
+             scope",
         ));
     }
     let of_dashboards =
@@ -290,7 +292,8 @@ fn check(scopes: Scopes, narrowing: &Narrowing) -> Result<(), Problem> {
     {
         return Err(bad(
             "queries",
-            "a key for dashboards can do nothing else: it has the scope `query`, and no other queries",
+            "a key for dashboards can do nothing else: it has the scope `query`, and no other \
+             queries",
         ));
     }
     Ok(())
@@ -334,8 +337,9 @@ fn signer(scopes: Scopes, pem: &str) -> Result<String, Problem> {
             "a key for signed tokens needs the scope `query`, and must not be an admin key",
         ));
     }
-    let how = "this is not an Ed25519 public key in PEM format. `openssl genpkey -algorithm ed25519 -out sign.pem` creates a key \
-     pair, and `openssl pkey -in sign.pem -pubout` prints its public key";
+    let how = "this is not an Ed25519 public key in PEM format. `openssl genpkey -algorithm \
+               ed25519 -out sign.pem` creates a key pair, and `openssl pkey -in sign.pem -pubout` \
+               prints its public key";
     signed_token::public_key(pem).ok_or_else(|| bad("public_key", how))
 }
 
@@ -402,8 +406,8 @@ async fn revoke(
         && !app.auth.keyring.is_configured();
     let is_last_way_in = is_last_way_in && !app.config.auth.open;
     if is_last_way_in && agreed.state().keys.len() > 1 {
-        let detail = "this is the last admin key, which is needed to manage the other keys: create another admin key first, or \
-         revoke the others before it";
+        let detail = "this is the last admin key, which is needed to manage the other keys: \
+                      create another admin key first, or revoke the others before it";
         return Err(bad("id", detail).into());
     }
     let about = shown(&app, &id, &record);

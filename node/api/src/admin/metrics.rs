@@ -138,7 +138,8 @@ fn expose_node(app: &App, out: &mut Exposition) {
     out.family(
         "tallymesh_hot_event_shards",
         Gauge,
-        "Number of shards that count the events of one name, for frequent names that are spread over several shards.",
+        "Number of shards that count the events of one name, for frequent names that are spread \
+         over several shards.",
     );
     let (hot, now_ms) = (app.router.hot_events(), app.now_ms());
     for event in hot.widths.keys() {
@@ -307,7 +308,8 @@ fn expose_members(cluster: &Cluster, out: &mut Exposition) {
         ahead,
     );
     if let Some(ends) = cluster.peers().certificate_ends() {
-        let help = "Unix time at which the certificate for connections between nodes expires, or its issuer's.";
+        let help = "Unix time at which the certificate for connections between nodes expires, or \
+                    its issuer's.";
         out.single("tallymesh_peer_certificate_end_timestamp_seconds", Gauge, help, ends as f64);
     }
 }
@@ -349,7 +351,8 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_journey_rows_bytes",
         Gauge,
-        "Memory of events ordered by person, from which funnels, sessions, retention and paths are computed. `query.people_memory` limits it.",
+        "Memory of events ordered by person, from which funnels, sessions, retention and paths \
+         are computed. `query.people_memory` limits it.",
         app.router.local().row_cache().bytes() as f64,
     );
     out.single(
@@ -362,7 +365,8 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
     out.family(
         "tallymesh_client_limits_total",
         Counter,
-        "Requests and connections refused by the limits of a client or tenant, or because of an invalid key, by kind.",
+        "Requests and connections refused by the limits of a client or tenant, or because of an \
+         invalid key, by kind.",
     );
     for (kind, count) in [
         ("connection", &refused.connections),
@@ -429,7 +433,8 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
     out.single(
         "tallymesh_log_awaiting_snapshot_bytes",
         Gauge,
-        "Size of the log that can be deleted once every shard has written a snapshot. Does not include what stopped shards keep.",
+        "Size of the log that can be deleted once every shard has written a snapshot. Does not \
+         include what stopped shards keep.",
         log.held_bytes as f64,
     );
     out.single(
@@ -509,7 +514,8 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     (
         "tallymesh_shard_older_than_horizon_total",
         Kind::Counter,
-        "Counted events older than the deduplication period. If sent again, they may have been counted twice.",
+        "Counted events older than the deduplication period. If sent again, they may have been \
+         counted twice.",
         |s| s.older_than_horizon as f64,
     ),
     (SHARD_UP, Kind::Gauge, "1 while the shard works, 0 if it has stopped.", |s| {

@@ -234,7 +234,10 @@ async fn suggest(
     Path(event): Path<String>,
 ) -> Result<Json<Suggested>, HttpProblem> {
     let suggestion = app.schemas.suggest(&caller.tenant, &event).ok_or_else(|| {
-        let detail = format!("this node has no samples of `{event}`. It samples incoming events, and stores the samples for a day");
+        let detail = format!(
+            "this node has no samples of `{event}`. It samples incoming events, and stores the \
+             samples for a day"
+        );
         Problem::new(ErrorCode::NotFound, detail).field("event")
     })?;
     let crate::schemas::Suggestion { samples, since_ms, schema, fields } = suggestion;

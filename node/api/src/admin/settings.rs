@@ -86,7 +86,8 @@ fn current(app: &App) -> Settings {
         Copies::Auto => "auto".to_owned(),
         Copies::Fixed(copies) => copies.to_string(),
     };
-    let description = "copies of every shard, each on another node; auto is three as soon as there are three nodes";
+    let description = "copies of every shard, each on another node; auto is three as soon as \
+                       there are three nodes";
     let replication =
         Setting { name: REPLICATION, value, now: state.copies().to_string(), description };
     let shared = Config::of_cluster(&agreed).shared().into_iter().zip(SHARED);

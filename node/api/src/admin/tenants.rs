@@ -126,7 +126,8 @@ async fn create(
         || name.starts_with(['-', '_'])
     {
         let detail = format!(
-            "a tenant's name has 1 to {NAME_BYTES_MAX} lower-case letters, digits, `-` and `_`, and begins with a letter or digit"
+            "a tenant's name has 1 to {NAME_BYTES_MAX} lower-case letters, digits, `-` and `_`, \
+             and begins with a letter or digit"
         );
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("name").into());
     }

@@ -39,7 +39,8 @@ async fn find(
         Problem::new(ErrorCode::NotFound, "there is no such incident").field("id")
     })?;
     if !rule.fleet.is_empty() || incident.unknown.is_some() {
-        let detail = "this incident is about the cluster itself, not about events: see `tallymesh cluster status`";
+        let detail = "this incident is about the cluster itself, not about events: see `tallymesh \
+                      cluster status`";
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("id").into());
     }
     if let Some(known) =

@@ -127,7 +127,8 @@ impl AnnotationRequest {
             return Err(bad(
                 "link",
                 format!(
-                    "`{shown}` is not a valid link: it must begin with https:// and have at most {LINK_BYTES_MAX} bytes"
+                    "`{shown}` is not a valid link: it must begin with https:// and have at most \
+                     {LINK_BYTES_MAX} bytes"
                 ),
             ));
         }

@@ -55,7 +55,8 @@ pub enum Unanswered {
     #[error("the request cannot be read: {0}")]
     Malformed(#[from] Malformed),
     #[error(
-        "the request is not supported (API {key}, version {version}): this port only accepts events from producers"
+        "the request is not supported (API {key}, version {version}): this port only accepts \
+         events from producers"
     )]
     NotServed { key: i16, version: i16 },
 }

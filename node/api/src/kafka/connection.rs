@@ -444,7 +444,8 @@ impl Connection {
     ) -> Result<Next, Ended> {
         let limit = self.shared.app.config.ingest.encoded_bytes_max;
         let why = format!(
-            "the request has {length} bytes, and at most {limit} are allowed (ingest.encoded_bytes_max)"
+            "the request has {length} bytes, and at most {limit} are allowed \
+             (ingest.encoded_bytes_max)"
         );
         let part = if head.api == Api::Produce {
             messages::only_part(reader, head.version).ok().flatten()

@@ -23,7 +23,8 @@ pub const AGGREGATE_PATTERN: &str = r"^(count|events|sum|min|max|avg|last|users|
 /// The same, with an optional field: `sum(properties.amount)`.
 const AGGREGATE_OF_FIELD_PATTERN: &str = r"^(count|events|sessions|people|(sum|min|max|avg|last|users|p([0-9]|[1-9][0-9]|100)(\.[0-9]{1,6})?)(\([A-Za-z0-9_.]{1,100}\))?|unique\([A-Za-z0-9_.]{1,100}\))$";
 /// Pattern for `range`: `15m`, `24h`, `7d`, or a calendar period.
-pub const RANGE_PATTERN: &str = "^([0-9]{1,7}[smhdw]|today|yesterday|(this|last)_(week|month|quarter|year)|last_[0-9]{1,3}_full_(day|week|month|quarter|year)s)$";
+pub const RANGE_PATTERN: &str = "^([0-9]{1,7}[smhdw]|today|yesterday|(this|last)_(week|month|quarter|year)|last_[0-9]{1,\
+     3}_full_(day|week|month|quarter|year)s)$";
 
 /// Pattern for `compare`.
 const COMPARE_PATTERN: &str =
@@ -33,29 +34,32 @@ const COMPARE_PATTERN: &str =
 pub fn described(name: &str) -> (&'static str, Value) {
     match name {
         "metric" => (
-            "Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`.",
+            "Name of an event or a defined metric, or `*` for all events. Required, unless there \
+             is a `formula`.",
             json!({"type": "string", "minLength": 1, "examples": ["page_view"]}),
         ),
         "agg" => (
-            "What to compute. `count`: the sum of the events' weights, which is their number unless they have \
-             a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and \
-             percentiles such as `p95` or `p99.9`: computed from the field `value`, or from another one as in \
-             `sum(properties.amount)`, which the answer calls `sum`, too. They are null if no event has a \
-             value; `sum`, `avg` and percentiles respect weights. Percentiles interpolate linearly between \
-             the closest ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. \
-             `people`: the number of distinct people, including those without a `user_id`; who gets one later \
-             still counts once. It cannot be combined with others. `unique(properties.account)`: the number \
-             of distinct values.",
+            "What to compute. `count`: the sum of the events' weights, which is their number \
+             unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, \
+             `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the \
+             field `value`, or from another one as in `sum(properties.amount)`, which the answer \
+             calls `sum`, too. They are null if no event has a value; `sum`, `avg` and \
+             percentiles respect weights. Percentiles interpolate linearly between the closest \
+             ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. \
+             `people`: the number of distinct people, including those without a `user_id`; who \
+             gets one later still counts once. It cannot be combined with others. \
+             `unique(properties.account)`: the number of distinct values.",
             json!({"type": "array", "items": {"type": "string", "pattern": AGGREGATE_OF_FIELD_PATTERN}, "minItems": 1, "maxItems": AGGREGATES_MAX,
                    "default": ["count"], "examples": [["count", "users"]]}),
         ),
         "formula" => (
-            "A formula, instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is \
-             computed for each step and group. The name of a metric stands for the number of its events; \
-             `users(m)` or `sum(m, properties.amount)` for another aggregate, and `m{country:DE}` for events \
-             that match a filter. Allowed are `+ - * /`, numbers and parentheses. Names with characters other \
-             than letters, digits, `_` and `.` need quotation marks. Rows also contain the values that the \
-             formula uses. The result is null if the divisor is 0 or a value is unknown.",
+            "A formula, instead of `metric` and `agg`, such as `signup_completed / \
+             signup_started`. It is computed for each step and group. The name of a metric stands \
+             for the number of its events; `users(m)` or `sum(m, properties.amount)` for another \
+             aggregate, and `m{country:DE}` for events that match a filter. Allowed are `+ - * \
+             /`, numbers and parentheses. Names with characters other than letters, digits, `_` \
+             and `.` need quotation marks. Rows also contain the values that the formula uses. \
+             The result is null if the divisor is 0 or a value is unknown.",
             json!({"type": "string", "minLength": 1, "maxLength": FORMULA_BYTES_MAX, "examples": ["signup_completed / signup_started"]}),
         ),
         "name" => (
@@ -63,24 +67,27 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "string", "default": "value", "examples": ["conversion"]}),
         ),
         "unit" => (
-            "Unit of the value of the `formula`, for the headings of tables. `%` multiplies the value by 100.",
+            "Unit of the value of the `formula`, for the headings of tables. `%` multiplies the \
+             value by 100.",
             json!({"type": "string", "examples": ["%"]}),
         ),
         "running" => (
-            "`total`: running total; each row includes all earlier steps of the range, and users who come \
-             again count once. A number n: moving average over n steps, up to and including that of the row. \
-             Both need a `step`. In a formula, they apply to the metrics that it uses.",
+            "`total`: running total; each row includes all earlier steps of the range, and users \
+             who come again count once. A number n: moving average over n steps, up to and \
+             including that of the row. Both need a `step`. In a formula, they apply to the \
+             metrics that it uses.",
             json!({"type": "string", "pattern": "^(total|[0-9]{1,3})$", "examples": ["total", "7"]}),
         ),
         "range" => (
-            "Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or \
-             `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, \
-             `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current \
-             day. Use either `range` or `from`.",
+            "Time range that ends now, including the current minute: a whole number of `s`, `m`, \
+             `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, \
+             `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which \
+             leaves out the current day. Use either `range` or `from`.",
             json!({"type": "string", "pattern": RANGE_PATTERN, "examples": ["24h"]}),
         ),
         "from" => (
-            "Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`.",
+            "Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the \
+             time zone `tz`.",
             json!({"type": "string", "examples": ["2026-01-01T00:00:00Z"]}),
         ),
         "to" => (
@@ -88,45 +95,48 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "string", "examples": ["2026-01-02"]}),
         ),
         "step" => (
-            "Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the whole \
-             range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks that begin on \
-             `week_start`. `1mo`: calendar months. Each step has its own distinct users.",
+            "Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the \
+             whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks \
+             that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct \
+             users.",
             json!({"type": "string", "enum": ["none", "auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"], "default": "none"}),
         ),
         "group_by" => (
-            "Dimensions to group by. `event` is one, and so is every property of the events. If no metric \
-             counts by it, the events themselves are read, for as long as they are stored (`retention.raw`). \
-             Write a comma in a name as `\\,`.",
+            "Dimensions to group by. `event` is one, and so is every property of the events. If \
+             no metric counts by it, the events themselves are read, for as long as they are \
+             stored (`retention.raw`). Write a comma in a name as `\\,`.",
             json!({"type": "array", "items": {"type": "string", "minLength": 1}, "maxItems": GROUP_BY_MAX, "examples": [["country_code"]]}),
         ),
         "top" => (
-            "Number of groups in the answer: those with the highest value of the first aggregate over the \
-             whole range, each with all its steps. All other groups are combined into one, which is called \
-             `Other` (or differently if there is a real group of that name) and has `rest` in its rows.",
+            "Number of groups in the answer: those with the highest value of the first aggregate \
+             over the whole range, each with all its steps. All other groups are combined into \
+             one, which is called `Other` (or differently if there is a real group of that name) \
+             and has `rest` in its rows.",
             json!({"type": "integer", "minimum": 1, "maximum": GROUPS_APART_MAX, "examples": [5]}),
         ),
         "filter" => (
-            "Only events that match. `dimension:value`; `dimension:a|b` for one of several values; \
-             `!dimension:value` for all others; `dimension:` for events without it; `dimension:\"\"` for the \
-             empty text. `path*=price` matches texts that contain it, `path^=/docs` those that begin with it, \
-             `path$=.html` those that end with it, and `path~=^/blog/[0-9]+$` a regular expression. `(?i)` \
-             before the values ignores case: `path*=(?i)price|cost`. Dimensions are the same as for \
-             `group_by`. Write special characters as `\\|`, `\\:`, `\\,` and `\\\"`. Repeatable; all filters \
-             must match.",
+            "Only events that match. `dimension:value`; `dimension:a|b` for one of several \
+             values; `!dimension:value` for all others; `dimension:` for events without it; \
+             `dimension:\"\"` for the empty text. `path*=price` matches texts that contain it, \
+             `path^=/docs` those that begin with it, `path$=.html` those that end with it, and \
+             `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: \
+             `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special \
+             characters as `\\|`, `\\:`, `\\,` and `\\\"`. Repeatable; all filters must match.",
             json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTERS_MAX, "examples": [["device_type:mobile"]]}),
         ),
         "order" => (
-            "Order of the rows; `-` is descending. `value` means the first aggregate. Rows with the same \
-             value are in order of time, then of group.",
+            "Order of the rows; `-` is descending. `value` means the first aggregate. Rows with \
+             the same value are in order of time, then of group.",
             json!({"type": "string", "enum": ["time", "-time", "value", "-value"], "default": "time"}),
         ),
         "limit" => (
-            "Maximum number of rows. If there are more, the answer has a `cursor`. In tables (`format`) and \
-             with `top`, the default is all rows.",
+            "Maximum number of rows. If there are more, the answer has a `cursor`. In tables \
+             (`format`) and with `top`, the default is all rows.",
             json!({"type": "integer", "minimum": 1, "maximum": ROWS_MAX, "default": ROWS_DEFAULT}),
         ),
         "cursor" => (
-            "The `cursor` of the last answer, to get the next page. All other parameters must be the same.",
+            "The `cursor` of the last answer, to get the next page. All other parameters must be \
+             the same.",
             json!({"type": "string"}),
         ),
         "tz" => (
@@ -138,41 +148,43 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "string", "enum": ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"], "default": "monday"}),
         ),
         "compare" => (
-            "Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: the period \
-             just before the range. `day`, `week`, `month`, `year`, or a length such as `28d`, `4w` or `3mo`: \
-             the range that much earlier. A date or time: the start of the earlier range. A period that is \
-             not over is compared with the same part of the earlier one.",
+            "Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: \
+             the period just before the range. `day`, `week`, `month`, `year`, or a length such \
+             as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of \
+             the earlier range. A period that is not over is compared with the same part of the \
+             earlier one.",
             json!({"type": "string", "pattern": COMPARE_PATTERN, "examples": ["previous", "year", "2025-11-28"]}),
         ),
         "partial" => (
-            "What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with \
-             `complete: false` in its receipt.",
+            "What to do if a shard does not answer: `fail`, or `allow` an answer from the other \
+             shards, with `complete: false` in its receipt.",
             json!({"type": "string", "enum": ["fail", "allow"], "default": "fail"}),
         ),
         "token" => (
-            "The `token` from the response to a write. The answer then includes that write, or the query \
-             fails with `write_not_visible`.",
+            "The `token` from the response to a write. The answer then includes that write, or \
+             the query fails with `write_not_visible`.",
             json!({"type": "string", "maxLength": TOKEN_CHARS_MAX}),
         ),
         "cache" => (
-            "Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is.",
+            "Whether the answer may come from the cache. `cache_age_ms` in the receipt says how \
+             old it is.",
             json!({"type": "string", "enum": ["off", "on"], "default": "off"}),
         ),
         "exact" => (
-            "`1` counts distinct `users` exactly, instead of estimating large numbers. This reads the events \
-             themselves, for as long as they are stored (`retention.raw`). Such an answer has no further \
-             pages: `limit` cuts it off.",
+            "`1` counts distinct `users` exactly, instead of estimating large numbers. This reads \
+             the events themselves, for as long as they are stored (`retention.raw`). Such an \
+             answer has no further pages: `limit` cuts it off.",
             json!({"type": "string", "enum": ["0", "1"], "default": "0"}),
         ),
         "as_of" => (
-            "Answer as of an earlier moment, without events that arrived later. Written like `from`; a \
-             `range` ends there. This reads the events themselves, for as long as they are stored \
-             (`retention.raw`). If some are gone, the receipt says `complete: false`.",
+            "Answer as of an earlier moment, without events that arrived later. Written like \
+             `from`; a `range` ends there. This reads the events themselves, for as long as they \
+             are stored (`retention.raw`). If some are gone, the receipt says `complete: false`.",
             json!({"type": "string", "examples": ["2026-01-02T09:00:00Z"]}),
         ),
         "fill" => (
-            "Whether steps without events get a row: `none`, rows with counts and sums of 0 (`zero`), or rows \
-             with `null`.",
+            "Whether steps without events get a row: `none`, rows with counts and sums of 0 \
+             (`zero`), or rows with `null`.",
             json!({"type": "string", "enum": ["none", "zero", "null"], "default": "none"}),
         ),
         "timeout_ms" => (
@@ -180,9 +192,9 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "integer", "minimum": 1, "maximum": QUERY_TIMEOUT_MS_MAX}),
         ),
         "format" => (
-            "`json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local times for \
-             spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt and cursor are in \
-             headers; Arrow also has them in the metadata of the schema.",
+            "`json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local \
+             times for spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt \
+             and cursor are in headers; Arrow also has them in the metadata of the schema.",
             json!({"type": "string", "enum": ["json", "csv", "sheet", "arrow"], "default": "json"}),
         ),
         _ => ("", json!({})),
@@ -397,15 +409,17 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
 }
 
 fn live() -> Vec<Parameter> {
-    let query = "The query string of a `GET /v1/query`, URL-encoded as a whole. Repeatable; the messages name a query by \
-     its position, from 0.";
+    let query = "The query string of a `GET /v1/query`, URL-encoded as a whole. Repeatable; the \
+                 messages name a query by its position, from 0.";
     let queries = json!({
         "type": "array", "maxItems": LIVE_QUERIES_MAX,
         "items": {"type": "string", "minLength": 1}, "examples": [["metric=page_view&range=1h&step=1m"]],
     });
-    let id = "The `id` of the last message that the client received, if it cannot send the header `Last-Event-ID`.";
-    let named = "A built-in query: what would follow `/v1/named/`, URL-encoded as a whole. Repeatable; positions continue \
-     after those of `query`. `active_users` also has the current number, in a row without a time.";
+    let id = "The `id` of the last message that the client received, if it cannot send the header \
+              `Last-Event-ID`.";
+    let named = "A built-in query: what would follow `/v1/named/`, URL-encoded as a whole. \
+                 Repeatable; positions continue after those of `query`. `active_users` also has \
+                 the current number, in a row without a time.";
     let names = json!({
         "type": "array", "maxItems": LIVE_QUERIES_MAX,
         "items": {"type": "string", "minLength": 1}, "examples": [["signup_funnel?range=24h"]],
@@ -418,9 +432,9 @@ fn live() -> Vec<Parameter> {
 }
 
 fn numbers() -> Vec<Parameter> {
-    let name = "Name of a metric, of which the answer then has one number, or one for each group, largest first. A \
-     plural stands for its singular. Without `name`, the answer has the node's own metrics in the format of \
-     Prometheus.";
+    let name = "Name of a metric, of which the answer then has one number, or one for each group, \
+                largest first. A plural stands for its singular. Without `name`, the answer has \
+                the node's own metrics in the format of Prometheus.";
     let mut all = vec![parameter(
         ParameterIn::Query,
         "name",
@@ -428,8 +442,8 @@ fn numbers() -> Vec<Parameter> {
         false,
         json!({"type": "string", "minLength": 1, "examples": ["page_views"]}),
     )];
-    let dimension = "Only events with this value. `country`, `device` and every other dimension of the metric can be used as \
-     a parameter.";
+    let dimension = "Only events with this value. `country`, `device` and every other dimension \
+                     of the metric can be used as a parameter.";
     all.extend(["country", "device"].map(|name| {
         parameter(
             ParameterIn::Query,
@@ -451,8 +465,8 @@ fn numbers() -> Vec<Parameter> {
             schema["default"] = json!("-value");
         }
         if name == "step" {
-            description = "Adds one row for each step of time, in order of time. Steps without events have one, too, up to \
-             the current step.";
+            description = "Adds one row for each step of time, in order of time. Steps without \
+                           events have one, too, up to the current step.";
         }
         all.push(parameter(ParameterIn::Query, name, description, false, schema));
     }
@@ -469,11 +483,12 @@ fn events() -> Vec<Parameter> {
             }
             "range" => {
                 schema["default"] = json!("30d");
-                "Time range that ends now, such as `24h`, or a calendar period, such as `today`. Use either \
-                 `range` or `from`."
+                "Time range that ends now, such as `24h`, or a calendar period, such as `today`. \
+                 Use either `range` or `from`."
             }
             "filter" => {
-                "Only events that match; written as in a query. Every property and id can be used: `user_id:ada`, `plan:pro`. Repeatable."
+                "Only events that match; written as in a query. Every property and id can be used: \
+                 `user_id:ada`, `plan:pro`. Repeatable."
             }
             "user" => {
                 schema =
@@ -515,7 +530,8 @@ fn daily() -> Vec<Parameter> {
         ),
         text(
             "limit",
-            "Maximum number of rows. If there are more, the `Tallymesh-Cursor` header has the cursor for them.",
+            "Maximum number of rows. If there are more, the `Tallymesh-Cursor` header has the \
+             cursor for them.",
             limit,
         ),
         text("cursor", described("cursor").0, json!({"type": "string"})),
@@ -548,8 +564,9 @@ fn ingest_headers() -> Vec<Parameter> {
     };
     let version =
         json!({"type": "string", "maxLength": DIMENSION_BYTES_MAX, "examples": ["1.0.0"]});
-    let sent_at = "Time of the client's clock when it sent the request, in epoch milliseconds. If it differs from the \
-     node's clock by a minute or more, the times of all events are corrected by the difference.";
+    let sent_at = "Time of the client's clock when it sent the request, in epoch milliseconds. If \
+                   it differs from the node's clock by a minute or more, the times of all events \
+                   are corrected by the difference.";
     vec![
         parameter(
             ParameterIn::Query,
@@ -565,19 +582,20 @@ fn ingest_headers() -> Vec<Parameter> {
         ),
         header(
             "Idempotency-Key",
-            "A unique key of this request, so that it is safe to repeat. Events without an id get one made of \
-             this key and their position.",
+            "A unique key of this request, so that it is safe to repeat. Events without an id get \
+             one made of this key and their position.",
             json!({"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX}),
         ),
         header(
             "Import-Label",
-            "A label for an import. The events get it as their property `import_label`, and the whole import \
-             can be deleted by it.",
+            "A label for an import. The events get it as their property `import_label`, and the \
+             whole import can be deleted by it.",
             json!({"type": "string", "minLength": 1, "maxLength": DIMENSION_BYTES_MAX, "examples": ["march"]}),
         ),
         header(
             "Schema-Version",
-            "Schema version of all events without `schema_version`. `X-Schema-Version` means the same.",
+            "Schema version of all events without `schema_version`. `X-Schema-Version` means the \
+             same.",
             version,
         ),
     ]

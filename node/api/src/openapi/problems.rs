@@ -105,13 +105,14 @@ impl IntoResponses for PrometheusProblems {
             ("413", "`bad_data`: the body is too large."),
             (
                 "422",
-                "`execution`: something in the expression is not supported or cannot be computed; the error names it.",
+                "`execution`: something in the expression is not supported or cannot be computed; \
+                 the error names it.",
             ),
             ("500", "`internal`: an error in the node."),
             (
                 "503",
-                "`timeout` or `unavailable`: a shard did not answer, or the node or this client has \
-                 too many requests. `canceled`: somebody cancelled the query.",
+                "`timeout` or `unavailable`: a shard did not answer, or the node or this client \
+                 has too many requests. `canceled`: somebody cancelled the query.",
             ),
         ] {
             let content = ContentBuilder::new()

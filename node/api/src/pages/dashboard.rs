@@ -27,8 +27,9 @@ use super::super::openapi::PageProblems;
 
 /// Content security policy: only files of this node, and no inline scripts. So an event name with
 /// markup in it stays text.
-pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; font-src 'self'; \
-                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src \
+                                 'self' data: blob:; font-src 'self'; connect-src 'self'; \
+                                 base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The page that shows a shared dashboard to anybody with its link. It may be embedded in pages of
 /// the configured origins.
@@ -45,9 +46,11 @@ const SDK: &str = "sdk/";
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Shown at `/` by a binary that was built without the dashboard.
-const NOT_BUILT: &str = "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>Tallymesh</title>\
-    <h1>Tallymesh is running</h1><p>This binary was built without the dashboard. To include it, run <code>make build</code>, which needs Node.js.</p>\
-    <p>The API is available: <a href=\"/v1/query?metric=*\">/v1/query</a>, <a href=\"/v1/metrics\">/v1/metrics</a>, <a href=\"/docs\">/docs</a>.</p></html>";
+const NOT_BUILT: &str = "<!doctype html><html lang=\"en\"><meta \
+     charset=\"utf-8\"><title>Tallymesh</title><h1>Tallymesh is running</h1><p>This binary was \
+     built without the dashboard. To include it, run <code>make build</code>, which needs \
+     Node.js.</p><p>The API is available: <a href=\"/v1/query?metric=*\">/v1/query</a>, <a \
+     href=\"/v1/metrics\">/v1/metrics</a>, <a href=\"/docs\">/docs</a>.</p></html>";
 
 #[derive(RustEmbed)]
 #[folder = "../../dashboard/dist"]

@@ -53,7 +53,8 @@ impl Input {
                     u32::from_be_bytes([length[0], length[1], length[2], length[3]]) as usize;
                 if length > MESSAGE_BYTES_MAX {
                     return Err(broken(format!(
-                        "the message has {length} bytes, and at most {MESSAGE_BYTES_MAX} are allowed: split long lists"
+                        "the message has {length} bytes, and at most {MESSAGE_BYTES_MAX} are \
+                         allowed: split long lists"
                     )));
                 }
                 if let Some(message) =

@@ -122,7 +122,8 @@ impl Settings {
             || (known.is_none() && self.now.len() >= SETTINGS_MAX)
         {
             return Err(format!(
-                "at most {SETTINGS_MAX} settings are allowed, of up to {SETTING_BYTES_MAX} bytes each including the name"
+                "at most {SETTINGS_MAX} settings are allowed, of up to {SETTING_BYTES_MAX} bytes \
+                 each including the name"
             ));
         }
         let name = known.unwrap_or_else(|| name.to_lowercase());

@@ -93,7 +93,8 @@ async fn begin(
                     "this port speaks PostgreSQL's protocol; HTTP is served at {}\n",
                     shared.app.config.http.shown()
                 );
-                let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\ncontent-length: ";
+                let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: \
+                            close\r\ncontent-length: ";
                 stream.write_all(format!("{head}{}\r\n\r\n{text}", text.len()).as_bytes()).await?;
                 stream.shutdown().await?;
                 drain(&mut stream).await?;
@@ -216,7 +217,8 @@ impl Handshake<'_> {
             }
         }
         if let Err(problem) = self.shared.caller(self.peer, &headers) {
-            let hint = "Use any user name, and a key with the scope `sql` as password. `tallymesh keys create --scope sql` creates one.";
+            let hint = "Use any user name, and a key with the scope `sql` as password. `tallymesh \
+                        keys create --scope sql` creates one.";
             return Ok(Err(match problem.code {
                 // Clients match this wording.
                 ErrorCode::Unauthorized if self.shared.app.auth.keyring.asks() => Refusal::new(

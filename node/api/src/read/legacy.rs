@@ -126,7 +126,8 @@ fn with_filters(
             let known = NUMBERS_PARAMETERS.into_iter().chain(dimensions.iter().map(String::as_str));
             let aliases = ["country", "device"].into_iter().filter(|alias| is_dimension(alias));
             let detail = format!(
-                "there is no parameter `{name}` here, and `{asked}` has no such dimension; there are {}, and it has {}",
+                "there is no parameter `{name}` here, and `{asked}` has no such dimension; there \
+                 are {}, and it has {}",
                 NUMBERS_PARAMETERS.join(", "),
                 dimensions.join(", ")
             );

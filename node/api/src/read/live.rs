@@ -207,7 +207,8 @@ async fn get_live(
         pairs.iter().filter(|(kind, _)| kind != "last_event_id").collect();
     if queries.is_empty() || queries.len() > LIVE_QUERIES_MAX {
         let detail = format!(
-            "{} queries; one stream watches 1 to {LIVE_QUERIES_MAX}, as query=metric%3Dpage_view%26range%3D1h or named=signup_funnel",
+            "{} queries; one stream watches 1 to {LIVE_QUERIES_MAX}, as \
+             query=metric%3Dpage_view%26range%3D1h or named=signup_funnel",
             queries.len()
         );
         return Err(Problem::new(ErrorCode::BadParameter, detail)

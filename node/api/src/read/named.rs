@@ -211,7 +211,8 @@ pub(super) fn watched(caller: &Caller, text: &str) -> Result<Subject, Problem> {
     if query == NamedQuery::TopFeatures && caller.is_for_some_metrics() {
         // The node evaluates live queries with full access. If another metric counts features
         // later, the key might not be allowed to see it.
-        let detail = "this key is restricted to some metrics: it may run /v1/named/top_features, but not watch it";
+        let detail = "this key is restricted to some metrics: it may run /v1/named/top_features, \
+                      but not watch it";
         return Err(Problem::new(ErrorCode::Forbidden, detail).field("named"));
     }
     let said =
@@ -444,7 +445,8 @@ fn no_feature_metric(definitions: &DefinitionSet) -> Problem {
         description: String::new(),
     };
     let detail = format!(
-        "no metric counts `{FEATURE_EVENT}` by `{FEATURE_DIMENSION}`. Define one to count the events that arrive from then on: {}",
+        "no metric counts `{FEATURE_EVENT}` by `{FEATURE_DIMENSION}`. Define one to count the \
+         events that arrive from then on: {}",
         definition.curl()
     );
     Problem::new(ErrorCode::UnknownDimension, detail).field("query")

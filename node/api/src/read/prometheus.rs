@@ -197,8 +197,8 @@ async fn range(app: &App, caller: &Caller, form: &Form) -> Result<Response, Refu
             .into());
         }
         Outcome::Samples(..) => {
-            let detail = "a range query cannot return a range vector; use an instant query (`query`), or apply rate, increase or \
-             an ..._over_time function";
+            let detail = "a range query cannot return a range vector; use an instant query \
+                          (`query`), or apply rate, increase or an ..._over_time function";
             return Err(Failure::bad_data(detail).into());
         }
         Outcome::Value(Value::Scalar(values)) => {

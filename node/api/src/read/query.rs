@@ -35,8 +35,9 @@ use crate::request::{json, query_pairs};
 /// others.
 const QUERIES_AT_ONCE: usize = 4;
 /// Advice for tables with too many rows.
-const TOO_MANY_ROWS_HINT: &str = "use fewer groups or more filters, or fetch the result in pages with `limit`: the header \
- `Tallymesh-Cursor` leads to the next page. `tallymesh query -o csv` does this automatically";
+const TOO_MANY_ROWS_HINT: &str = "use fewer groups or more filters, or fetch the result in pages \
+                                  with `limit`: the header `Tallymesh-Cursor` leads to the next \
+                                  page. `tallymesh query -o csv` does this automatically";
 /// Headers with the receipt and the cursor of an answer that is not a JSON object.
 pub const RECEIPT: HeaderName = HeaderName::from_static(RECEIPT_HEADER);
 const CURSOR: HeaderName = HeaderName::from_static(CURSOR_HEADER);

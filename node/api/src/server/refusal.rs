@@ -19,7 +19,8 @@ pub fn answer(mut problem: Problem, numbers: &IdGenerator) -> Bytes {
         .unwrap_or_default();
     let reason = status.canonical_reason().unwrap_or_default();
     Bytes::from(format!(
-        "HTTP/1.1 {} {reason}\r\nconnection: close\r\ncontent-type: application/problem+json\r\n{retry}x-request-id: {id}\r\ncontent-length: {}\r\n\r\n{body}",
+        "HTTP/1.1 {} {reason}\r\nconnection: close\r\ncontent-type: \
+         application/problem+json\r\n{retry}x-request-id: {id}\r\ncontent-length: {}\r\n\r\n{body}",
         problem.status,
         body.len(),
     ))

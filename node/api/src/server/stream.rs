@@ -190,7 +190,8 @@ mod tests {
     #[test]
     fn only_empty_refusals_are_replaced() {
         let code = |head: &str| refusal(head.as_bytes()).map(|p| p.code);
-        let empty = "HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\ndate: x\r\n\r\n";
+        let empty = "HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: \
+                     close\r\ncontent-length: 0\r\ndate: x\r\n\r\n";
         assert_eq!(code(empty), Some(ErrorCode::HeadTooLarge));
         assert_eq!(code(&empty.replace("431", "400")), Some(ErrorCode::BadRequest));
         for other in [

@@ -293,7 +293,10 @@ fn format_of(headers: &HeaderMap) -> Result<BodyFormat, Problem> {
             let shown: String = other.chars().take(100).collect();
             Err(Problem::new(
                 ErrorCode::UnsupportedMediaType,
-                format!("`{shown}` is not supported; send `Content-Type: application/json` or `application/x-ndjson`"),
+                format!(
+                    "`{shown}` is not supported; send `Content-Type: application/json` or \
+                     `application/x-ndjson`"
+                ),
             )
             .field("Content-Type"))
         }
@@ -357,8 +360,14 @@ fn schema_version(headers: &HeaderMap) -> Result<Option<String>, Problem> {
             let text =
                 value.to_str().ok().map(str::trim).filter(|text| text.len() <= DIMENSION_BYTES_MAX);
             let text = text.ok_or_else(|| {
-                bad(name, format!("a schema version is at most {DIMENSION_BYTES_MAX} printable ASCII characters here"))
-                    .limit(DIMENSION_BYTES_MAX as u64)
+                bad(
+                    name,
+                    format!(
+                        "a schema version is at most {DIMENSION_BYTES_MAX} printable ASCII \
+                         characters here"
+                    ),
+                )
+                .limit(DIMENSION_BYTES_MAX as u64)
             })?;
             if found.is_some_and(|other| other != text) {
                 return Err(bad(name, "the request names two schema versions".to_owned()));

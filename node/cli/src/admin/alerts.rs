@@ -403,7 +403,8 @@ async fn test(args: TestArgs) -> Result<(), CliError> {
         if let Some(needs) = tried["young"]["needs"].as_str() {
             let from = tried["young"]["judged_from"].as_str().unwrap_or("then");
             eprintln!(
-                "  it cannot be evaluated yet: it needs {needs} of history, which will be there at {from}"
+                "  it cannot be evaluated yet: it needs {needs} of history, which will be there \
+                 at {from}"
             );
         }
         all.extend(incidents.into_iter().map(|mut incident| {

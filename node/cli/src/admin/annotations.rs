@@ -8,14 +8,17 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  In a deployment script; with an id, running it again replaces the note:
-    tallymesh annotations add \"release 4.2\" --id release-4.2 --link https://example.com/releases/4.2
+  In a deployment script; with an id, running it again replaces the \
+                        note:
+    tallymesh annotations add \"release 4.2\" --id release-4.2 --link \
+                        https://example.com/releases/4.2
 
   With curl:
     curl localhost:7070/v1/annotations -d '{\"text\":\"release 4.2\"}'
 
   A note for a period:
-    tallymesh annotations add \"moved the database\" --at 2026-01-01T12:00:00Z --until 2026-01-01T12:40:00Z";
+    tallymesh annotations add \"moved the database\" --at 2026-01-01T12:00:00Z --until \
+                        2026-01-01T12:40:00Z";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

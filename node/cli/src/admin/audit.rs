@@ -18,15 +18,18 @@ use crate::output::{Format, OutputArgs, Table, grouped, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Check the last 30 days. Exit code 0: everything agrees; 1: something differs; 3: no node answers, or not everything could be compared:
+  Check the last 30 days. Exit code 0: everything agrees; 1: something differs; 3: no node \
+                        answers, or not everything could be compared:
     tallymesh audit
 
   Check one quarter, for scripts:
     tallymesh audit --from 2026-01-01 --to 2026-04-01 -o json
 
-  Compare with your own table in ClickHouse, day by day, before you switch. The SELECT returns the columns `date`, `event` and `count`:
+  Compare with your own table in ClickHouse, day by day, before you switch. The SELECT returns the \
+                        columns `date`, `event` and `count`:
     TALLYMESH_AGAINST_PASSWORD=... tallymesh audit --range 14d \\
-      --against 'clickhouse://reader@db.example.com:8123/shop SELECT toDate(time) AS date, name AS event, count() AS count FROM events GROUP BY date, event'";
+      --against 'clickhouse://reader@db.example.com:8123/shop SELECT toDate(time) AS date, name AS \
+                        event, count() AS count FROM events GROUP BY date, event'";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

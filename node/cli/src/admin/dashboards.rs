@@ -20,7 +20,8 @@ Examples:
     tallymesh dashboards apply dashboards/ --dry-run
     tallymesh dashboards apply dashboards/
 
-Changes that people made on the page are not overwritten. Export them first, so that the files have them.";
+Changes that people made on the page are not overwritten. Export them first, so that the files \
+                        have them.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -8,7 +8,8 @@ use crate::output::{Format, OutputArgs, Table, print_json, size};
 
 const EXAMPLES: &str = "\
 Examples:
-  Show how much history is in memory, in files on disk and in the bucket, and what is waiting to be uploaded:
+  Show how much history is in memory, in files on disk and in the bucket, and what is waiting to \
+                        be uploaded:
     tallymesh lake status
 
   Print what to type in DuckDB, ClickHouse or Python to read the open tables:
@@ -97,13 +98,15 @@ async fn url(server: &ServerArgs) -> Result<(), CliError> {
     }
     let tenant = who["tenant"].as_str().unwrap_or_default();
     eprintln!(
-        "\nTables of the namespace {tenant}: rollups_1m, rollups_1h, rollups_1d, events. Macros for users and percentiles: ops/lake/"
+        "\nTables of the namespace {tenant}: rollups_1m, rollups_1h, rollups_1d, events. Macros \
+         for users and percentiles: ops/lake/"
     );
     if let Some(dir) =
         places[LOCATION].as_str().and_then(|location| location.strip_prefix("file://"))
     {
         eprintln!(
-            "Their files are in {dir}, so programs must run on that machine. With a bucket (lake.url), they can run anywhere."
+            "Their files are in {dir}, so programs must run on that machine. With a bucket \
+             (lake.url), they can run anywhere."
         );
     }
     if needs_key {
@@ -145,7 +148,8 @@ fn lines(url: &str, places: &Value, needs_key: bool) -> [String; 3] {
             let server = text("s3.endpoint")
                 .map_or_else(|| format!("https://s3.{region}.amazonaws.com"), str::to_owned);
             let secret = format!(
-                "CREATE SECRET (TYPE s3, KEY_ID 'ACCESS_KEY', SECRET 'SECRET_KEY', REGION '{region}'{}); ",
+                "CREATE SECRET (TYPE s3, KEY_ID 'ACCESS_KEY', SECRET 'SECRET_KEY', REGION \
+                 '{region}'{}); ",
                 own.unwrap_or_default()
             );
             (
@@ -157,13 +161,17 @@ fn lines(url: &str, places: &Value, needs_key: bool) -> [String; 3] {
     };
     [
         format!(
-            "DuckDB      {secret}ATTACH 'tallymesh' AS tallymesh (TYPE iceberg, ENDPOINT '{url}/iceberg', {authorization});"
+            "DuckDB      {secret}ATTACH 'tallymesh' AS tallymesh (TYPE iceberg, ENDPOINT \
+             '{url}/iceberg', {authorization});"
         ),
         format!(
-            "ClickHouse  SET allow_database_iceberg = 1; CREATE DATABASE tallymesh ENGINE = DataLakeCatalog('{url}/iceberg/v1', {files}) SETTINGS catalog_type = 'rest', warehouse = 'tallymesh'{endpoint}{header};"
+            "ClickHouse  SET allow_database_iceberg = 1; CREATE DATABASE tallymesh ENGINE = \
+             DataLakeCatalog('{url}/iceberg/v1', {files}) SETTINGS catalog_type = 'rest', \
+             warehouse = 'tallymesh'{endpoint}{header};"
         ),
         format!(
-            "Python      pyiceberg.catalog.load_catalog('tallymesh', type='rest', uri='{url}/iceberg'{token})"
+            "Python      pyiceberg.catalog.load_catalog('tallymesh', type='rest', \
+             uri='{url}/iceberg'{token})"
         ),
     ]
 }

@@ -17,7 +17,8 @@ Examples:
   List metrics with their owners and uses:
     tallymesh metrics ls
 
-  An example of metrics.toml. An entry without `event` describes the metric that each event name has automatically:
+  An example of metrics.toml. An entry without `event` describes the metric that each event name \
+                        has automatically:
     [[metrics]]
     name = \"revenue\"
     event = [\"purchase\"]

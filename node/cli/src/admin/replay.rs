@@ -176,7 +176,8 @@ mod tests {
         let text = describe(&replay);
         assert_eq!(
             text,
-            "sales can be recomputed from 12,000 events: 2026-03-02 to 2026-03-31.\nNot 2026-03-01: events are gone.\n"
+            "sales can be recomputed from 12,000 events: 2026-03-02 to 2026-03-31.\nNot \
+             2026-03-01: events are gone.\n"
         );
         (replay["state"], replay["failure"]) = (json!("failed"), json!("the disk"));
         assert!(describe(&replay).ends_with("The replay failed: the disk.\n"));

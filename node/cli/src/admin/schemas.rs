@@ -128,7 +128,10 @@ pub async fn run(args: SchemasArgs) -> Result<(), CliError> {
             let client = Client::new(&server)?;
             let all: Value = client.get_json("/v1/schemas", &[]).await?;
             let mut schema = newest_of(&all, &event).cloned().ok_or_else(|| {
-                CliError::Failed(format!("the event `{event}` has no schema yet: create one with `tallymesh schemas suggest {event}`"))
+                CliError::Failed(format!(
+                    "the event `{event}` has no schema yet: create one with `tallymesh schemas \
+                     suggest {event}`"
+                ))
             })?;
             schema["mode"] = json!(mode);
             register(&client, &schema, dry_run, output.format).await
@@ -208,7 +211,8 @@ async fn list(args: LsArgs) -> Result<(), CliError> {
     let table = as_table(&all)?;
     if table.is_empty() {
         eprintln!(
-            "There are no schemas, and this node has seen no events from which one could be derived."
+            "There are no schemas, and this node has seen no events from which one could be \
+             derived."
         );
         return Ok(());
     }

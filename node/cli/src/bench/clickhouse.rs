@@ -48,10 +48,15 @@ enum Figure {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples (`ops/clickhouse/README.md` explains how to start a ClickHouse):
-    tallymesh bench clickhouse windows --server http://127.0.0.1:8123 --events 3000000 --set clickhouse.minutes=true
-    tallymesh bench clickhouse flushing --server http://127.0.0.1:8123
-    tallymesh bench clickhouse closing --server http://127.0.0.1:8123
-    tallymesh bench clickhouse audit --server http://127.0.0.1:8123 --events 3000000")]
+    \
+                        tallymesh bench clickhouse windows --server http://127.0.0.1:8123 --events \
+                        3000000 --set clickhouse.minutes=true
+    tallymesh bench clickhouse flushing \
+                        --server http://127.0.0.1:8123
+    tallymesh bench clickhouse closing --server \
+                        http://127.0.0.1:8123
+    tallymesh bench clickhouse audit --server http://127.0.0.1:8123 \
+                        --events 3000000")]
 pub struct ClickHouseArgs {
     #[arg(value_enum)]
     figure: Figure,
@@ -109,7 +114,9 @@ impl ClickHouseArgs {
 pub async fn run(args: ClickHouseArgs) -> Result<(), CliError> {
     if args.stream.url.is_some() {
         return Err(CliError::Usage(
-            "--url cannot be used here, because this starts its own nodes; --server is the address of ClickHouse".to_owned(),
+            "--url cannot be used here, because this starts its own nodes; --server is the \
+             address of ClickHouse"
+                .to_owned(),
         ));
     }
     let place = Place { database: DATABASE.to_owned(), cluster: None };

@@ -13,7 +13,8 @@ use crate::traffic::bench::dashboard::{self, Dashboards};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   1,600 queries per second for a minute, while 300,000 events arrive per second:
-    tallymesh bench dashboard --stream dense --events 1000000 --offer 300000 --queries 1600 --seconds 60")]
+    tallymesh bench dashboard --stream dense --events 1000000 --offer 300000 --queries 1600 \
+                        --seconds 60")]
 pub struct DashboardArgs {
     /// Events in the node before, up to the present, which are then sent again and again with other
     /// ids

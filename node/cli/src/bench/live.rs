@@ -29,7 +29,8 @@ const MIB: f64 = (1 << 20) as f64;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   Ten thousand idle subscribers for a minute, then a thousand with 1,000 events per second:
-    tallymesh bench live --subscribers 10000 --idle-seconds 60 --watching 1000 --offer 1000 --seconds 30")]
+    tallymesh bench live --subscribers 10000 --idle-seconds 60 --watching 1000 --offer 1000 \
+                        --seconds 30")]
 pub struct LiveArgs {
     /// Number of streams that are open while nothing happens
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=100_000))]

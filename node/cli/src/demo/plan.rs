@@ -75,7 +75,8 @@ impl Plan {
             let there = before.map_or(0, |founders| founders.len());
             let dir = dir.display();
             return Err(CliError::Usage(format!(
-                "--nodes {nodes}: {dir} has the data of {there} nodes; choose another --data-dir, or delete it"
+                "--nodes {nodes}: {dir} has the data of {there} nodes; choose another --data-dir, \
+                 or delete it"
             )));
         }
         let http = http_addresses(nodes, http)?;
@@ -187,7 +188,8 @@ fn http_addresses(nodes: u16, http: &str) -> Result<Vec<SocketAddr>, CliError> {
     // Each address is tested by itself, because the nodes that run already would occupy the others.
     match addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
         Some(taken) => Err(CliError::Failed(format!(
-            "{taken} is taken: is another node running? {nodes} nodes need the ports {} to {last}; choose others with --http",
+            "{taken} is taken: is another node running? {nodes} nodes need the ports {} to \
+             {last}; choose others with --http",
             first.port()
         ))),
         None => Ok(addresses),

@@ -160,12 +160,14 @@ pub fn banner(
     text.push_str(&format!(
         "
   Data     {}: {filled}
-  Traffic  about {rate} events/s over all nodes, varying with the time of day; if one node does not accept them, another one does
+  Traffic  about {rate} events/s over all nodes, varying with the time of day; if one node does \
+         not accept them, another one does
 
   Look     {}
   Watch    {program} cluster status --watch --url {first}
   Kill     {kill}
-  Ask      {program} query --metric '*' --agg count,users --range 1h --group-by event --order=-value --url {first}
+  Ask      {program} query --metric '*' --agg count,users --range 1h --group-by event \
+         --order=-value --url {first}
   Logs     {}/*.log
 
   Press Ctrl-C to stop all nodes.

@@ -114,7 +114,8 @@ pub async fn live(
             while let Err(error) = sender.send(&batch).await {
                 if is_locked_out(&error) {
                     warn(
-                        "the traffic has stopped, because it has no key: restart the demo with TALLYMESH_KEY",
+                        "the traffic has stopped, because it has no key: restart the demo with \
+                         TALLYMESH_KEY",
                     );
                     // The nodes and the dashboard remain usable.
                     return std::future::pending().await;

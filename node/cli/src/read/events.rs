@@ -25,7 +25,8 @@ Examples:
   Events with a certain property, for scripts:
     tallymesh events --filter plan:pro --limit 10000 -o json | jq -r .user_id
 
-The newest events come first. You can filter by any property or id. --metric and the range select exactly the events that `tallymesh query` counts.";
+The newest events come first. You can filter by any property or id. --metric and the range select \
+                        exactly the events that `tallymesh query` counts.";
 
 /// Find the events behind a number.
 #[derive(Debug, clap::Args)]
@@ -48,11 +49,12 @@ enum Action {
 
 /// Let a deletion or a replay continue without a file that cannot be read.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "A deletion that waits for a file shows its name, and so does `tallymesh health`. Try to bring the file back first: the deletion then continues by itself.
+#[command(after_help = "A deletion that waits for a file shows its name, and so does `tallymesh \
+                        health`. Try to bring the file back first: the deletion then continues \
+                        by itself.
 
-The events in the file are lost for good: searches, funnels and later replays will not include them. Counts stay."
-)]
+The events in the file are lost for good: searches, funnels and later replays will not include \
+                        them. Counts stay.")]
 pub struct GiveUpArgs {
     /// Name of the file, as it was shown
     file: String,

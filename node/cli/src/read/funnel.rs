@@ -250,7 +250,8 @@ fn show_people(args: &FunnelArgs, explained: &Explained) -> Result<(), CliError>
     }
     if explained.data.is_empty() {
         eprintln!(
-            "Nobody has this result. Try --state open for people who still have time, or --state reached for those who succeeded."
+            "Nobody has this result. Try --state open for people who still have time, or --state \
+             reached for those who succeeded."
         );
     }
     eprintln!("{}", footer(&explained.receipt));
@@ -267,7 +268,8 @@ pub(super) fn footer(receipt: &JourneyReceipt) -> String {
     // Both times have the same format, so they can be compared as text.
     if let Some(since) = kept_since.as_ref().filter(|since| **since > receipt.from) {
         parts.push(format!(
-            "INCOMPLETE: some events that arrived before {since} are no longer kept (retention.raw)"
+            "INCOMPLETE: some events that arrived before {since} are no longer kept \
+             (retention.raw)"
         ));
     }
     if !receipt.complete && parts.len() == 1 {

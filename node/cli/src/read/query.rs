@@ -22,28 +22,36 @@ Examples:
     tallymesh query --metric page_view
 
   The ten countries with the most users this week:
-    tallymesh query --metric page_view --agg users,count --range 7d --group-by country_code --order=-value --limit 10
+    tallymesh query --metric page_view --agg users,count --range 7d --group-by country_code \
+                        --order=-value --limit 10
 
   Mobile sign-ups by day in Berlin time, compared with the week before:
-    tallymesh query --metric signup_completed --range 7d --step 1d --tz Europe/Berlin --filter device_type:mobile --compare week
+    tallymesh query --metric signup_completed --range 7d --step 1d --tz Europe/Berlin --filter \
+                        device_type:mobile --compare week
 
-  Users by week, with weeks that begin on Sunday; and this month compared with the same part of the last one:
-    tallymesh query --metric page_view --agg users --range last_8_full_weeks --step 1w --week-start sunday
+  Users by week, with weeks that begin on Sunday; and this month compared with the same part of \
+                        the last one:
+    tallymesh query --metric page_view --agg users --range last_8_full_weeks --step 1w \
+                        --week-start sunday
     tallymesh query --metric page_view --range this_month --compare previous
 
   Conversion of sign-ups by country, in percent:
-    tallymesh query --formula 'signup_completed / signup_started' --name conversion --unit % --group-by country_code --order=-value
+    tallymesh query --formula 'signup_completed / signup_started' --name conversion --unit % \
+                        --group-by country_code --order=-value
 
   Views from sources that contain web, in upper or lower case, as a moving average of seven days:
-    tallymesh query --metric page_view --filter 'source*=(?i)web' --range last_30_full_days --step 1d --running 7
+    tallymesh query --metric page_view --filter 'source*=(?i)web' --range last_30_full_days --step \
+                        1d --running 7
 
   The five largest countries by hour, with all others as one group:
     tallymesh query --metric page_view --range 24h --step 1h --group-by country_code --top 5
 
   A report as it looked at nine this morning, without events that arrived later:
-    tallymesh query --metric purchase --agg count,sum --from 2026-01-01 --to 2026-01-02 --as-of 2026-01-02T09:00:00Z
+    tallymesh query --metric purchase --agg count,sum --from 2026-01-01 --to 2026-01-02 --as-of \
+                        2026-01-02T09:00:00Z
 
-  Sign-ups by a property that no metric has, computed from raw events; then with a metric for it, which is fast:
+  Sign-ups by a property that no metric has, computed from raw events; then with a metric for it, \
+                        which is fast:
     tallymesh query --metric signup_completed --group-by plan
     tallymesh query --metric signup_completed --group-by plan --keep signups_by_plan
 
@@ -222,7 +230,8 @@ fn more(limit: Option<&str>) -> String {
         |limit| format!("there are more rows than the {limit} asked for"),
     );
     format!(
-        "{cut}: raise --limit to see them, or page through them with -o json, which gives the --cursor of the next page"
+        "{cut}: raise --limit to see them, or page through them with -o json, which gives the \
+         --cursor of the next page"
     )
 }
 
@@ -388,7 +397,10 @@ fn footer(receipt: &Receipt) -> String {
         (Some(watermark), Some(LateOpen { windows, oldest })) => {
             let minutes =
                 if *windows == 1 { "1 minute".to_owned() } else { format!("{windows} minutes") };
-            parts.push(format!("final up to {watermark}, but for {minutes} from {oldest} on that late events are still added to"));
+            parts.push(format!(
+                "final up to {watermark}, but for {minutes} from {oldest} on that late events are \
+                 still added to"
+            ));
         }
         (None, _) => {}
     }
@@ -453,7 +465,8 @@ mod tests {
             }),
         };
         let args = args(&["-m", "a", "--agg", "users,count", "--group-by", "source,country"]);
-        let expected = "time,source,country_code,users,count,earlier,users (earlier),count (earlier)\r\nt,web,,,5,e,,2.5\r\n";
+        let expected = "time,source,country_code,users,count,earlier,users (earlier),count \
+                        (earlier)\r\nt,web,,,5,e,,2.5\r\n";
         assert_eq!(table(&[row], &args).to_csv(), expected);
     }
 

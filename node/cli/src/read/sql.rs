@@ -24,10 +24,12 @@ Examples:
     tallymesh sql
 
   Run one query:
-    tallymesh sql \"select event, count(*) as events from events group by event order by events desc\"
+    tallymesh sql \"select event, count(*) as events from events group by event order by events \
+                        desc\"
 
   For scripts, with a parameter:
-    tallymesh sql -o csv --param country=DE 'select day, users from … where country_code = $country' > users.csv
+    tallymesh sql -o csv --param country=DE 'select day, users from … where country_code = \
+                        $country' > users.csv
 
   Run a file:
     tallymesh sql < report.sql

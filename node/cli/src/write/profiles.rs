@@ -24,7 +24,8 @@ const EXAMPLES: &str = "\
 Examples:
   Load a CSV file with a header, such as a database export; you can repeat this every night:
     tallymesh profiles load users.csv
-    psql -c \"copy (select id as user_id, plan, country from users) to stdout csv header\" | tallymesh profiles load -
+    psql -c \"copy (select id as user_id, plan, country from users) to stdout csv header\" | \
+                        tallymesh profiles load -
 
   Show the profile of a user, and delete it:
     tallymesh profiles get ada
@@ -32,7 +33,8 @@ Examples:
 
   Define a metric that counts by these properties:
     curl localhost:7070/v1/definitions -H 'content-type: application/json' \\
-      -d '{\"name\":\"purchases\", \"event\":[\"purchase\"], \"dimensions\":[\"user.plan\",\"user.country\"]}'";
+      -d '{\"name\":\"purchases\", \"event\":[\"purchase\"], \
+                        \"dimensions\":[\"user.plan\",\"user.country\"]}'";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -39,15 +39,22 @@ const BATCHES_PER_SECOND: f64 = 5.0;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   tallymesh seed --count 50000 --source web
-  tallymesh seed --file events.ndjson.gz --url http://10.0.0.7:7070
-  tallymesh seed --file orders.ndjson --time-field created --time-zone Europe/Berlin --id-field order_id
+  tallymesh seed --file \
+                        events.ndjson.gz --url http://10.0.0.7:7070
+  tallymesh seed --file orders.ndjson --time-field created --time-zone Europe/Berlin --id-field \
+                        order_id
   zstdcat day.ndjson.zst | tallymesh seed --file -
 
-The time of an event is in `timestamp`, `@timestamp`, `event_time`, `event_timestamp` or `occurred_at`; --time-field sets another field.
+The time of an event is in `timestamp`, `@timestamp`, `event_time`, `event_timestamp` or \
+                        `occurred_at`; --time-field sets another field.
 
-You can send a file again, and no line is counted twice, also if lines were added at the end or removed at the beginning. This works within `dedup.horizon` (24 hours by default). A line \
-without an id is identified by its text. If the text was changed, the line counts as a new event, and its old version still counts, too. The report says how many lines were counted before, \
-and where the new ones are. With --id-field, lines are identified by a field that does not change, and only their first version counts.")]
+You can send a file again, and no line is counted twice, also if lines were added at the end or \
+                        removed at the beginning. This works within `dedup.horizon` (24 hours by \
+                        default). A line without an id is identified by its text. If the text \
+                        was changed, the line counts as a new event, and its old version still \
+                        counts, too. The report says how many lines were counted before, and \
+                        where the new ones are. With --id-field, lines are identified by a field \
+                        that does not change, and only their first version counts.")]
 pub struct SeedArgs {
     #[command(flatten)]
     server: ServerArgs,
@@ -287,11 +294,13 @@ fn report(
             text.push_str(&format!("  {said}\n"));
         }
         if totals.without_time > 0 {
-            let detail = "had no time and were counted as of now; if you send them again after `dedup.horizon`, they count again";
+            let detail = "had no time and were counted as of now; if you send them again after \
+                          `dedup.horizon`, they count again";
             text.push_str(&format!("  {} {detail}\n", number(totals.without_time)));
         }
         if totals.beyond_horizon > 0 {
-            let detail = "are older than `dedup.horizon`, for which the node remembers ids: if they had been sent before, they are now counted twice";
+            let detail = "are older than `dedup.horizon`, for which the node remembers ids: if \
+                          they had been sent before, they are now counted twice";
             text.push_str(&format!("  {} {detail}\n", number(totals.beyond_horizon)));
         }
         if totals.reasons.iter().any(|reason| reason.contains("no offset from UTC")) {

@@ -61,7 +61,8 @@ impl Auth {
         let is_good = (KEY_BYTES_MIN..=KEY_BYTES_MAX).contains(&key.len())
             && key.bytes().all(|b| b.is_ascii_graphic());
         let how = format!(
-            "must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} characters without spaces, for example from `openssl rand -hex 32`"
+            "must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} characters without spaces, for example \
+             from `openssl rand -hex 32`"
         );
         if is_good { Ok(key) } else { invalid("auth.admin_key", how) }
     }
@@ -75,10 +76,12 @@ impl Auth {
             || !(self.admin_key.0.is_empty() && self.admin_key_file.is_empty());
         (!is_here && !is_guarded).then(|| {
             format!(
-                "other machines can reach {address}, and there are no keys yet: anybody who finds it could read and change everything. Do one of these:\n  \
-                 - set an admin key (`openssl rand -hex 32` makes one): in a file, auth.admin_key_file, or as TALLYMESH_AUTH__ADMIN_KEY\n  \
-                 - create keys first, while the node listens only on this machine (127.0.0.1:{}): tallymesh keys create --admin\n  \
-                 - let everybody in, if you trust the whole network: --open",
+                "other machines can reach {address}, and there are no keys yet: anybody who finds \
+                 it could read and change everything. Do one of these:\n  - set an admin key \
+                 (`openssl rand -hex 32` makes one): in a file, auth.admin_key_file, or as \
+                 TALLYMESH_AUTH__ADMIN_KEY\n  - create keys first, while the node listens only on \
+                 this machine (127.0.0.1:{}): tallymesh keys create --admin\n  - let everybody \
+                 in, if you trust the whole network: --open",
                 address.port()
             )
         })

@@ -80,11 +80,11 @@ pub fn check_url(url: &str) -> Result<(), String> {
     let is_known =
         |option: &str| option.is_empty() || OPTIONS.iter().any(|known| option.starts_with(known));
     if place.contains('@') || options.contains('@') || !options.split('&').all(is_known) {
-        return Err(
-            "the URL of a bucket must not contain keys, which would end up in logs, nor options other than endpoint and region. Keys come from the environment of the process that \
-             opens the bucket (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY); for `tallymesh backup` that is the node"
-                .to_owned(),
-        );
+        return Err("the URL of a bucket must not contain keys, which would end up in logs, nor \
+                    options other than endpoint and region. Keys come from the environment of \
+                    the process that opens the bucket (AWS_ACCESS_KEY_ID, \
+                    AWS_SECRET_ACCESS_KEY); for `tallymesh backup` that is the node"
+            .to_owned());
     }
     Ok(())
 }
@@ -110,7 +110,8 @@ pub fn read_key(path: &str) -> Result<Option<String>, String> {
         || !key.bytes().all(|byte| byte.is_ascii_graphic())
     {
         return Err(format!(
-            "{path} is not a key: it must have {KEY_CHARS_MIN} to {KEY_CHARS_MAX} characters without spaces, for example from `openssl rand -hex 32`"
+            "{path} is not a key: it must have {KEY_CHARS_MIN} to {KEY_CHARS_MAX} characters \
+             without spaces, for example from `openssl rand -hex 32`"
         ));
     }
     Ok(Some(key.to_owned()))

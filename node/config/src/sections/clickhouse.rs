@@ -98,7 +98,8 @@ impl ClickHouse {
             // The message must not repeat the URL: there may be a password in it.
             return invalid(
                 "clickhouse.url",
-                "must not contain a user, a password or settings; use clickhouse.user and clickhouse.password_file",
+                "must not contain a user, a password or settings; use clickhouse.user and \
+                 clickhouse.password_file",
             );
         }
         if !self.url.is_empty()

@@ -85,7 +85,8 @@ const COOKIE_BYTES_MAX: usize = 4 << 10;
 /// Anybody who can reach the peer port could find a shorter cookie by trying.
 const COOKIE_BYTES_MIN: usize = 16;
 const READABLE_BY_OTHERS: u32 = 0o004;
-const HOW_TO_MAKE_ONE: &str = "give all nodes the same one, for example from `tallymesh cluster certs` or `openssl rand -hex 32`";
+const HOW_TO_MAKE_ONE: &str = "give all nodes the same one, for example from `tallymesh cluster \
+                               certs` or `openssl rand -hex 32`";
 
 impl Peer {
     /// Reads the secrets; `None` without a peer port.
@@ -103,7 +104,8 @@ impl Peer {
             return invalid(
                 "peer.cookie",
                 format!(
-                    "has {number} lines; at most {COOKIES_MAX} cookies can be valid at the same time, one per line"
+                    "has {number} lines; at most {COOKIES_MAX} cookies can be valid at the same \
+                     time, one per line"
                 ),
             );
         }
@@ -151,7 +153,8 @@ impl Peer {
             return invalid(
                 "peer.advertise",
                 format!(
-                    "is empty, and other nodes cannot connect to {}; set the address at which they reach this node",
+                    "is empty, and other nodes cannot connect to {}; set the address at which \
+                     they reach this node",
                     self.addr
                 ),
             );
@@ -180,7 +183,8 @@ impl Peer {
             .is_ok_and(|text| cookies(&text.0).any(|cookie| cookie.len() < COOKIE_BYTES_MIN))
         {
             warnings.push(Warning(format!(
-                "the cookie between nodes is shorter than {COOKIE_BYTES_MIN} bytes and can be guessed: {HOW_TO_MAKE_ONE}"
+                "the cookie between nodes is shorter than {COOKIE_BYTES_MIN} bytes and can be \
+                 guessed: {HOW_TO_MAKE_ONE}"
             )));
         }
         for (key, path) in
@@ -204,7 +208,8 @@ impl Peer {
             (true, true) => invalid(
                 "peer.cookie_file",
                 format!(
-                    "is empty, and so is peer.cookie, by which nodes recognise each other: {HOW_TO_MAKE_ONE}"
+                    "is empty, and so is peer.cookie, by which nodes recognise each other: \
+                     {HOW_TO_MAKE_ONE}"
                 ),
             ),
             (false, true) => Ok(self.cookie.clone()),

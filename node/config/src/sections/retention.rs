@@ -155,7 +155,8 @@ fn check_order(
         format!("({finer_kept}) must not be longer than {coarser} ({coarser_kept})")
     } else {
         format!(
-            "keeps finer windows of `{name}` for longer ({finer_kept}) than {coarser} ({coarser_kept})"
+            "keeps finer windows of `{name}` for longer ({finer_kept}) than {coarser} \
+             ({coarser_kept})"
         )
     };
     Err(ConfigError::Invalid { key, problem })
@@ -180,11 +181,13 @@ fn check_exceptions(
         let least = [own.minute, own.hour, own.day, own.raw].into_iter().flatten().min();
         let problem = match least {
             None => format!(
-                "has an empty entry for `{shown}`; write for example {{ minute = \"7d\", raw = \"1d\" }}"
+                "has an empty entry for `{shown}`; write for example {{ minute = \"7d\", raw = \
+                 \"1d\" }}"
             ),
             Some(least) if least < RAW_MIN => {
                 format!(
-                    "keeps something of `{shown}` for {least}; choose at least 1h (`retention.raw = \"0s\"` keeps no raw events at all)"
+                    "keeps something of `{shown}` for {least}; choose at least 1h (`retention.raw \
+                     = \"0s\"` keeps no raw events at all)"
                 )
             }
             Some(_) => continue,

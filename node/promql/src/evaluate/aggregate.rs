@@ -73,7 +73,8 @@ pub fn count_values(
                 Some(count) => count,
                 None if is_full => {
                     let detail = format!(
-                        "count_values returns more than {PROMQL_SAMPLES_MAX} values (series x points); round the values first"
+                        "count_values returns more than {PROMQL_SAMPLES_MAX} values (series x \
+                         points); round the values first"
                     );
                     return Err(Failure::execution(detail));
                 }

@@ -33,7 +33,11 @@ pub fn relabel(
             )));
         }
         *bytes_left = bytes_left.checked_sub(to.len() + text.len()).ok_or_else(|| {
-            let detail = format!("label_replace and label_join would create labels of more than {PROMQL_LABELS_BYTES_MAX} bytes in total; aggregate the series first with sum by (...)");
+            let detail = format!(
+                "label_replace and label_join would create labels of more than \
+                 {PROMQL_LABELS_BYTES_MAX} bytes in total; aggregate the series first with sum by \
+                 (...)"
+            );
             Failure::execution(detail)
         })?;
         if text.is_empty() {

@@ -130,7 +130,8 @@ pub fn many_to_one(
             };
             if out.len() * points > PROMQL_SAMPLES_MAX {
                 let detail = format!(
-                    "the operator returns more than {PROMQL_SAMPLES_MAX} values (series x points); copy fewer labels, or use a longer step"
+                    "the operator returns more than {PROMQL_SAMPLES_MAX} values (series x \
+                     points); copy fewer labels, or use a longer step"
                 );
                 return Err(Failure::execution(detail));
             }
@@ -138,7 +139,8 @@ pub fn many_to_one(
             if std::mem::replace(&mut taken[place][point], true) {
                 let labels = format_labels(&out[place].labels);
                 let detail = format!(
-                    "several results would have the labels {labels}; the labels copied by group_left or group_right must not replace those that tell series apart"
+                    "several results would have the labels {labels}; the labels copied by \
+                     group_left or group_right must not replace those that tell series apart"
                 );
                 return Err(Failure::execution(detail));
             }
@@ -166,7 +168,8 @@ fn labels_of(operator: Operator, many: &Many, one: &Series, matched: &Series) ->
 fn duplicate_series(key: &LabelSet, side: &str, one: &Series, other: &Series) -> Failure {
     let group = if side == "left" { "group_left" } else { "group_right" };
     Failure::execution(format!(
-        "found duplicate series for the match group {} on the {side} side: {} and {}; aggregate them with sum by (...), or allow several with {group}",
+        "found duplicate series for the match group {} on the {side} side: {} and {}; aggregate \
+         them with sum by (...), or allow several with {group}",
         format_labels(key),
         format_labels(&one.labels),
         format_labels(&other.labels)

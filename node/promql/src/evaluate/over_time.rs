@@ -33,7 +33,8 @@ impl OverTimeCall<'_> {
         // The outer query may have far more points than the subquery.
         if series.len() * self.outer.times_ms.len() > PROMQL_SAMPLES_MAX {
             let detail = format!(
-                "a subquery returns more than {PROMQL_SAMPLES_MAX} values (series x points); use a longer step, or aggregate inside it with sum by (...)"
+                "a subquery returns more than {PROMQL_SAMPLES_MAX} values (series x points); use \
+                 a longer step, or aggregate inside it with sum by (...)"
             );
             return Err(Failure::execution(detail));
         }
@@ -57,8 +58,10 @@ impl OverTimeCall<'_> {
                 to += samples[to..].iter().take_while(|(at, _)| *at <= until_ms).count();
                 from += samples[from..to].iter().take_while(|(at, _)| *at <= after_ms).count();
                 *samples_left = samples_left.checked_sub(to - from).ok_or_else(|| {
-                    let detail =
-                        format!("the subqueries read more than {PROMQL_SUBQUERY_SAMPLES_MAX} values; use longer steps or shorter ranges");
+                    let detail = format!(
+                        "the subqueries read more than {PROMQL_SUBQUERY_SAMPLES_MAX} values; use \
+                         longer steps or shorter ranges"
+                    );
                     Failure::execution(detail)
                 })?;
                 values.push(self.value(&samples[from..to], point, *time_ms, &mut numbers));

@@ -287,7 +287,8 @@ impl Leaf {
             };
             let label = self.aggregate.label();
             return Err(format!(
-                "`{label}` of several series cannot be added up; instead of sum, set the labels in the selector: {{{BY}=\"{by}\"}}"
+                "`{label}` of several series cannot be added up; instead of sum, set the labels \
+                 in the selector: {{{BY}=\"{by}\"}}"
             ));
         }
         let same = match operation {

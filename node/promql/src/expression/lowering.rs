@@ -144,7 +144,8 @@ impl Lowering {
         }
         let Some((_, function)) = FUNCTIONS.iter().find(|(known, _)| *known == name) else {
             let instead = if name.starts_with("histogram") {
-                ": there are no histogram buckets; use `quantile_over_time(0.95, m[5m])`, grouped with `m{__by__=\"label\"}`"
+                ": there are no histogram buckets; use `quantile_over_time(0.95, m[5m])`, grouped \
+                 with `m{__by__=\"label\"}`"
             } else {
                 ""
             };
@@ -177,7 +178,8 @@ impl Lowering {
                 }
                 Expr::MatrixSelector(_) => {
                     let instead = format!(
-                        ": the spread of values is not stored; `{name}(m[1h:1m])` applies it to the number of events per minute"
+                        ": the spread of values is not stored; `{name}(m[1h:1m])` applies it to \
+                         the number of events per minute"
                     );
                     return Err(unsupported(
                         &format!("`{name}` of the events' values"),
@@ -249,7 +251,8 @@ impl Lowering {
         self.relabels += 1;
         if self.relabels > PROMQL_RELABELS_MAX {
             return Err(Failure::bad_data(format!(
-                "the expression has more than {PROMQL_RELABELS_MAX} calls of label_replace and label_join"
+                "the expression has more than {PROMQL_RELABELS_MAX} calls of label_replace and \
+                 label_join"
             )));
         }
         let [of, texts @ ..] = &*call.args.args else {

@@ -149,7 +149,8 @@ pub fn resolve(leaf: &Leaf, metric: &str, dimensions: &[Dimension]) -> Result<Re
     }
     if fetch.group_by.len() > GROUP_BY_MAX {
         return Err(Failure::execution(format!(
-            "`{}` needs {} labels, and a query groups by at most {GROUP_BY_MAX}; aggregate it with sum by (...), or name fewer in __by__",
+            "`{}` needs {} labels, and a query groups by at most {GROUP_BY_MAX}; aggregate it \
+             with sum by (...), or name fewer in __by__",
             leaf.text,
             fetch.group_by.len()
         )));

@@ -197,7 +197,8 @@ impl Channel {
         {
             return bad(
                 "key",
-                "PagerDuty needs the integration key of a service (Events API v2), 32 letters and digits",
+                "PagerDuty needs the integration key of a service (Events API v2), 32 letters and \
+                 digits",
             );
         }
         if let Self::Email { server, from, to } = self {

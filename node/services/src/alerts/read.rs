@@ -153,7 +153,8 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let bad = |detail: String| Problem::new(ErrorCode::BadParameter, detail).field("promql");
     if found.len() > ALERT_GROUPS_MAX {
         let detail = format!(
-            "the expression has more than {ALERT_GROUPS_MAX} series: put `sum by (...)` around it, or filter more"
+            "the expression has more than {ALERT_GROUPS_MAX} series: put `sum by (...)` around \
+             it, or filter more"
         );
         return Err(bad(detail).limit(ALERT_GROUPS_MAX as u64));
     }
@@ -168,10 +169,9 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
             ..Seen::default()
         };
         if seen.insert(group, values.into_iter().map(one).collect()).is_some() {
-            return Err(bad(
-                "two series of the expression have the same labels apart from their names: ask for one metric, or use `sum by (...)`"
-                    .to_owned(),
-            ));
+            return Err(bad("two series of the expression have the same labels apart from their \
+                            names: ask for one metric, or use `sum by (...)`"
+                .to_owned()));
         }
     }
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();

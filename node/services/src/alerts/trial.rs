@@ -54,7 +54,8 @@ pub struct Line {
 /// As for a query; 422 if there are too many incidents to be useful.
 pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Result<Trial, Problem> {
     if !rule.fleet.is_empty() {
-        let detail = "the past state of nodes is not stored, so only rules about events can be tried on the past";
+        let detail = "the past state of nodes is not stored, so only rules about events can be \
+                      tried on the past";
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("fleet"));
     }
     let terms = rule.terms()?;
@@ -67,44 +68,58 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
         Some(expression) => caller.for_expression(expression)?,
         None => caller.clone(),
     };
-    let trying = app.queries.start(caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
-        // A trial of a single minute only checks whether the rule can be judged, so any limit will
-        // do.
-        let mut limit = (range_ms <= MINUTE_MS).then_some(f64::MAX);
-        let terms = unusual::with_known_limit(&run, terms, &mut limit, to_ms, now_ms).await?;
-        let minutes = ((to_ms - from_ms) / MINUTE_MS) as usize;
-        let minutes_of_step = minutes.div_ceil(ALERT_TRIAL_STEPS).max(1);
-        let (step_ms, steps) = (minutes_of_step as i64 * MINUTE_MS, minutes.div_ceil(minutes_of_step));
-        let mut chart = Chart { from_ms, step_ms, steps, lines: BTreeMap::new() };
-        let mut watch = Watch::resume(&terms, Standing::new("trial")).from_first_event();
-        let (mut incidents, mut messages, mut unknown) = (Vec::new(), 0, None);
-        let mut at_ms = from_ms - i64::from(terms.warm_up_minutes()) * MINUTE_MS;
-        while at_ms < to_ms {
-            let end_ms = (at_ms + minutes_per_read(&terms) * MINUTE_MS).min(to_ms);
-            let minutes = Minutes { from_ms: at_ms, count: ((end_ms - at_ms) / MINUTE_MS) as usize, open: 0, step_ms: MINUTE_MS };
-            let found = read(&run, &terms, minutes, now_ms).await?;
-            unknown = found.unknown;
-            watch.pass(&found.batch, from_ms, |standing, minute_ms, found| {
-                messages += standing.tell(&rule, minute_ms, |_| false).len() as u32;
-                incidents.extend(standing.past.drain(..).rev());
-                chart.take(&terms, minute_ms, found);
-            });
-            if incidents.len() > ALERT_TRIAL_INCIDENTS_MAX {
-                let detail =
-                    format!("this would have been more than {ALERT_TRIAL_INCIDENTS_MAX} incidents: it is no exception but the rule");
-                return Err(Problem::new(ErrorCode::TooManyCells, detail).field("when").limit(ALERT_TRIAL_INCIDENTS_MAX as u64));
+    let trying =
+        app.queries.start(caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
+            // A trial of a single minute only checks whether the rule can be judged, so any limit will
+            // do.
+            let mut limit = (range_ms <= MINUTE_MS).then_some(f64::MAX);
+            let terms = unusual::with_known_limit(&run, terms, &mut limit, to_ms, now_ms).await?;
+            let minutes = ((to_ms - from_ms) / MINUTE_MS) as usize;
+            let minutes_of_step = minutes.div_ceil(ALERT_TRIAL_STEPS).max(1);
+            let (step_ms, steps) =
+                (minutes_of_step as i64 * MINUTE_MS, minutes.div_ceil(minutes_of_step));
+            let mut chart = Chart { from_ms, step_ms, steps, lines: BTreeMap::new() };
+            let mut watch = Watch::resume(&terms, Standing::new("trial")).from_first_event();
+            let (mut incidents, mut messages, mut unknown) = (Vec::new(), 0, None);
+            let mut at_ms = from_ms - i64::from(terms.warm_up_minutes()) * MINUTE_MS;
+            while at_ms < to_ms {
+                let end_ms = (at_ms + minutes_per_read(&terms) * MINUTE_MS).min(to_ms);
+                let minutes = Minutes {
+                    from_ms: at_ms,
+                    count: ((end_ms - at_ms) / MINUTE_MS) as usize,
+                    open: 0,
+                    step_ms: MINUTE_MS,
+                };
+                let found = read(&run, &terms, minutes, now_ms).await?;
+                unknown = found.unknown;
+                watch.pass(&found.batch, from_ms, |standing, minute_ms, found| {
+                    messages += standing.tell(&rule, minute_ms, |_| false).len() as u32;
+                    incidents.extend(standing.past.drain(..).rev());
+                    chart.take(&terms, minute_ms, found);
+                });
+                if incidents.len() > ALERT_TRIAL_INCIDENTS_MAX {
+                    let detail = format!(
+                        "this would have been more than {ALERT_TRIAL_INCIDENTS_MAX} incidents: it \
+                         is no exception but the rule"
+                    );
+                    return Err(Problem::new(ErrorCode::TooManyCells, detail)
+                        .field("when")
+                        .limit(ALERT_TRIAL_INCIDENTS_MAX as u64));
+                }
+                at_ms = end_ms;
             }
-            at_ms = end_ms;
-        }
-        incidents.extend(watch.standing.open.take());
-        let young = if watch.is_young {
-            Some(Young { needs: terms.history(), until_ms: history::judged_from(&run, &terms, to_ms, now_ms).await? })
-        } else {
-            None
-        };
-        let lines = chart.lines(&incidents);
-        Ok(Trial { from_ms, to_ms, incidents, messages, step_ms, lines, unknown, young })
-    });
+            incidents.extend(watch.standing.open.take());
+            let young = if watch.is_young {
+                Some(Young {
+                    needs: terms.history(),
+                    until_ms: history::judged_from(&run, &terms, to_ms, now_ms).await?,
+                })
+            } else {
+                None
+            };
+            let lines = chart.lines(&incidents);
+            Ok(Trial { from_ms, to_ms, incidents, messages, step_ms, lines, unknown, young })
+        });
     let tried: Result<Trial, Problem> = trying.await;
     tried
 }

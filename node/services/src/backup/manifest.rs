@@ -106,13 +106,15 @@ impl Manifest {
         if header.tallymesh_backup > VERSION || header.format > FORMAT {
             let (build, own) = (header.build, env!("CARGO_PKG_VERSION"));
             return Err(format!(
-                "{name} was made by a newer build, {build}, and this is {own}: restore it with that one, or a later one"
+                "{name} was made by a newer build, {build}, and this is {own}: restore it with \
+                 that one, or a later one"
             ));
         }
         let body = &bytes[end + 1..];
         if digest(body) != header.sha256 {
             return Err(format!(
-                "{name} is damaged: its digest does not match; use another backup (tallymesh backup list)"
+                "{name} is damaged: its digest does not match; use another backup (tallymesh \
+                 backup list)"
             ));
         }
         serde_json::from_slice(body).map_err(|e| format!("{name} cannot be read: {e}"))

@@ -73,7 +73,8 @@ pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<
     let (shards, wanted) = (manifest.shards.len(), usize::from(config.cluster.shards));
     if shards != wanted {
         return Err(format!(
-            "the backup has {shards} shards, but the configuration says {wanted}: their number cannot change; set cluster.shards = {shards}, here and where the node starts (--set \
+            "the backup has {shards} shards, but the configuration says {wanted}: their number \
+             cannot change; set cluster.shards = {shards}, here and where the node starts (--set \
              cluster.shards={shards})"
         ));
     }
@@ -188,7 +189,8 @@ fn silence(state: &mut MetaState, manifest: &Manifest, at_ms: i64) -> Result<boo
         state.documents.everywhere(RULES).map(|(tenant, ..)| tenant.clone()).collect();
     tenants.dedup();
     let why = format!(
-        "restored from the backup of {}: remove this silence once the old cluster no longer reports the same incidents",
+        "restored from the backup of {}: remove this silence once the old cluster no longer \
+         reports the same incidents",
         rfc3339(manifest.made_ms)
     );
     let silence = Silence { rule: EVERY.to_owned(), why, ..Silence::default() };

@@ -99,7 +99,8 @@ impl Seal {
 /// Explains that a key is needed.
 pub fn needs_key(name: &str) -> String {
     format!(
-        "{name} is encrypted: name the file with its key (--key-file, or `backup.key_file` of a node)"
+        "{name} is encrypted: name the file with its key (--key-file, or `backup.key_file` of a \
+         node)"
     )
 }
 

@@ -31,7 +31,8 @@ const WRITTEN_MAX_MS: i64 = 120_000;
 /// the rest.
 const REWRITTEN_MAX: usize = 4_096;
 
-const ADVICE_MISSING: &str = "Nothing: the data is being written again. Repeat the audit in a minute. If it still differs, /health shows the error of ClickHouse.";
+const ADVICE_MISSING: &str = "Nothing: the data is being written again. Repeat the audit in a \
+                              minute. If it still differs, /health shows the error of ClickHouse.";
 const ADVICE_SURPLUS: &str =
     "Find out who else writes to this table: it belongs to Tallymesh alone.";
 
@@ -102,7 +103,8 @@ fn refused(failure: Failure) -> String {
 
 fn unreadable(shard: ShardId) -> String {
     format!(
-        "shard {shard} is led by another node now, does not answer, or has windows in a file that cannot be read now"
+        "shard {shard} is led by another node now, does not answer, or has windows in a file that \
+         cannot be read now"
     )
 }
 

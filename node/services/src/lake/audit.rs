@@ -19,8 +19,9 @@ use super::{History, look};
 /// checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
-const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in the store. Restore the file from a copy of the bucket or an older version of the \
-                    object: files are never changed once they are written.";
+const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
+                    the store. Restore the file from a copy of the bucket or an older version of \
+                    the object: files are never changed once they are written.";
 
 impl History {
     /// Compares the store with what the shard's log says, reading files with windows of `period`

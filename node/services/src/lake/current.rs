@@ -145,7 +145,8 @@ impl Current {
     pub async fn table(&self, name: &TableName, until: Instant) -> Result<TableSnapshot, Problem> {
         if !self.has_room() {
             return Err(unavailable(
-                "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and has no room for SQL",
+                "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and \
+                 has no room for SQL",
             ));
         }
         let shards = (0..self.router.shards()).map(|shard| self.shard(name, ShardId(shard), until));
@@ -243,7 +244,8 @@ impl Current {
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             return Err(unavailable(format!(
-                "data in {name} was deleted or recounted, and its files are being rewritten: ask again in a moment"
+                "data in {name} was deleted or recounted, and its files are being rewritten: ask \
+                 again in a moment"
             )));
         }
         let held = Arc::new(held);
@@ -297,7 +299,9 @@ impl Current {
         for Written { bytes, file } in all {
             // The check before the query was for the first of possibly many copies.
             if bytes.len() as u64 > self.spare_bytes() {
-                return Err("this node's disk is nearly full (`disk.readonly_below`), and has no room for the latest data".to_owned());
+                return Err("this node's disk is nearly full (`disk.readonly_below`), and has no \
+                            room for the latest data"
+                    .to_owned());
             }
             // Created before writing, so that an incomplete file is deleted too.
             let copy = CopyFile(self.dir.join(self.next().to_string()));

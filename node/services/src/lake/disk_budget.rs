@@ -109,7 +109,8 @@ impl DiskBudget {
         .unwrap_or(false);
         if dropped {
             tracing::warn!(
-                "disk limit reached (lake.disk_max): deleted the open tables, which can be written again"
+                "disk limit reached (lake.disk_max): deleted the open tables, which can be \
+                 written again"
             );
         }
         dropped
@@ -197,7 +198,8 @@ impl DiskBudget {
             ),
             Err(error) => tracing::warn!(
                 error,
-                "disk limit reached (lake.disk_max), but the oldest raw events cannot be deleted yet"
+                "disk limit reached (lake.disk_max), but the oldest raw events cannot be deleted \
+                 yet"
             ),
         }
         true

@@ -222,9 +222,12 @@ impl Tables {
                 .lock()
                 .get(name)
                 .and_then(|known| known.failure.as_ref().map(|(_, error)| error.why.clone()));
-            unavailable(
-                why.unwrap_or_else(|| format!("{name} is being written, which takes a while the first time: ask again in a minute")),
-            )
+            unavailable(why.unwrap_or_else(|| {
+                format!(
+                    "{name} is being written, which takes a while the first time: ask again in a \
+                     minute"
+                )
+            }))
         };
         tokio::time::timeout(LOAD_TIME_MAX, written).await.unwrap_or_else(|_| Err(late()))
     }
@@ -369,7 +372,8 @@ impl Tables {
         if !self.has_room(now_ms) {
             // The budget has deleted their files.
             *work = PublisherState::default();
-            let why = "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and has no room for open tables";
+            let why = "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), \
+                       and has no room for open tables";
             return Err(why.to_owned().into());
         }
         let led: BTreeSet<ShardId> = led(&self.router).into_iter().collect();
@@ -381,7 +385,8 @@ impl Tables {
             .find(|shard| !shard.is_open && shard.stopped.is_none());
         if let Some(absent) = absent.filter(|_| !is_shared) {
             return Err(format!(
-                "this node has no replica of shard {}: tables have the data of all shards only with a shared `lake.url`",
+                "this node has no replica of shard {}: tables have the data of all shards only \
+                 with a shared `lake.url`",
                 absent.shard
             )
             .into());

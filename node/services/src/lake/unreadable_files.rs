@@ -60,7 +60,9 @@ impl History {
                 return Ok(());
             };
             if !router.agreed().state().all_read(FORMAT_LOST) {
-                return Err("some nodes of the cluster are of an older version, which cannot give it up: upgrade them first".to_owned());
+                return Err("some nodes of the cluster are of an older version, which cannot \
+                            give it up: upgrade them first"
+                    .to_owned());
             }
             let has_moved = match losing {
                 Ok(entry) => {

@@ -111,7 +111,8 @@ impl Metrics {
         out.single(
             "tallymesh_duplicates_total",
             Kind::Counter,
-            "Events received by this node that had been counted before, and were not counted again.",
+            "Events received by this node that had been counted before, and were not counted \
+             again.",
             self.duplicates.get() as f64,
         );
         out.single(
@@ -123,19 +124,22 @@ impl Metrics {
         out.single(
             "tallymesh_events_without_time_total",
             Kind::Counter,
-            "Events without a timestamp, which count at the time of their arrival. Includes duplicates.",
+            "Events without a timestamp, which count at the time of their arrival. Includes \
+             duplicates.",
             self.without_time.get() as f64,
         );
         out.single(
             "tallymesh_events_left_out_total",
             Kind::Counter,
-            "Events not counted on purpose: those of bots (`visitors.bots`) and those dropped by sampling.",
+            "Events not counted on purpose: those of bots (`visitors.bots`) and those dropped by \
+             sampling.",
             self.left_out.get() as f64,
         );
         out.single(
             "tallymesh_events_without_profile_total",
             Kind::Counter,
-            "Events counted without their user's profile, because the shard that has it did not answer in time.",
+            "Events counted without their user's profile, because the shard that has it did not \
+             answer in time.",
             self.without_profile.get() as f64,
         );
         out.single(
@@ -159,7 +163,8 @@ impl Metrics {
         out.family(
             "tallymesh_ingest_bytes_total",
             Kind::Counter,
-            "Bytes of request bodies with events, as sent (encoded) and after decompression (decoded).",
+            "Bytes of request bodies with events, as sent (encoded) and after decompression \
+             (decoded).",
         );
         out.sample(
             "tallymesh_ingest_bytes_total",
@@ -180,7 +185,8 @@ impl Metrics {
         out.single(
             "tallymesh_panics_total",
             Kind::Counter,
-            "Requests and queries that failed because of a panic. That is a bug; the node's log has the details.",
+            "Requests and queries that failed because of a panic. That is a bug; the node's log \
+             has the details.",
             self.panics.get() as f64,
         );
         let connections = self.connections.load(Ordering::Relaxed);
@@ -193,7 +199,8 @@ impl Metrics {
         out.family(
             "tallymesh_append_seconds",
             Kind::Summary,
-            "Time from handing the events of a request to their shards until they are durable and applied.",
+            "Time from handing the events of a request to their shards until they are durable and \
+             applied.",
         );
         self.append.lock().expose(now, "tallymesh_append_seconds", &[], out);
         out.single(

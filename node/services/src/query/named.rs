@@ -131,9 +131,10 @@ mod tests {
 
     #[test]
     fn the_first_lines_declare_title_cache_and_parameters() {
-        let text = "-- title: People by day\n-- Written on a Monday.\n-- about: How many came,\n-- about: day by day\n-- cache: 5m\n\
-                    -- parameter days: integer = 30\n-- parameter source: text = null -- web, mobile or api\n\n\
-                    select $days, $source, '$no' -- title: Not this\n";
+        let text = "-- title: People by day\n-- Written on a Monday.\n-- about: How many \
+                    came,\n-- about: day by day\n-- cache: 5m\n-- parameter days: integer = \
+                    30\n-- parameter source: text = null -- web, mobile or api\n\nselect $days, \
+                    $source, '$no' -- title: Not this\n";
         let header = Header::read(text).expect("good");
         assert_eq!(
             (header.title.as_str(), header.about.as_str(), header.ttl),

@@ -157,7 +157,8 @@ fn in_kept_windows(
     }
     if is_short {
         notes.warnings.push(format!(
-            "`{}`: the step is shorter than the windows that are kept for that time, so only some points have a value, each for a whole window; use a step of 1h or more",
+            "`{}`: the step is shorter than the windows that are kept for that time, so only some \
+             points have a value, each for a whole window; use a step of 1h or more",
             leaf.text
         ));
     }

@@ -289,7 +289,8 @@ impl Sql {
                     // The process is too busy to notice the deadline.
                     running.kill();
                     let detail = format!(
-                        "the query took longer than {} s, and the SQL process had to be killed: ask for less",
+                        "the query took longer than {} s, and the SQL process had to be killed: \
+                         ask for less",
                         time.as_secs()
                     );
                     return Ok(Err(Problem::new(ErrorCode::QueryTimeout, detail)));
@@ -502,7 +503,8 @@ fn reads_events(sql: &str) -> bool {
 }
 
 fn query_ended_process() -> Problem {
-    let detail = "this query crashed the SQL process, which may have run out of memory: ask for less at once. Nothing else was affected";
+    let detail = "this query crashed the SQL process, which may have run out of memory: ask for \
+                  less at once. Nothing else was affected";
     Problem::new(ErrorCode::BadParameter, detail).field("query")
 }
 

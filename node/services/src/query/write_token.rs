@@ -60,7 +60,8 @@ impl UnappliedWrite {
         let Self { shard, index, applied, .. } = self;
         let why = match applied {
             Some(applied) => format!(
-                "shard {shard} has applied its log up to {applied}, and the token's write is at {index}"
+                "shard {shard} has applied its log up to {applied}, and the token's write is at \
+                 {index}"
             ),
             None => format!("shard {shard}, which has the token's write, did not answer"),
         };

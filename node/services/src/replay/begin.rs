@@ -73,7 +73,8 @@ pub async fn plan(
         ));
     }
     if !router.knows_replays() {
-        let detail = "some nodes of the cluster are of an older version, which cannot do this: upgrade them first";
+        let detail = "some nodes of the cluster are of an older version, which cannot do this: \
+                      upgrade them first";
         return Err(Problem::new(ErrorCode::ShardUnavailable, detail));
     }
     if definition.uses_profiles() {

@@ -25,7 +25,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time limit for checking days whose events have to be counted.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(15);
 
-const GONE: &str = "some of their raw events no longer exist: they were not kept, have expired, or were deleted to free disk space";
+const GONE: &str = "some of their raw events no longer exist: they were not kept, have expired, \
+                    or were deleted to free disk space";
 
 /// Days that are not recomputed, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -100,12 +100,14 @@ impl FilesSeen {
         let count = old.files.len() + old.parts.len();
         if count > FILES_MAX {
             let why = format!(
-                "older windows of the metric are in {count} files, and {FILES_MAX} can change at once: take fewer days at a time"
+                "older windows of the metric are in {count} files, and {FILES_MAX} can change at \
+                 once: take fewer days at a time"
             );
             return Err(ReplayError::Permanent(why));
         }
         if count > 0 && !router.agreed().state().all_read(FORMAT_ANEW) {
-            let why = "older windows of the metric are in files, and some nodes run a version that cannot replace these: upgrade them first";
+            let why = "older windows of the metric are in files, and some nodes run a version \
+                       that cannot replace these: upgrade them first";
             return Err(ReplayError::Permanent(why.to_owned()));
         }
         Ok(old)

@@ -435,7 +435,8 @@ impl FileWait {
             String::new()
         };
         format!(
-            "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it can{how}"
+            "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it \
+             can{how}"
         )
     }
 }

@@ -235,7 +235,8 @@ impl ShardEvents {
             ids.sort_unstable();
             ids.dedup();
             if ids.len() > takes.ids_max {
-                let why = "too many events were deleted within `dedup.horizon` to remove the ids of these now: try again in some hours, or choose fewer days at a time";
+                let why = "too many events were deleted within `dedup.horizon` to remove the ids \
+                           of these now: try again in some hours, or choose fewer days at a time";
                 return Err(ReplayError::Permanent(why.to_owned()));
             }
             let taken = DeletedEvents { numbers, ids };
@@ -289,7 +290,8 @@ impl ShardEvents {
 fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option<UnreadableFile> {
     let file = own_file(shard, raw.damaged()?);
     let others = if router.cluster().is_some() {
-        ". Other nodes have copies of their own of what is in it: `tallymesh cluster move` has one of them lead the shard"
+        ". Other nodes have copies of their own of what is in it: `tallymesh cluster move` has one \
+         of them lead the shard"
     } else {
         ""
     };

@@ -64,7 +64,8 @@ pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<us
         .any(|(_, order)| order.waits.as_ref().is_some_and(|waits| !waits.unread.is_raw))
     {
         return Err(format!(
-            "{file} has windows, and numbers would be wrong without them: put it back from a copy of the bucket or a backup"
+            "{file} has windows, and numbers would be wrong without them: put it back from a copy \
+             of the bucket or a backup"
         ));
     }
     for (tenant, order) in &waiting {

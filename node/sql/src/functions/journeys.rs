@@ -53,13 +53,15 @@ fn said(description: &str, syntax: &str) -> Documentation {
 
 static OF_FUNNEL: LazyLock<Documentation> = LazyLock::new(|| {
     said(
-        "how many steps somebody reached, grouped by \"user\": each in order, all within the interval from the first one",
+        "how many steps somebody reached, grouped by \"user\": each in order, all within the \
+         interval from the first one",
         "funnel(time, interval '1 day', event = 'page_view', event = 'signup_completed')",
     )
 });
 static OF_RETENTION: LazyLock<Documentation> = LazyLock::new(|| {
     said(
-        "when somebody was back, grouped by \"user\": 1 for the start, then 1 for each later period in which they returned, else 0",
+        "when somebody was back, grouped by \"user\": 1 for the start, then 1 for each later \
+         period in which they returned, else 0",
         "retention(time, interval '1 week', 4, event = 'signup_completed', true)",
     )
 });
@@ -99,7 +101,8 @@ impl AggregateUDFImpl for JourneyFunction {
                 )
             }
             (Kind::Retention, _) => plan_err!(
-                "retention() takes a time, an interval, how many of them, who starts, and who returns: {}",
+                "retention() takes a time, an interval, how many of them, who starts, and who \
+                 returns: {}",
                 OF_RETENTION.syntax_example
             ),
         }
@@ -110,7 +113,11 @@ impl AggregateUDFImpl for JourneyFunction {
             args.exprs.get(at).and_then(|given| given.downcast_ref::<Literal>()).map(Literal::value)
         };
         let span_ms = given(1).and_then(span_ms).ok_or_else(|| {
-            exec_datafusion_err!("the second argument of {}() is an interval of days or less, such as interval '7 days'", self.name())
+            exec_datafusion_err!(
+                "the second argument of {}() is an interval of days or less, such as interval '7 \
+                 days'",
+                self.name()
+            )
         })?;
         let asked = match self.kind {
             Kind::Funnel => {
@@ -125,7 +132,8 @@ impl AggregateUDFImpl for JourneyFunction {
                     }
                     _ => {
                         return exec_err!(
-                            "the third argument of retention() is how many periods, from 1 to {PERIODS_MAX}"
+                            "the third argument of retention() is how many periods, from 1 to \
+                             {PERIODS_MAX}"
                         );
                     }
                 }

@@ -62,7 +62,8 @@ impl AggregateUDFImpl for Users {
             [DataType::Struct(fields)] if is_sketch(fields, &IDENTITIES) => Ok(DataType::Int64),
             [DataType::Struct(_)] => {
                 plan_err!(
-                    "users() takes who they are: users(users) or users(sessions) of rollups, users(\"user\") of events"
+                    "users() takes who they are: users(users) or users(sessions) of rollups, \
+                     users(\"user\") of events"
                 )
             }
             _ => Ok(DataType::Int64),

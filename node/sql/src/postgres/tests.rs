@@ -11,10 +11,14 @@ use crate::engine::Engine;
 use crate::node::Node;
 use crate::table::columns::Columns;
 
-const EVENTS: &str = "message events { required int64 time (TIMESTAMP(MICROS,true)) = 3; required int64 received (TIMESTAMP(MICROS,true)) = 4;
-    required binary event (STRING) = 2; optional binary event_id (STRING) = 5; optional binary user_id (STRING) = 6; optional binary anonymous_id (STRING) = 7;
-    optional binary session_id (STRING) = 8; optional binary source (STRING) = 9; optional binary device_type (STRING) = 10; optional binary country_code (STRING) = 11;
-    optional binary schema_version (STRING) = 12; optional binary properties (STRING) = 13; optional double value = 14; optional double weight = 15; }";
+const EVENTS: &str = "message events { required int64 time (TIMESTAMP(MICROS,true)) = 3; required \
+                      int64 received (TIMESTAMP(MICROS,true)) = 4;
+    required binary event (STRING) = 2; optional binary event_id (STRING) = 5; optional binary \
+                      user_id (STRING) = 6; optional binary anonymous_id (STRING) = 7;
+    optional binary session_id (STRING) = 8; optional binary source (STRING) = 9; optional binary \
+                      device_type (STRING) = 10; optional binary country_code (STRING) = 11;
+    optional binary schema_version (STRING) = 12; optional binary properties (STRING) = 13; \
+                      optional double value = 14; optional double weight = 15; }";
 
 fn events() -> Table {
     let page =
@@ -171,23 +175,30 @@ async fn the_catalogue_tells_of_tables_and_columns() {
             "t \"$user\", public",
         ),
         (
-            "select c.relname, c.relkind, n.nspname from pg_class c join pg_namespace n on n.oid = c.relnamespace",
+            "select c.relname, c.relkind, n.nspname from pg_class c join pg_namespace n on n.oid \
+             = c.relnamespace",
             "events r public",
         ),
         (
-            "select attname, pg_catalog.format_type(atttypid, atttypmod), attnotnull, atttypid::regtype from pg_attribute where attrelid = 'events'::regclass and attnum in (1, 11, 15) order by attnum",
-            "time timestamp with time zone t timestamp with time zone; value double precision f double precision; page text f text",
+            "select attname, pg_catalog.format_type(atttypid, atttypmod), attnotnull, \
+             atttypid::regtype from pg_attribute where attrelid = 'events'::regclass and attnum \
+             in (1, 11, 15) order by attnum",
+            "time timestamp with time zone t timestamp with time zone; value double precision f \
+             double precision; page text f text",
         ),
         (
-            "select column_name, udt_name, is_nullable from information_schema.columns where column_name in ('properties', 'user') order by 1",
+            "select column_name, udt_name, is_nullable from information_schema.columns where \
+             column_name in ('properties', 'user') order by 1",
             "properties json YES; user text YES",
         ),
         (
-            "select col_description('public.events'::regclass::oid, 1), obj_description('events'::regclass, 'pg_class') is null",
+            "select col_description('public.events'::regclass::oid, 1), \
+             obj_description('events'::regclass, 'pg_class') is null",
             "when it happened f",
         ),
         (
-            "select quote_ident(column_name) from information_schema.columns where column_name in ('user', 'page') order by 1",
+            "select quote_ident(column_name) from information_schema.columns where column_name in \
+             ('user', 'page') order by 1",
             "\"user\"; page",
         ),
         (
@@ -195,45 +206,56 @@ async fn the_catalogue_tells_of_tables_and_columns() {
             "1259 t pg_class",
         ),
         (
-            "select (select typname from pg_type t where t.oid = a.atttypid) from pg_attribute a where attname = 'value'",
+            "select (select typname from pg_type t where t.oid = a.atttypid) from pg_attribute a \
+             where attname = 'value'",
             "float8",
         ),
         (
-            "select obj_description(relfilenode::regclass, 'pg_class') = obj_description('events'::regclass), col_description('public.events'::regclass, 1) from pg_class where relname = 'events'",
+            "select obj_description(relfilenode::regclass, 'pg_class') = \
+             obj_description('events'::regclass), col_description('public.events'::regclass, 1) \
+             from pg_class where relname = 'events'",
             "t when it happened",
         ),
         (
-            "select typname from pg_type where oid = to_regtype('text') or oid = to_regtype('hstore')",
+            "select typname from pg_type where oid = to_regtype('text') or oid = \
+             to_regtype('hstore')",
             "text",
         ),
         (
-            "select typreceive from pg_type where (typreceive != 0 or typsend != 0) and typname in ('int8', '_text', 'date') order by 1",
+            "select typreceive from pg_type where (typreceive != 0 or typsend != 0) and typname \
+             in ('int8', '_text', 'date') order by 1",
             "array_recv; date_recv; int8recv",
         ),
         // Queries over empty tables, however odd.
         (
-            "select count(*), string_agg(indexdef, ',') from pg_indexes where (1, 2) = any(nonsense)",
+            "select count(*), string_agg(indexdef, ',') from pg_indexes where (1, 2) = \
+             any(nonsense)",
             "0 -",
         ),
         (
-            "select i.indexrelid, unnest(i.indkey) from pg_index i join pg_class c on c.oid = i.indrelid limit 1",
+            "select i.indexrelid, unnest(i.indkey) from pg_index i join pg_class c on c.oid = \
+             i.indrelid limit 1",
             "",
         ),
         (
-            "select relname, exists (select 1 from pg_trigger where tgrelid = c.oid), (select max(conname) from pg_constraint) from pg_class c",
+            "select relname, exists (select 1 from pg_trigger where tgrelid = c.oid), (select \
+             max(conname) from pg_constraint) from pg_class c",
             "events f -",
         ),
         (
-            "select relname, array(select inhparent from pg_inherits where inhrelid = c.oid) from pg_class c left join pg_index i on i.indrelid = c.oid",
+            "select relname, array(select inhparent from pg_inherits where inhrelid = c.oid) from \
+             pg_class c left join pg_index i on i.indrelid = c.oid",
             "events -",
         ),
         (
-            "select relname, array_to_string(array(select inhparent::text from pg_inherits), ',') from pg_class c join pg_policy p on p.polrelid = c.oid",
+            "select relname, array_to_string(array(select inhparent::text from pg_inherits), ',') \
+             from pg_class c join pg_policy p on p.polrelid = c.oid",
             "",
         ),
         // Syntax and functions that DataFusion lacks.
         (
-            "select 'a' = any('{a,b}'::text[]), 'x_y' like 'x/_y' escape '/', 'xzy' like 'x/_y' escape '/', 'a' operator(pg_catalog.~) '^a' collate \"C\"",
+            "select 'a' = any('{a,b}'::text[]), 'x_y' like 'x/_y' escape '/', 'xzy' like 'x/_y' \
+             escape '/', 'a' operator(pg_catalog.~) '^a' collate \"C\"",
             "t t f t",
         ),
         (
@@ -241,21 +263,26 @@ async fn the_catalogue_tells_of_tables_and_columns() {
             "1=\"user\"% 2 a",
         ),
         (
-            "select to_timestamp('2026-12-01 05:00:00.500000', 'YYYY-MM-DD HH24:MI:SS.US') + interval '5 minutes' * floor(7.9) = '2026-12-01 05:35:00.5', to_date('2026-12-01', 'YYYY-MM-DD')",
+            "select to_timestamp('2026-12-01 05:00:00.500000', 'YYYY-MM-DD HH24:MI:SS.US') + \
+             interval '5 minutes' * floor(7.9) = '2026-12-01 05:35:00.5', to_date('2026-12-01', \
+             'YYYY-MM-DD')",
             "t 2026-12-01",
         ),
         (
-            "select 'a' = any('{a,b}'), 'a' <> all('{a}'), mod(7, 3), date_trunc('day', date '2026-12-20') + 2 * INTERVAL '1 DAY' = '2026-12-22', now() at time zone 'utc' is null",
+            "select 'a' = any('{a,b}'), 'a' <> all('{a}'), mod(7, 3), date_trunc('day', date \
+             '2026-12-20') + 2 * INTERVAL '1 DAY' = '2026-12-22', now() at time zone 'utc' is null",
             "t f 1 t f",
         ),
         ("select generate_series(1, 2)", "1; 2"),
         ("select n from generate_series(1, 2) n", "1; 2"),
         (
-            "select day::date from generate_series('2026-12-01'::timestamptz, '2026-12-02'::timestamptz, '1 day') as day",
+            "select day::date from generate_series('2026-12-01'::timestamptz, \
+             '2026-12-02'::timestamptz, '1 day') as day",
             "2026-12-01; 2026-12-02",
         ),
         (
-            "select 1.5::numeric(4, 2), interval '1 day 2 hours', array['a', 'b\"', null], true, 1e300 > 1, 'NaN'::float",
+            "select 1.5::numeric(4, 2), interval '1 day 2 hours', array['a', 'b\"', null], true, \
+             1e300 > 1, 'NaN'::float",
             "1.50 1 day 02:00:00 {\"a\",\"b\\\"\",NULL} t t NaN",
         ),
     ] {
@@ -272,41 +299,53 @@ async fn charts_and_people_find_the_functions_that_they_use() {
     let (bench, mut wrong) = (Bench::new().await, Vec::new());
     for (sql, right) in [
         (
-            "select 'page_view' like any (array['page%', 'x']), 'Buy' ilike any ('{b%,c}'), 'a' not like any (array['a%', 'b']), not ('a' like any (array['b%']))",
+            "select 'page_view' like any (array['page%', 'x']), 'Buy' ilike any ('{b%,c}'), 'a' \
+             not like any (array['a%', 'b']), not ('a' like any (array['b%']))",
             "t t t t",
         ),
         // Time zones in any case.
         (
-            "select '2026-12-01 12:00:00'::timestamptz at time zone 'europe/berlin', timezone('ASIA/kathmandu', '2026-12-01 12:00:00'::timestamptz)",
+            "select '2026-12-01 12:00:00'::timestamptz at time zone 'europe/berlin', \
+             timezone('ASIA/kathmandu', '2026-12-01 12:00:00'::timestamptz)",
             "2026-12-01 13:00:00 2026-12-01 17:45:00",
         ),
         // A chart without gaps.
         (
-            "select day::date, count(seen) from generate_series(date_trunc('day', '2026-12-01 05:00:00'::timestamptz), '2026-12-03'::timestamptz - interval '1 hour', interval '1 day') as day left join (select date '2026-12-02' as seen) s on seen = day::date group by 1 order by 1",
+            "select day::date, count(seen) from generate_series(date_trunc('day', '2026-12-01 \
+             05:00:00'::timestamptz), '2026-12-03'::timestamptz - interval '1 hour', interval '1 \
+             day') as day left join (select date '2026-12-02' as seen) s on seen = day::date \
+             group by 1 order by 1",
             "2026-12-01 0; 2026-12-02 1",
         ),
         (
-            "select count(*) from generate_series(date_trunc('hour', now() - interval '7 days'), date_trunc('hour', now()), '1 hour')",
+            "select count(*) from generate_series(date_trunc('hour', now() - interval '7 days'), \
+             date_trunc('hour', now()), '1 hour')",
             "169",
         ),
         (
-            "select extract(epoch from '1970-01-02 00:00:01'::timestamptz), date_bin('15 minutes', '2026-12-01 05:20:00'::timestamptz, '2026-01-01'::timestamptz)",
+            "select extract(epoch from '1970-01-02 00:00:01'::timestamptz), date_bin('15 \
+             minutes', '2026-12-01 05:20:00'::timestamptz, '2026-01-01'::timestamptz)",
             "86401 2026-12-01 05:15:00+00",
         ),
         (
-            "select '2026-12-04 04:00:00'::timestamptz - '2026-12-01'::timestamptz, '2026-12-08'::timestamptz - interval '7 days', date '2026-12-08' - 7, interval '1 hour' + interval '30 minutes', current_date = now()::date",
+            "select '2026-12-04 04:00:00'::timestamptz - '2026-12-01'::timestamptz, \
+             '2026-12-08'::timestamptz - interval '7 days', date '2026-12-08' - 7, interval '1 \
+             hour' + interval '30 minutes', current_date = now()::date",
             "3 days 04:00:00 2026-12-01 00:00:00+00 2026-12-01 01:30:00 t",
         ),
         (
-            "select age('2026-12-20'::timestamptz, '2025-11-05'::timestamptz), extract(month from age(date '2026-12-20', date '2026-10-19')), age(current_date)",
+            "select age('2026-12-20'::timestamptz, '2025-11-05'::timestamptz), extract(month from \
+             age(date '2026-12-20', date '2026-10-19')), age(current_date)",
             "1 year 1 mon 15 days 2 00:00:00",
         ),
         (
-            "select to_char('2026-12-01 05:06:07'::timestamptz, 'YYYY-\"Q\"Q FMMonth FMDD, HH24:MI')",
+            "select to_char('2026-12-01 05:06:07'::timestamptz, 'YYYY-\"Q\"Q FMMonth FMDD, \
+             HH24:MI')",
             "2026-Q4 December 1, 05:06",
         ),
         (
-            "select string_agg(n::text, ', ' order by n), count(*) filter (where n > 1), percentile_cont(0.5) within group (order by n) from generate_series(1, 3) n",
+            "select string_agg(n::text, ', ' order by n), count(*) filter (where n > 1), \
+             percentile_cont(0.5) within group (order by n) from generate_series(1, 3) n",
             "1, 2, 3 2 2",
         ),
         (
@@ -329,7 +368,8 @@ async fn columns_are_called_what_postgresql_calls_them() {
     let bench = Bench::new().await;
     for (sql, right) in [
         (
-            "select count(*), count(*), sum(1) as \"S\", 1, lower('A'), '1'::int4, current_database() from pg_class",
+            "select count(*), count(*), sum(1) as \"S\", 1, lower('A'), '1'::int4, \
+             current_database() from pg_class",
             "count count S ?column? lower int4 current_database",
         ),
         ("select n.oid, n.* from pg_namespace n", "oid oid nspname nspowner nspacl"),
@@ -371,7 +411,8 @@ async fn parameters_have_types_and_values() {
         ),
         ("select date_trunc($1, now()), $2", &[0, 20], &[25, 20]),
         (
-            "select attname from pg_attribute where attname = any($1) and attnum <> all($2) and $3::timestamptz is null",
+            "select attname from pg_attribute where attname = any($1) and attnum <> all($2) and \
+             $3::timestamptz is null",
             &[],
             &[1_009, 1_005, 1_184],
         ),
@@ -417,7 +458,8 @@ async fn parameters_have_types_and_values() {
         value(Some(b"1"), false),
     ];
     let asking = PgClient { values, ..client() };
-    let untyped = "select attname from pg_attribute where attname = any($1) and date '2026-12-20' = $2 order by attnum limit $3 offset $3";
+    let untyped = "select attname from pg_attribute where attname = any($1) and date '2026-12-20' \
+                   = $2 order by attnum limit $3 offset $3";
     let (_, rows) = bench.ask_as(untyped, asking).await.expect("answered");
     assert_eq!(rows, [[Some("page".to_owned())]]);
     // Also where a statement is written otherwise for DataFusion, no value is read as SQL.

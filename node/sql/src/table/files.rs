@@ -109,7 +109,8 @@ impl Files {
             return Ok(());
         }
         let detail = format!(
-            "this query would read up to {}, and may read {} (`sql.scan_max`): ask for less time, as in `where time > now() - interval '1 day'`",
+            "this query would read up to {}, and may read {} (`sql.scan_max`): ask for less time, \
+             as in `where time > now() - interval '1 day'`",
             size(all),
             size(self.bytes_max)
         );

@@ -131,19 +131,19 @@ pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
     }
     let context = Said { lag: AtomicI64::new(-1), last: Mutex::default() };
     let source: Source = config.create_with_context(context).map_err(usage)?;
-    let metadata = match tokio::task::block_in_place(|| {
-        source.fetch_metadata(None, FIRST_ANSWER_MAX)
-    }) {
-        Ok(metadata) => metadata,
-        Err(error) => {
-            // Its log messages arrive only while events are polled.
-            let _ = tokio::time::timeout(Duration::from_millis(100), source.recv()).await;
-            let (brokers, why) = (&args.brokers, source.context().said(&error));
-            return Err(CliError::Unknown(format!(
-                "no Kafka broker answers at {brokers}: {why}\nCheck the address, and whether the broker requires TLS or a password (-X security.protocol=…)"
-            )));
-        }
-    };
+    let metadata =
+        match tokio::task::block_in_place(|| source.fetch_metadata(None, FIRST_ANSWER_MAX)) {
+            Ok(metadata) => metadata,
+            Err(error) => {
+                // Its log messages arrive only while events are polled.
+                let _ = tokio::time::timeout(Duration::from_millis(100), source.recv()).await;
+                let (brokers, why) = (&args.brokers, source.context().said(&error));
+                return Err(CliError::Unknown(format!(
+                    "no Kafka broker answers at {brokers}: {why}\nCheck the address, and whether \
+                     the broker requires TLS or a password (-X security.protocol=…)"
+                )));
+            }
+        };
     let names: Vec<&str> = metadata.topics().iter().map(|topic| topic.name()).collect();
     if let Some(topic) =
         args.topic.iter().find(|topic| !topic.starts_with('^') && !names.contains(&topic.as_str()))

@@ -8,7 +8,9 @@ use tokio::net::TcpStream;
 use super::super::harness::{TestNode, answer, gzip, in_time};
 
 async fn count(node: &TestNode, metric: &str) -> Value {
-    node.get(&format!("/v1/query?metric={metric}&range=1h")).await.body["data"][0]["values"]["count"].clone()
+    node.get(&format!("/v1/query?metric={metric}&range=1h")).await.body["data"][0]["values"]
+        ["count"]
+        .clone()
 }
 
 async fn send(node: &TestNode, from: u32) {
@@ -109,7 +111,8 @@ async fn sent_around_a_definition(
     let mut stream = TcpStream::connect(node.node().address()).await.expect("connected");
     let length = body.len();
     let head = format!(
-        "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: application/x-ndjson\r\ncontent-length: {length}\r\nconnection: close\r\n{headers}\r\n"
+        "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: \
+         application/x-ndjson\r\ncontent-length: {length}\r\nconnection: close\r\n{headers}\r\n"
     );
     stream.write_all(head.as_bytes()).await.expect("sent");
     stream.write_all(&body[..length / 2]).await.expect("sent");

@@ -276,7 +276,8 @@ impl OneFile {
         let entry = |(at, (http, peer)): (usize, &(String, String))| {
             let data = self.dir.path().join(format!("n{}", at + 1));
             format!(
-                "[[nodes]]\nname = \"n{}\"\nhttp = \"{http}\"\npeer = \"{peer}\"\ndata_dir = {data:?}\n",
+                "[[nodes]]\nname = \"n{}\"\nhttp = \"{http}\"\npeer = \"{peer}\"\ndata_dir = \
+                 {data:?}\n",
                 at + 1
             )
         };
@@ -284,7 +285,8 @@ impl OneFile {
         let cookie = self.dir.path().join("cookie");
         std::fs::write(&cookie, "of the fleet in this test").expect("written");
         let common = format!(
-            "[cluster]\nshards = 4\n[dedup]\nmemory = \"16MiB\"\n[disk]\nreadonly_below = \"1MiB\"\n[peer]\ncookie_file = {cookie:?}\n"
+            "[cluster]\nshards = 4\n[dedup]\nmemory = \"16MiB\"\n[disk]\nreadonly_below = \
+             \"1MiB\"\n[peer]\ncookie_file = {cookie:?}\n"
         );
         std::fs::write(self.dir.path().join("cluster.toml"), format!("{common}{entries}"))
             .expect("written");

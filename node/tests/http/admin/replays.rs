@@ -27,7 +27,8 @@ async fn send(node: &TestNode, range: std::ops::Range<i64>) {
 async fn rows(node: &TestNode, question: &str) -> Value {
     let got = node
         .get(&format!(
-            "/v1/query?range=96h&group_by=plan&agg=events,users,sum(amount),last(amount)&{question}"
+            "/v1/query?range=96h&group_by=plan&agg=events,users,sum(amount),last(amount)&\
+             {question}"
         ))
         .await;
     assert!(got.is_ok() && got.body["receipt"]["complete"] == true, "{question}: {got:?}");

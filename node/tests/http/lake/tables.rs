@@ -55,12 +55,14 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
     });
     assert_eq!(node.post_ndjson(sampled.collect::<Vec<_>>().join("\n")).await.status, 200);
     for sent in [12_000, 12_500] {
-        let asked = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&group_by=country_code&agg=events,users,sum,p95";
+        let asked = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&\
+                     group_by=country_code&agg=events,users,sum,p95";
         let right = node.get(asked).await.body["data"].clone();
         for table in ["rollups_1m", "rollups_1h", "rollups_1d"] {
             let sql = format!(
-                "SELECT country_code, sum(events)::BIGINT, tm_distinct(users, users_hll), sum(value_sum), tm_quantile(bins, bin_counts, 0.95) \
-                 FROM tm.default.{table} WHERE metric = 'page_view' AND time < '2026-01-11' GROUP BY 1 ORDER BY 1"
+                "SELECT country_code, sum(events)::BIGINT, tm_distinct(users, users_hll), \
+                 sum(value_sum), tm_quantile(bins, bin_counts, 0.95) FROM tm.default.{table} \
+                 WHERE metric = 'page_view' AND time < '2026-01-11' GROUP BY 1 ORDER BY 1"
             );
             let read = ask(&program, &node, &sql).await;
             let read = read.as_array().expect("rows");
@@ -87,15 +89,17 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
             .await
             .body["data"][0]["values"]
             .clone();
-        let sql = "SELECT sum(coalesce(count, events)), tm_quantile(bins, bin_counts, 0.5), tm_quantile(bins, bin_counts, 0.95) \
-                   FROM tm.default.rollups_1h WHERE metric = 'sampled'";
+        let sql = "SELECT sum(coalesce(count, events)), tm_quantile(bins, bin_counts, 0.5), \
+                   tm_quantile(bins, bin_counts, 0.95) FROM tm.default.rollups_1h WHERE metric = \
+                   'sampled'";
         let read = ask(&program, &node, sql).await;
         for (at, name) in ["count", "p50", "p95"].into_iter().enumerate() {
             let [got, right] =
                 [&read[0][at], &weighted[name]].map(|value| value.as_f64().expect("a number"));
             assert!((got - right).abs() <= 0.01 * right, "{name}: {got} and {right}");
         }
-        let events = "SELECT count(*), count(DISTINCT event_id), min(properties) FROM tm.default.events WHERE event = 'page_view'";
+        let events = "SELECT count(*), count(DISTINCT event_id), min(properties) FROM \
+                      tm.default.events WHERE event = 'page_view'";
         let events = ask(&program, &node, events).await;
         assert_eq!(events, json!([[sent, sent, null]]));
         if sent == 12_000 {

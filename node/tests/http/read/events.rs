@@ -220,7 +220,8 @@ async fn a_number_as_of_some_moment_counts_what_had_arrived_by_then() {
             );
             let plan = node
                 .get(&format!(
-                    "/v1/query?metric=plans&range=1h&agg=events,sum&filter=plan:pro&as_of={moment}Z"
+                    "/v1/query?metric=plans&range=1h&agg=events,sum&filter=plan:pro&\
+                     as_of={moment}Z"
                 ))
                 .await
                 .body;

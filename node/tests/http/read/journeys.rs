@@ -68,8 +68,13 @@ async fn a_funnel_is_that_of_people_wherever_their_events_lie_and_after_a_restar
     let expected: Vec<u64> =
         (1..=3).map(|step| reached.range(step..).map(|(_, people)| people).sum()).collect();
     for _ in 0..2 {
-        let got =
-            node.get("/v1/funnel?steps=page_view,signup_started,signup_completed&range=1d&window=1h&group_by=plan&step=1h").await.body;
+        let got = node
+            .get(
+                "/v1/funnel?steps=page_view,signup_started,signup_completed&range=1d&window=1h&\
+                 group_by=plan&step=1h",
+            )
+            .await
+            .body;
         let groups = got["data"].as_array().expect("groups");
         let sum = |step: usize| {
             groups.iter().filter_map(|group| group["steps"][step]["people"].as_u64()).sum::<u64>()

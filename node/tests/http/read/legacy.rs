@@ -38,7 +38,8 @@ async fn metrics_by_name_group_filter_and_name_fields_as_asked() {
     for (query, expected) in [
         ("name=page_view&range=7d", json!([{"value": 21}])),
         (
-            "name=page_view&range=7d&group_by=country_code,device&filter=country:US&filter=device_type:mobile",
+            "name=page_view&range=7d&group_by=country_code,device&filter=country:US&\
+             filter=device_type:mobile",
             json!([{"country_code": "US", "device": "mobile", "value": 5}]),
         ),
         (

@@ -288,7 +288,8 @@ async fn a_ready_made_query_is_watched_by_its_name_beside_others() {
         &json!([event("signup_started", "a"), event("signup_started", "b")]),
     )
     .await;
-    let path = "/v1/live?named=signup_funnel%3Frange%3D1h&query=metric%3D*%26range%3D1h&named=active_users";
+    let path = "/v1/live?named=signup_funnel%3Frange%3D1h&query=metric%3D*%26range%3D1h&\
+                named=active_users";
     let mut stream = LiveStream::open(&node, path, None).await;
     let mut first = BTreeMap::new();
     while first.len() < 3 {

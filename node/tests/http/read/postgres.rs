@@ -65,7 +65,10 @@ async fn a_driver_reads_values_of_all_types_with_parameters() {
     let Some(node) = node(|_| {}).await else { return };
     send(&node).await;
     let client = connect(&node, "").await.expect("let in");
-    let found = client.prepare("select event, value, time, properties, count(*) over () as n from events where event = $1 and value > $2 and time < $3 order by time");
+    let found = client.prepare(
+        "select event, value, time, properties, count(*) over () as n from events where event = \
+         $1 and value > $2 and time < $3 order by time",
+    );
     let found = in_time("a plan", found).await.expect("prepared");
     assert_eq!(found.params(), [Type::TEXT, Type::FLOAT8, Type::TIMESTAMPTZ]);
     let columns: Vec<(&str, Type)> =
@@ -145,7 +148,8 @@ async fn a_result_can_be_copied() {
             "buy\t/a\t12.5\nbuy\tit's\t7\nleave\t\\N\t\\N\n",
         ),
         (
-            "copy (select event as \"the event\", page from events order by time) to stdout (format csv, header, delimiter ';')",
+            "copy (select event as \"the event\", page from events order by time) to stdout \
+             (format csv, header, delimiter ';')",
             "the event;page\nbuy;/a\nbuy;it's\nleave;\n",
         ),
         ("copy (select 1 where false) to stdout csv header", "?column?\n"),
@@ -176,7 +180,8 @@ async fn a_statement_can_be_prepared_by_name() {
     let Some(node) = node(|_| {}).await else { return };
     send(&node).await;
     let client = connect(&node, "").await.expect("let in");
-    let prepare = "prepare spent (text, numeric) as select page from events where event = $1 and value > $2 order by time";
+    let prepare = "prepare spent (text, numeric) as select page from events where event = $1 and \
+                   value > $2 order by time";
     assert!(told(&client, prepare).await.is_empty());
     assert_eq!(told(&client, "execute spent ('buy', 7)").await, ["/a"]);
     assert_eq!(told(&client, "execute Spent ('buy'::text, 6.5)").await, ["/a", "it's"]);
@@ -203,7 +208,12 @@ async fn a_session_has_settings_transactions_and_cursors() {
         .await
         .expect("let in");
     assert_eq!(
-        told(&client, "show application_name; select current_setting('statement_timeout'); show server_version_num").await,
+        told(
+            &client,
+            "show application_name; select current_setting('statement_timeout'); show \
+             server_version_num"
+        )
+        .await,
         ["test", "50s", "150000"]
     );
     client.execute("set application_name = 'other';", &[]).await.expect("set");
@@ -217,7 +227,8 @@ async fn a_session_has_settings_transactions_and_cursors() {
         ["other", "test"]
     );
     // Days follow the time zone of the session, where a day begins at 18:15 UTC.
-    let days = "set time zone 'Asia/Kathmandu'; select date_trunc('day', time), count(*) from events group by 1 order by 1";
+    let days = "set time zone 'Asia/Kathmandu'; select date_trunc('day', time), count(*) from \
+                events group by 1 order by 1";
     assert_eq!(
         told(&client, days).await,
         ["2026-01-01 00:00:00+05:45 1", "2026-01-02 00:00:00+05:45 2"]
@@ -225,7 +236,8 @@ async fn a_session_has_settings_transactions_and_cursors() {
     assert_eq!(
         told(
             &client,
-            "select count(*) from events where time >= '2026-01-02'; reset all; select count(*) from events where time >= '2026-01-02'"
+            "select count(*) from events where time >= '2026-01-02'; reset all; select count(*) \
+             from events where time >= '2026-01-02'"
         )
         .await,
         ["2", "1"]
@@ -240,16 +252,23 @@ async fn a_session_has_settings_transactions_and_cursors() {
     }
     assert_eq!(transaction.query_portal(&portal, 300).await.expect("the rest").len(), 100);
     transaction.rollback().await.expect("ended");
-    let cursor = "begin; declare \"big\" cursor for select value from generate_series(1, 9); fetch 2 from big; move 5 from big; fetch all in big; close big; commit";
+    let cursor = "begin; declare \"big\" cursor for select value from generate_series(1, 9); \
+                  fetch 2 from big; move 5 from big; fetch all in big; close big; commit";
     assert_eq!(told(&client, cursor).await, ["1", "2", "8", "9"]);
 
     assert_eq!(
-        told(&client, "begin; declare held cursor with hold for select value from generate_series(1, 3); fetch 1 from held; commit").await,
+        told(
+            &client,
+            "begin; declare held cursor with hold for select value from generate_series(1, 3); \
+             fetch 1 from held; commit"
+        )
+        .await,
         ["1"]
     );
     assert_eq!(told(&client, "fetch all from held; close held").await, ["2", "3"]);
 
-    let long = "begin; declare long cursor for select value from generate_series(1, 2000); move 998 from long; fetch 2 from long; commit";
+    let long = "begin; declare long cursor for select value from generate_series(1, 2000); move \
+                998 from long; fetch 2 from long; commit";
     assert_eq!(told(&client, long).await, ["999", "1000"]);
 
     let transaction = in_time("a transaction", client.transaction()).await.expect("begun");

@@ -220,7 +220,8 @@ async fn prometheus_subqueries_shares_and_absence_are_of_events() {
     let busiest = (0..5).map(|step| views(late + step * 2, 2)).fold(0.0, f64::max);
     assert_eq!(world.one("max_over_time(sum(page_view)[10m:2m])").await, busiest);
     assert_eq!((world.one("sum(irate(page_view[10m]))").await * 60.0).round(), views(0, 1));
-    let share = "sum by (country_code) (increase(page_view[10m])) / on () group_left sum(increase(page_view[10m]))";
+    let share = "sum by (country_code) (increase(page_view[10m])) / on () group_left \
+                 sum(increase(page_view[10m]))";
     let expected =
         counted(world.within(0, 10).filter(|e| e.event == "page_view"), |e| e.country.to_owned());
     let expected: BTreeMap<String, f64> =

@@ -20,7 +20,8 @@ fn program() -> Option<PathBuf> {
     if let Some(program) = std::env::var_os("TALLYMESH_SQL").map(PathBuf::from) {
         assert!(
             program.is_file(),
-            "TALLYMESH_SQL is {}, and nothing is there; `cargo build --package tallymesh-sql` makes it",
+            "TALLYMESH_SQL is {}, and nothing is there; `cargo build --package tallymesh-sql` \
+             makes it",
             program.display()
         );
         return Some(program);
@@ -75,7 +76,12 @@ async fn events_are_there_as_soon_as_they_were_acked() {
         {"event": "buy", "user_id": "ada", "value": 12.5, "timestamp": "2026-01-01T18:15:00Z", "properties": {"page": "/a"}},
     ]);
     assert!(node.post_json("/v1/events", &sent).await.is_ok());
-    let all = ask(&node, "select event, count(*) as n, users(\"user\"), sum(value) from events group by event order by event").await;
+    let all = ask(
+        &node,
+        "select event, count(*) as n, users(\"user\"), sum(value) from events group by event \
+         order by event",
+    )
+    .await;
     assert_eq!(all.body["rows"], json!([["buy", 1, 1, 12.5], ["open", 2, 2, null]]), "{all:?}");
     assert_eq!(all.body["columns"][1], json!({"name": "n", "type": "integer"}));
     assert_eq!((&all.body["row_count"], &all.body["is_truncated"]), (&json!(2), &json!(false)));
@@ -86,7 +92,8 @@ async fn events_are_there_as_soon_as_they_were_acked() {
     );
 
     // A property is found both as a column and in `properties`, as it was sent.
-    let pages = "select page, properties['price'], properties->>'tags' from events where properties->>'page' = '/a' or page = '/b' order by time";
+    let pages = "select page, properties['price'], properties->>'tags' from events where \
+                 properties->>'page' = '/a' or page = '/b' order by time";
     assert_eq!(
         rows(&node, pages).await,
         json!([["/a", "2.5", "[\"x\"]"], ["/b", "free", null], ["/a", null, null]])
@@ -94,7 +101,8 @@ async fn events_are_there_as_soon_as_they_were_acked() {
     let whole = rows(&node, "select properties from events where event = 'buy'").await;
     assert_eq!(whole, json!([[{"page": "/a"}]]));
     // In Kathmandu a day begins at 18:15 UTC.
-    let days = "select date_trunc('day', time, 'Asia/Kathmandu') as day, count(*) from events group by 1 order by 1";
+    let days = "select date_trunc('day', time, 'Asia/Kathmandu') as day, count(*) from events \
+                group by 1 order by 1";
     assert_eq!(
         rows(&node, days).await,
         json!([["2025-12-31T18:15:00Z", 2], ["2026-01-01T18:15:00Z", 1]])
@@ -223,13 +231,19 @@ async fn what_was_counted_is_what_the_metrics_say() {
     };
     let Some(node) = node(changed).await else { return };
     send(&node, 0, 12_000).await;
-    let right =
-        node.get("/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&group_by=country_code&agg=events,users,sum,min,max,p95").await;
+    let right = node
+        .get(
+            "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&group_by=country_code&\
+             agg=events,users,sum,min,max,p95",
+        )
+        .await;
     let right = right.body["data"].as_array().expect("rows").clone();
     assert_eq!(right.len(), 3);
     for table in ["rollups_1m", "rollups_1h", "rollups_1d"] {
         let sql = format!(
-            "select country_code, sum(events), users(users), sum(sum), min(min), max(max), quantile(value, 0.95) from {table} where metric = 'page_view' and time < '2026-01-11' group by 1"
+            "select country_code, sum(events), users(users), sum(sum), min(min), max(max), \
+             quantile(value, 0.95) from {table} where metric = 'page_view' and time < \
+             '2026-01-11' group by 1"
         );
         let got = rows(&node, &sql).await;
         for row in &right {
@@ -280,20 +294,30 @@ async fn answers_are_those_of_duckdb() {
     std::fs::write(&file, &lines).expect("writes");
     assert_eq!(node.post_ndjson(lines).await.status, 200);
     let events = format!(
-        "create view events as select event, user_id, to_timestamp(timestamp / 1000.0) as time, country_code, value::double as value, \
-         properties.page as page, properties.price::double as price from read_json_auto('{}')",
+        "create view events as select event, user_id, to_timestamp(timestamp / 1000.0) as time, \
+         country_code, value::double as value, properties.page as page, properties.price::double \
+         as price from read_json_auto('{}')",
         file.display()
     );
     for sql in [
-        "select date_trunc('day', time)::date::text, count(*), sum(value) from events group by 1 order by 1",
-        "select page, count(distinct user_id) from events where event = 'buy' group by page order by 2 desc, 1 limit 5",
-        "select country_code, avg(price), min(price), max(price) from events where price > 10 group by 1 order by 1",
-        "select a.event, count(*) from events a join events b on a.user_id = b.user_id and a.time < b.time where b.event = 'buy' group by 1 order by 1",
-        "select event, row_number() over (partition by country_code order by time) as n from events where value = 7 order by time limit 9",
-        "with seen as (select user_id, min(time) as begun from events group by 1) select count(*) from seen join events using (user_id) where events.time > seen.begun + interval '1 day'",
-        "select case when price is null then 'none' when price < 50 then 'low' else 'high' end as kind, count(*) from events group by 1 order by 1",
+        "select date_trunc('day', time)::date::text, count(*), sum(value) from events group by 1 \
+         order by 1",
+        "select page, count(distinct user_id) from events where event = 'buy' group by page order \
+         by 2 desc, 1 limit 5",
+        "select country_code, avg(price), min(price), max(price) from events where price > 10 \
+         group by 1 order by 1",
+        "select a.event, count(*) from events a join events b on a.user_id = b.user_id and a.time \
+         < b.time where b.event = 'buy' group by 1 order by 1",
+        "select event, row_number() over (partition by country_code order by time) as n from \
+         events where value = 7 order by time limit 9",
+        "with seen as (select user_id, min(time) as begun from events group by 1) select count(*) \
+         from seen join events using (user_id) where events.time > seen.begun + interval '1 day'",
+        "select case when price is null then 'none' when price < 50 then 'low' else 'high' end as \
+         kind, count(*) from events group by 1 order by 1",
     ] {
-        let script = "import duckdb, json, sys; c = duckdb.connect(); c.execute(\"set timezone = 'UTC'\"); c.execute(sys.argv[1]); print(json.dumps(c.execute(sys.argv[2]).fetchall()))";
+        let script = "import duckdb, json, sys; c = duckdb.connect(); c.execute(\"set timezone = \
+                      'UTC'\"); c.execute(sys.argv[1]); \
+                      print(json.dumps(c.execute(sys.argv[2]).fetchall()))";
         let mut command = std::process::Command::new(&duckdb);
         command.args(["-c", script, &events, sql]);
         let output = tokio::task::spawn_blocking(move || command.output())

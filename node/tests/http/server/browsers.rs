@@ -131,7 +131,8 @@ async fn whoever_is_no_browser_gets_the_same_answers() {
     let metrics = node.text("/metrics").await;
     for (status, count) in [(200, 4), (422, 2), (400, 2), (415, 2)] {
         let line = format!(
-            "tallymesh_http_requests_total{{route=\"/v1/events\",method=\"POST\",status=\"{status}\"}} {count}"
+            "tallymesh_http_requests_total{{route=\"/v1/events\",method=\"POST\",status=\"\
+             {status}\"}} {count}"
         );
         assert!(metrics.contains(&line), "no `{line}` in {metrics}");
     }

@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 
 use super::super::harness::{TestNode, in_time, lines};
 
-const CLAIM: &str = "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: application/x-ndjson\r\ncontent-length: 8000000\r\n\r\n";
+const CLAIM: &str = "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: \
+                     application/x-ndjson\r\ncontent-length: 8000000\r\n\r\n";
 
 /// Announces a large body and sends a byte now and then until the answer arrives. Returns the
 /// answer.

@@ -23,7 +23,8 @@ async fn read_to_end(mut stream: TcpStream) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-const UNFINISHED: &str = "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: application/x-ndjson\r\ncontent-length: 8000000\r\n\r\n{";
+const UNFINISHED: &str = "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: \
+                          application/x-ndjson\r\ncontent-length: 8000000\r\n\r\n{";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_in_flight_are_bounded_and_room_comes_back() {

@@ -10,7 +10,13 @@ const EVENTS: u64 = 2_000;
 
 fn views(at_ms: i64) -> String {
     (0..EVENTS)
-        .map(|n| format!("{{\"event\":\"view\",\"event_id\":\"{n}\",\"timestamp\":{at_ms},\"user_id\":\"u{}\",\"value\":{n}}}\n", n % 700))
+        .map(|n| {
+            format!(
+                "{{\"event\":\"view\",\"event_id\":\"{n}\",\"timestamp\":{at_ms},\"user_id\":\"\
+                 u{}\",\"value\":{n}}}\n",
+                n % 700
+            )
+        })
         .collect()
 }
 

@@ -61,7 +61,10 @@ async fn definitions_make_no_request_too_large() {
     let pad = "x".repeat(900);
     let lines: String = (0..2_000)
         .map(|i| {
-            format!("{{\"event\":\"view\",\"event_id\":\"{i}\",\"properties\":{{\"url\":\"/{i}{pad}\",\"referrer\":\"/{i}{pad}\"}}}}\n")
+            format!(
+                "{{\"event\":\"view\",\"event_id\":\"{i}\",\"properties\":{{\"url\":\"/{i}{pad}\",\
+                 \"referrer\":\"/{i}{pad}\"}}}}\n"
+            )
         })
         .collect();
     assert_eq!(node.post_ndjson(lines.clone()).await.counts(), (200, 2_000, 0, 0));

@@ -10,7 +10,8 @@ use tallymesh_node::config::{Bots, Config};
 
 use super::super::harness::{Answer, TestNode, answer, in_time};
 
-const CHROME: &str = "Mozilla/5.0 (Windows NT 10.0; Win64; x64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/139.0.0.0 Safari/537.36";
+const CHROME: &str = "Mozilla/5.0 (Windows NT 10.0; Win64; x64) AppleWebKit/537.36 (KHTML, like \
+                      Gecko) Chrome/139.0.0.0 Safari/537.36";
 
 /// Requests arrive through a proxy here, as for most nodes.
 fn behind_a_proxy(config: &mut Config) {

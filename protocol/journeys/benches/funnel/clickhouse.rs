@@ -5,10 +5,12 @@ use std::net::TcpStream;
 
 use tallymesh_journeys::Row;
 
-const TABLE: &str = "CREATE OR REPLACE TABLE funnel (event LowCardinality(String), person UInt64, time UInt64) ENGINE = MergeTree ORDER BY (event, time)";
+const TABLE: &str = "CREATE OR REPLACE TABLE funnel (event LowCardinality(String), person UInt64, \
+                     time UInt64) ENGINE = MergeTree ORDER BY (event, time)";
 /// People by the steps that they reached.
 const FUNNEL: &str = "SELECT countIf(level >= 1), countIf(level >= 2), countIf(level >= 3) FROM \
-                      (SELECT windowFunnel(86400000)(time, event = 'a', event = 'b', event = 'c') AS level FROM funnel GROUP BY person) FORMAT TSV";
+                      (SELECT windowFunnel(86400000)(time, event = 'a', event = 'b', event = 'c') \
+                      AS level FROM funnel GROUP BY person) FORMAT TSV";
 
 pub struct Server(String);
 

@@ -64,8 +64,8 @@ impl Followed {
         ];
         if let Some((field, _)) = others.into_iter().find(|(_, is_said)| *is_said) {
             let detail = format!(
-                "a funnel is evaluated for all people, or for those that match `filter`: leave out \
-                 `{field}`"
+                "a funnel is evaluated for all people, or for those that match `filter`: leave \
+                 out `{field}`"
             );
             return Err(bad(field, detail));
         }

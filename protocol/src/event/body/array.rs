@@ -9,8 +9,9 @@ use crate::event::parse::{check_grammar, mask, parse_event_within, parse_leading
 use crate::event::{RejectCode, Rejection};
 
 /// With curl, such a body must be sent with `--data-binary`, because `-d` removes the line ends.
-const SECOND_TEXT: &str = "a second JSON text follows; for an event a line send `Content-Type: application/x-ndjson` \
-                           (and with curl `--data-binary`: `-d` takes line ends out)";
+const SECOND_TEXT: &str = "a second JSON text follows; for an event a line send `Content-Type: \
+                           application/x-ndjson` (and with curl `--data-binary`: `-d` takes line \
+                           ends out)";
 
 /// What may come next, between items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -36,7 +36,8 @@ pub(super) fn fields(text: &str, levels: usize) -> Result<Fields, Rejection> {
             Ok(Checked) if text.trim_ascii_start().starts_with('[') => Rejection::new(
                 RejectCode::NotAnObject,
                 None,
-                "an event is a JSON object; a list of them is sent with `Content-Type: application/json`",
+                "an event is a JSON object; a list of them is sent with `Content-Type: \
+                 application/json`",
             ),
             Ok(Checked) => {
                 Rejection::new(RejectCode::NotAnObject, None, "an event is a JSON object")

@@ -12,8 +12,8 @@ use crate::limits::JSON_DEPTH_MAX;
 /// Limit of repairs per event, which is the number of different kinds.
 const REPAIRS_MAX: usize = 3;
 
-const VALUE_LEFT_OUT: &str = "`value` is not a number (write 12.5, without unit, comma or spaces), \
- and was left out";
+const VALUE_LEFT_OUT: &str =
+    "`value` is not a number (write 12.5, without unit, comma or spaces), and was left out";
 const PROPERTIES_AS_TEXT: &str = "`properties` was a text, and was read as the JSON object in it";
 
 /// A repaired event text.

@@ -23,7 +23,8 @@ impl Sanitized {
                  Infinity) became null"
             }
             (true, false) => {
-                "half of a character (an escape from \\ud800 to \\udfff without its partner) became U+FFFD"
+                "half of a character (an escape from \\ud800 to \\udfff without its partner) \
+                 became U+FFFD"
             }
             _ => "a number that JSON or a double does not have (NaN, Infinity, 1e999) became null",
         }

@@ -155,7 +155,9 @@ pub(super) fn likely(text: &str) -> String {
             "this has no offset from UTC: write {text}Z for UTC, or for example {text}+02:00"
         );
     }
-    "send RFC 3339 with an offset (2026-01-01T12:00:00Z), or epoch milliseconds or seconds, in the years 0001-9999".to_owned()
+    "send RFC 3339 with an offset (2026-01-01T12:00:00Z), or epoch milliseconds or seconds, in the \
+     years 0001-9999"
+        .to_owned()
 }
 
 /// Parses a JSON number: milliseconds since 1970, or seconds if its magnitude is below 10^11.

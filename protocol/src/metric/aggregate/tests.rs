@@ -87,7 +87,8 @@ fn distinct_counts_are_within_their_stated_error_in_95_percent() {
     {
         let (within, bias, spread, exact) = coverage(seed, sets, least, most);
         println!(
-            "{sets} sets of {least}-{most}: {within:.3} within two standard errors ({:.4}), {exact} exact, mean error {bias:.5}, standard error {spread:.5}",
+            "{sets} sets of {least}-{most}: {within:.3} within two standard errors ({:.4}), \
+             {exact} exact, mean error {bias:.5}, standard error {spread:.5}",
             DISTINCT_TWO_STANDARD_ERRORS
         );
         assert!(within >= if sets > 100 { 0.95 } else { 0.5 }, "{within} of {least}-{most}");
@@ -146,6 +147,7 @@ fn quantiles_are_always_within_their_stated_error() {
         }
     }
     println!(
-        "1000 sets of values: the worst quantile is off by {worst:.6}, stated {QUANTILE_RELATIVE_ERROR}"
+        "1000 sets of values: the worst quantile is off by {worst:.6}, stated \
+         {QUANTILE_RELATIVE_ERROR}"
     );
 }

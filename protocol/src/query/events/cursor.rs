@@ -31,7 +31,7 @@ pub(super) fn encode(fingerprint: u64, range: TimeRange, place: Place) -> String
 pub(super) fn decode(fingerprint: u64, text: &str) -> Result<(TimeRange, Place), Problem> {
     read(fingerprint, text).ok_or_else(|| {
         let detail = "the cursor does not belong to this query: send the one of the last page, \
-         with the same parameters, or leave it out";
+                      with the same parameters, or leave it out";
         Problem::new(ErrorCode::BadParameter, detail).field("cursor")
     })
 }

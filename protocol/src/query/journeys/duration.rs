@@ -35,8 +35,8 @@ pub(super) fn duration(field: &str, text: &str) -> Result<i64, Problem> {
         None => Err(bad(
             field,
             format!(
-                "`{text}` is not a duration: write a whole number and a unit, such as 30s, 15m, 1h \
-                 or 7d"
+                "`{text}` is not a duration: write a whole number and a unit, such as 30s, 15m, \
+                 1h or 7d"
             ),
         )),
     }

@@ -121,8 +121,7 @@ impl FunnelQuery {
         let steps = take(&mut pairs, "steps")?.ok_or_else(|| {
             bad(
                 "steps",
-                "name the steps in their order: \
-             `steps=page_view,signup_started,signup_completed`",
+                "name the steps in their order: `steps=page_view,signup_started,signup_completed`",
             )
         })?;
         let steps = steps::parse("steps", &steps)?
@@ -184,7 +183,9 @@ impl FunnelQuery {
                 || !step_windows_ms.is_empty()
                 || !exclude.is_empty())
         {
-            let detail = "`count=entries` follows the order of the steps within one window: leave out `order`, `step_window`, `exclude` and `window=session`, or count people";
+            let detail = "`count=entries` follows the order of the steps within one window: leave \
+                          out `order`, `step_window`, `exclude` and `window=session`, or count \
+                          people";
             return Err(bad("count", detail));
         }
         let number = number(pairs)?;

@@ -143,7 +143,8 @@ fn said(field: &str, text: &str) -> Result<Said, Problem> {
     let name = name.trim().to_owned();
     if name.is_empty() {
         let detail = format!(
-            "`{field}` has an empty step; write events in their order: `page_view,signup_started,signup_completed`"
+            "`{field}` has an empty step; write events in their order: \
+             `page_view,signup_started,signup_completed`"
         );
         return Err(bad(field, detail));
     }
@@ -196,7 +197,8 @@ pub(super) fn check_dimension(field: &str, name: &str) -> Result<(), Problem> {
         return Ok(());
     }
     let detail = format!(
-        "`{name}` is of people's profiles, and funnels are made of what events say: send it as a property of the event"
+        "`{name}` is of people's profiles, and funnels are made of what events say: send it as a \
+         property of the event"
     );
     Err(Problem::new(ErrorCode::UnknownDimension, detail).field(field))
 }

@@ -25,7 +25,8 @@ fn prepared(text: &str) -> (FunnelQuery, PreparedFunnel) {
 #[test]
 fn a_journey_query_tells_shards_which_events_to_read() {
     let (query, funnel) = prepared(
-        "steps=a,b|c{x:1},d&window=1h&exclude=e@2-3,f&step_window=10m&range=1d&filter=source:web&grace=0s",
+        "steps=a,b|c{x:1},d&window=1h&exclude=e@2-3,f&step_window=10m&range=1d&filter=source:web&\
+         grace=0s",
     );
     let asked = &funnel.asked;
     let bits: Vec<(u8, usize)> =

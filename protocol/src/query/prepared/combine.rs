@@ -49,7 +49,7 @@ pub(crate) fn combine(
     let names = prepared.group_names();
     if parts.iter().any(|part| part.group_names().len() != names.len()) {
         let detail = "the metrics of the formula have different dimensions: group by one that all \
-         of them have";
+                      of them have";
         return Err(Problem::new(ErrorCode::UnknownDimension, detail).field("group_by"));
     }
     if answers.iter().any(|answer| answer.cursor.is_some()) {

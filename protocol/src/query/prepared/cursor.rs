@@ -49,7 +49,7 @@ pub(crate) fn encode(fingerprint: u64, range: TimeRange, position: &PagePosition
 pub(crate) fn decode(fingerprint: u64, text: &str) -> Result<(TimeRange, PagePosition), Problem> {
     read(fingerprint, text).ok_or_else(|| {
         let detail = "the cursor does not belong to this query: send the one of the last page, \
-         with the same parameters, or leave it out";
+                      with the same parameters, or leave it out";
         Problem::new(ErrorCode::BadParameter, detail).field("cursor")
     })
 }

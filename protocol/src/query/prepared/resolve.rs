@@ -74,7 +74,7 @@ impl Resolved {
         }
         if query.as_of_ms.is_some() {
             let detail = "`as_of` reads raw events by their arrival, and these are not stored \
-             (`retention.raw`)";
+                          (`retention.raw`)";
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("as_of"));
         }
         Ok(resolved)
@@ -227,8 +227,8 @@ pub fn metric_for(
     }
     let mut wanted = with_dimensions(query, definitions);
     if wanted.event == [UNNAMED] {
-        let detail = "a defined metric counts events by their names: name one of them, or filter \
-         by `event`";
+        let detail =
+            "a defined metric counts events by their names: name one of them, or filter by `event`";
         return Err(refused("metric", detail.to_owned()));
     }
     if query.group_by.iter().any(|name| FieldRef::parse(name) == FieldRef::Event)
@@ -444,8 +444,9 @@ mod tests {
             );
             query.and_then(|query| Resolved::with_events(&query, &DefinitionSet::default()))
         };
-        let pages =
-            ask("metric=page_view&group_by=page,country&filter=campaign:spring&agg=sum(properties.amount),users(account)").expect("kept");
+        let pages = ask("metric=page_view&group_by=page,country&filter=campaign:spring&\
+                         agg=sum(properties.amount),users(account)")
+        .expect("kept");
         let MetricSelector::Events(ad_hoc) = &pages.selector else { panic!("{pages:?}") };
         assert_eq!(
             (pages.group_names, pages.filters),

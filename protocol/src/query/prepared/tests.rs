@@ -480,6 +480,7 @@ fn csv_has_local_days_and_the_covered_range() {
     let (csv, _) = rounded(&day);
     assert_eq!(
         csv,
-        "time,count,from,to\r\n2023-12-24T00:00:00+01:00,24,2023-12-24T01:00:00+01:00,2023-12-25T01:00:00+01:00\r\n"
+        "time,count,from,to\r\n2023-12-24T00:00:00+01:00,24,2023-12-24T01:00:00+01:00,\
+         2023-12-25T01:00:00+01:00\r\n"
     );
 }

@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn operands_over_the_same_events_share_one_query() {
         let formula = read(
-            "sum(buy) / users(buy) + avg(buy, amount) - buy{country:DE} + unique(buy, account) + count(buy)",
+            "sum(buy) / users(buy) + avg(buy, amount) - buy{country:DE} + unique(buy, account) + \
+             count(buy)",
         );
         assert_eq!(formula.places, [0, 0, 1, 2, 1, 0]);
         let asked: Vec<usize> = formula.parts.iter().map(|part| part.aggregates.len()).collect();

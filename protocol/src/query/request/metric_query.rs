@@ -580,10 +580,8 @@ fn check_exact(query: &MetricQuery) -> Result<(), Problem> {
         return Ok(());
     }
     if !query.aggregates.iter().all(adds_up) {
-        return bad(
-            "`exact=1` only supports `users`, `count`, `events` and `sum`: query the others \
-             without it",
-        );
+        return bad("`exact=1` only supports `users`, `count`, `events` and `sum`: query the \
+                    others without it");
     }
     if query.formula.is_some() || query.running.is_some() {
         return bad("`exact=1` cannot be combined with `formula` or `running`");
@@ -593,10 +591,8 @@ fn check_exact(query: &MetricQuery) -> Result<(), Problem> {
         || query.cursor.is_some()
         || query.group_by.len() >= GROUP_BY_MAX
     {
-        return bad(
-            "`exact=1` cannot be combined with `top`, `compare` or `cursor`, and allows one group \
-             less",
-        );
+        return bad("`exact=1` cannot be combined with `top`, `compare` or `cursor`, and allows \
+                    one group less");
     }
     Ok(())
 }

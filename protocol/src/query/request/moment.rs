@@ -135,8 +135,8 @@ impl Zone {
                 Err(Problem::new(
                     ErrorCode::BadTimeZone,
                     format!(
-                        "`{name}` is not an IANA time zone; write for example `Europe/Berlin` \
-                     or `UTC`"
+                        "`{name}` is not an IANA time zone; write for example `Europe/Berlin` or \
+                         `UTC`"
                     ),
                 )
                 .field("tz")
@@ -208,8 +208,8 @@ impl Period {
 
     /// The error for a query without a time.
     pub(super) fn missing() -> Problem {
-        let detail = "the time range is missing: use `range=24h` (15m, 7d, 4w, today, last_month), \
-         or `from` and `to` as RFC 3339 or epoch milliseconds";
+        let detail = "the time range is missing: use `range=24h` (15m, 7d, 4w, today, \
+                      last_month), or `from` and `to` as RFC 3339 or epoch milliseconds";
         bad_range("range", detail)
     }
 
@@ -407,8 +407,8 @@ pub fn moment(field: &str, text: &str, zone: &Zone) -> Result<i64, Problem> {
                 ""
             };
             let detail = format!(
-                "`{text}` is not a time: write RFC 3339 (2026-01-01T12:00:00Z), epoch milliseconds \
-                 or a date (2026-01-01){hint}"
+                "`{text}` is not a time: write RFC 3339 (2026-01-01T12:00:00Z), epoch \
+                 milliseconds or a date (2026-01-01){hint}"
             );
             Err(bad_range(field, detail))
         }

@@ -72,7 +72,8 @@ impl QueryParams {
         let Value::Object(fields) = query else {
             return Err(Problem::new(
                 ErrorCode::BadParameter,
-                "a query must be a JSON object, such as {\"metric\":\"page_view\",\"range\":\"24h\"}",
+                "a query must be a JSON object, such as \
+                 {\"metric\":\"page_view\",\"range\":\"24h\"}",
             ));
         };
         let mut params = Self::default();

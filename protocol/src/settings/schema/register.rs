@@ -56,8 +56,8 @@ fn follow(known: &[Schema], newest: &Schema, mut wanted: Schema) -> Result<Schem
     if !broken.is_empty() && before.mode != Mode::Observe {
         let next = Version { major: newest.version.major + 1, minor: 0, patch: 0 };
         return Err(format!(
-            "it breaks what {} allows: {}. Give it the version {next}; events of older senders are \
-             still checked against {}",
+            "it breaks what {} allows: {}. Give it the version {next}; events of older senders \
+             are still checked against {}",
             before.version,
             broken.join("; "),
             before.version

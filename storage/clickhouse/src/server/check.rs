@@ -56,7 +56,8 @@ impl Server {
             )));
         }
         let sql = format!(
-            "SELECT shard_num, host_name FROM system.clusters WHERE cluster = '{cluster}' ORDER BY shard_num, replica_num"
+            "SELECT shard_num, host_name FROM system.clusters WHERE cluster = '{cluster}' ORDER \
+             BY shard_num, replica_num"
         );
         let mut shards: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for (shard, host) in self.ask::<(u64, String)>(&sql).await? {
@@ -64,7 +65,8 @@ impl Server {
         }
         if shards.is_empty() {
             return Err(Failure::lasting(format!(
-                "ClickHouse knows no cluster `{cluster}`; `SELECT DISTINCT cluster FROM system.clusters` lists them"
+                "ClickHouse knows no cluster `{cluster}`; `SELECT DISTINCT cluster FROM \
+                 system.clusters` lists them"
             )));
         }
         Ok(shards.into_values().collect())

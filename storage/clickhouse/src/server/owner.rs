@@ -36,9 +36,16 @@ impl Server {
         let (view, on_cluster) =
             (format!("{}.{OWNER}", self.place.database), self.place.on_cluster());
         let comment = "The Tallymesh cluster that writes here";
-        match self.run(&format!("CREATE VIEW {view}{on_cluster} AS SELECT '{cluster_id}' AS cluster COMMENT '{comment}'")).await {
+        match self
+            .run(&format!(
+                "CREATE VIEW {view}{on_cluster} AS SELECT '{cluster_id}' AS cluster COMMENT \
+                 '{comment}'"
+            ))
+            .await
+        {
             Err(failure) if failure.code == Some(IS_THERE) => {
-                let owner: Vec<(String,)> = self.ask(&format!("SELECT cluster FROM {view}")).await?;
+                let owner: Vec<(String,)> =
+                    self.ask(&format!("SELECT cluster FROM {view}")).await?;
                 owner.iter().try_for_each(|(owner,)| self.check_owner(owner, cluster_id))
             }
             // Without this right, only the written rows show who owns the database.
@@ -52,7 +59,8 @@ impl Server {
             return Ok(());
         }
         Err(Failure::lasting(format!(
-            "the database {} has the rollups of another Tallymesh cluster ({owner}): name one of its own in clickhouse.database, or drop it if that cluster is gone",
+            "the database {} has the rollups of another Tallymesh cluster ({owner}): name one of \
+             its own in clickhouse.database, or drop it if that cluster is gone",
             self.place.database
         )))
     }

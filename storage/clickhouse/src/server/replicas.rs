@@ -51,7 +51,8 @@ impl Replicas {
             return Ok(());
         }
         Err(Failure::lasting(format!(
-            "rows belong to shard {} of ClickHouse's cluster, and {count} were there when it was last asked",
+            "rows belong to shard {} of ClickHouse's cluster, and {count} were there when it was \
+             last asked",
             shard + 1
         )))
     }

@@ -25,7 +25,7 @@ use crate::windows::{Opener, Sums, Tally};
 const PART_MS: i64 = 7 * DAY_MS;
 
 const MEMORY_ADVICE: &str = "Restart this node: it then rebuilds its memory from its snapshot and \
- its log. If the audit differs again afterwards, please report it.";
+                             its log. If the audit differs again afterwards, please report it.";
 
 /// The figures of one hour of a metric, from every source.
 #[derive(Clone, Copy, Debug, Default)]
@@ -212,7 +212,8 @@ impl Judge {
             };
             // This also covers hours outside the period.
             if since != log.all && !log.takes_back && judge.differences.total == 0 {
-                let what = "since the snapshot other events were counted than the log has; they are not of the time that was compared";
+                let what = "since the snapshot other events were counted than the log has; they \
+                            are not of the time that was compared";
                 let difference = Difference::of_all(Layer::Memory, what, MEMORY_ADVICE);
                 judge.differences.push(Difference {
                     expected: Some(log.all.events),

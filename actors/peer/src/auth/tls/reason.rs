@@ -52,19 +52,25 @@ pub fn objection(error: &Error) -> Option<String> {
 fn alert_means(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "this node's certificate is signed by another CA: all nodes need the certificates of one CA in tls_ca".to_owned()
+            "this node's certificate is signed by another CA: all nodes need the certificates of \
+             one CA in tls_ca"
+                .to_owned()
         }
-        AlertDescription::CertificateExpired => {
-            "this node's certificate, or its CA's, has expired or is not valid yet by its clock".to_owned()
-        }
+        AlertDescription::CertificateExpired => "this node's certificate, or its CA's, has \
+                                                 expired or is not valid yet by its clock"
+            .to_owned(),
         AlertDescription::CertificateRequired => "this node shows no certificate".to_owned(),
-        AlertDescription::UnsupportedCertificate => {
-            "this node's certificate does not allow both serverAuth and clientAuth: a node is both".to_owned()
-        }
-        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown | AlertDescription::CertificateRevoked => {
+        AlertDescription::UnsupportedCertificate => "this node's certificate does not allow both \
+                                                     serverAuth and clientAuth: a node is both"
+            .to_owned(),
+        AlertDescription::BadCertificate
+        | AlertDescription::CertificateUnknown
+        | AlertDescription::CertificateRevoked => {
             "this node's certificate is not accepted".to_owned()
         }
-        AlertDescription::NoApplicationProtocol => "it is no Tallymesh node, or of another version".to_owned(),
+        AlertDescription::NoApplicationProtocol => {
+            "it is no Tallymesh node, or of another version".to_owned()
+        }
         other => format!("it ended the TLS handshake ({other:?})"),
     }
 }

@@ -50,7 +50,8 @@ impl LocalShards {
                 Err(FindStopped::Cancelled) => return Err(timed_out()),
                 Err(FindStopped::Damaged) => {
                     return Err(unavailable(format!(
-                        "raw events of shard {shard} cannot be read on the node that leads it: its disk has damaged them"
+                        "raw events of shard {shard} cannot be read on the node that leads it: \
+                         its disk has damaged them"
                     )));
                 }
                 Err(FindStopped::Missing(missing)) => {

@@ -59,7 +59,8 @@ impl RowsBudget {
 
     pub fn exceeded(&self) -> Problem {
         let detail = format!(
-            "more than {} events would have to be held to follow people: ask for a shorter range, or filter the steps",
+            "more than {} events would have to be held to follow people: ask for a shorter range, \
+             or filter the steps",
             self.rows_max
         );
         Problem::new(ErrorCode::TooManyCells, detail).field("range").limit(self.rows_max as u64)
@@ -155,7 +156,8 @@ impl LocalShards {
         match (stopped, budget) {
             (GatherStopped::Scan(ScanStopped::Cancelled), _) => timed_out(),
             (GatherStopped::Scan(_), _) => unavailable(format!(
-                "raw events of shard {shard} cannot be read on the node that leads it: its disk has damaged them"
+                "raw events of shard {shard} cannot be read on the node that leads it: its disk \
+                 has damaged them"
             )),
             (GatherStopped::TooMuch(bytes), _) => too_much(self.count(), bytes),
             (GatherStopped::NoRoom, budget) => {

@@ -80,7 +80,8 @@ fn decode_meta(index: u64, meta: &[u8]) -> Result<(u8, LogId), StorageError> {
         Some(&VERSION_COMMITTED) => COMMITTED_META_BYTES,
         found => {
             let detail = format!(
-                "version {found:?} at index {index} (this build reads {VERSION} to {VERSION_COMMITTED})"
+                "version {found:?} at index {index} (this build reads {VERSION} to \
+                 {VERSION_COMMITTED})"
             );
             return Err(damaged("an entry's header", detail));
         }

@@ -24,7 +24,8 @@ pub fn check_shape(options: &NodeOptions) -> Result<(), StartError> {
     };
     if cluster.shards != options.shards {
         return Err(StartError::Invalid(format!(
-            "shards = {}, but {} was made with {}: the number of shards is fixed when a cluster is made; set it back, or start with an empty directory",
+            "shards = {}, but {} was made with {}: the number of shards is fixed when a cluster \
+             is made; set it back, or start with an empty directory",
             options.shards,
             options.data_dir.display(),
             cluster.shards
@@ -35,7 +36,8 @@ pub fn check_shape(options: &NodeOptions) -> Result<(), StartError> {
     if !is_there {
         // A new, empty log would look like a new cluster that has lost its acknowledged events.
         return Err(StartError::Invalid(format!(
-            "{} belongs to cluster {}, but its log in {} is gone: restore it, or start with an empty directory",
+            "{} belongs to cluster {}, but its log in {} is gone: restore it, or start with an \
+             empty directory",
             options.data_dir.display(),
             cluster.cluster_id,
             log_dir.display()
@@ -68,7 +70,8 @@ pub fn check_alone(options: &NodeOptions) -> Result<(), StartError> {
         return Ok(());
     }
     Err(StartError::Invalid(format!(
-        "{} belongs to a cluster of {} nodes ({}): start it with its peer port (--peer, or `peer` in its [[nodes]] entry), or start with an empty directory",
+        "{} belongs to a cluster of {} nodes ({}): start it with its peer port (--peer, or `peer` \
+         in its [[nodes]] entry), or start with an empty directory",
         options.data_dir.display(),
         members.len(),
         members.join(", ")

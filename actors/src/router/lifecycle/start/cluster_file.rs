@@ -57,7 +57,8 @@ impl ClusterFile {
                 (dir.display(), format!("has data of format {found}, this build reads {VERSION}"));
             return Err(StorageError::Invalid(if found < VERSION {
                 format!(
-                    "{dir} {what}: an earlier build made it, before the format was stable. Start with an empty directory and send the events again, or go on with that build"
+                    "{dir} {what}: an earlier build made it, before the format was stable. Start \
+                     with an empty directory and send the events again, or go on with that build"
                 )
             } else {
                 format!("{dir} {what}: a later build made it. Upgrade this node")

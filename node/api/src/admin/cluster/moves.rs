@@ -94,7 +94,8 @@ pub struct MoveStep {
 const DECIDED_AGAIN_AFTER_MS: u64 = 2_000;
 
 pub fn cluster_of(app: &App) -> Result<&Cluster, Problem> {
-    let why = "this is a single node, so there is no other node for shards or replicas. Start it with --peer, and other nodes with --join";
+    let why = "this is a single node, so there is no other node for shards or replicas. Start it \
+               with --peer, and other nodes with --join";
     app.router.cluster().ok_or_else(|| Problem::new(ErrorCode::BadRequest, why))
 }
 
@@ -105,7 +106,8 @@ pub fn refused(app: &App, AdminError(why): AdminError) -> Problem {
         Ok(()) => Problem::new(ErrorCode::BadParameter, why),
         Err(missing) => {
             let detail = format!(
-                "moving shards needs a majority of the nodes, which is not available now: {missing}; nothing was changed"
+                "moving shards needs a majority of the nodes, which is not available now: \
+                 {missing}; nothing was changed"
             );
             Problem::new(ErrorCode::ShardUnavailable, detail).retry_after_ms(DECIDED_AGAIN_AFTER_MS)
         }

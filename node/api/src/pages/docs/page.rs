@@ -46,16 +46,23 @@ pub fn render(document: &Value) -> String {
         nav.push_str("</ul>");
         body.push_str("</section>");
     }
-    nav.push_str("<h2><a href=\"#errors\">errors</a></h2><ul><li><a href=\"#problems\">Problems</a></li><li><a href=\"#refused-events\">Rejected events</a></li></ul>");
+    nav.push_str(
+        "<h2><a href=\"#errors\">errors</a></h2><ul><li><a \
+         href=\"#problems\">Problems</a></li><li><a href=\"#refused-events\">Rejected \
+         events</a></li></ul>",
+    );
     nav.push_str("<h2><a href=\"#schemas\">schemas</a></h2>");
     body.push_str(&problems());
     body.push_str(&schemas(document));
     format!(
-        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-         <title>Tallymesh API</title><link rel=\"icon\" href=\"/docs/icon.svg\"><link rel=\"stylesheet\" href=\"/docs/page.css\"></head><body>\
-         <nav aria-label=\"Contents\"><p class=\"brand\"><a href=\"/\"><img src=\"/docs/icon.svg\" alt=\"\" width=\"22\" height=\"22\"> Tallymesh</a></p>{nav}</nav>\
-         <main><header><h1>API</h1><p class=\"lead\">{}</p><p class=\"quiet\">Version {} · <a href=\"/openapi.json\">openapi.json</a> \
-         (OpenAPI 3.1) · <a href=\"/\">home page</a></p></header>{FIRST_STEPS}{body}</main></body></html>",
+        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" \
+         content=\"width=device-width, initial-scale=1\"><title>Tallymesh API</title><link \
+         rel=\"icon\" href=\"/docs/icon.svg\"><link rel=\"stylesheet\" \
+         href=\"/docs/page.css\"></head><body><nav aria-label=\"Contents\"><p class=\"brand\"><a \
+         href=\"/\"><img src=\"/docs/icon.svg\" alt=\"\" width=\"22\" height=\"22\"> \
+         Tallymesh</a></p>{nav}</nav><main><header><h1>API</h1><p class=\"lead\">{}</p><p \
+         class=\"quiet\">Version {} · <a href=\"/openapi.json\">openapi.json</a> (OpenAPI 3.1) · \
+         <a href=\"/\">home page</a></p></header>{FIRST_STEPS}{body}</main></body></html>",
         prose(document["info"]["description"].as_str().unwrap_or_default()),
         escaped(document["info"]["version"].as_str().unwrap_or_default()),
     )
@@ -87,7 +94,8 @@ impl Operation<'_> {
     fn card(&self) -> String {
         let text = |name: &str| prose(self.value[name].as_str().unwrap_or_default());
         format!(
-            "<article class=\"card\" id=\"{}\"><h3><span class=\"verb {1}\">{1}</span> <code>{2}</code></h3><p class=\"summary\">{3}</p><p>{4}</p>{5}{6}{7}</article>",
+            "<article class=\"card\" id=\"{}\"><h3><span class=\"verb {1}\">{1}</span> \
+             <code>{2}</code></h3><p class=\"summary\">{3}</p><p>{4}</p>{5}{6}{7}</article>",
             self.id(),
             self.method,
             escaped(self.path),
@@ -165,12 +173,14 @@ impl Operation<'_> {
             };
             let class = status.chars().next().unwrap_or('5');
             rows.push_str(&format!(
-                "<tr><td><span class=\"status s{class}\">{status}</span></td><td>{described} {also} <span class=\"types\">{}</span></td></tr>",
+                "<tr><td><span class=\"status s{class}\">{status}</span></td><td>{described} \
+                 {also} <span class=\"types\">{}</span></td></tr>",
                 types.join(" · ")
             ));
         }
         format!(
-            "<details><summary>Responses</summary><div class=\"scroll\"><table class=\"answers\"><tbody>{rows}</tbody></table></div></details>"
+            "<details><summary>Responses</summary><div class=\"scroll\"><table \
+             class=\"answers\"><tbody>{rows}</tbody></table></div></details>"
         )
     }
 }
@@ -199,7 +209,8 @@ fn problems() -> String {
         let (name, status) = (code.as_str(), code.status());
         let again = if code.is_retryable() { " <span class=\"must\">retryable</span>" } else { "" };
         format!(
-            "<div class=\"code\" id=\"{name}\"><h4><span class=\"status s{}\">{status}</span> <code>{name}</code>{again}</h4><p class=\"quiet\">{}</p><p>{}</p></div>",
+            "<div class=\"code\" id=\"{name}\"><h4><span class=\"status s{}\">{status}</span> \
+             <code>{name}</code>{again}</h4><p class=\"quiet\">{}</p><p>{}</p></div>",
             status / 100,
             escaped(code.title()),
             prose(errors::of_problem(code))
@@ -213,10 +224,13 @@ fn problems() -> String {
         )
     };
     format!(
-        "<section><h2 id=\"errors\">errors</h2><p class=\"lead\">Errors are problem objects (RFC 9457): programs use <code>code</code>, people read <code>detail</code>. \
-         If an error is marked “retryable”, the same request may succeed later. Events that are sent again count only once.</p>\
-         <div class=\"card codes\"><h3 id=\"problems\">Problems</h3>{}</div><div class=\"card codes\"><h3 id=\"refused-events\">Rejected events</h3>\
-         <p>An invalid event does not affect the others: it is listed under <code>rejected</code> and stored as a dead letter.</p>{}</div></section>",
+        "<section><h2 id=\"errors\">errors</h2><p class=\"lead\">Errors are problem objects (RFC \
+         9457): programs use <code>code</code>, people read <code>detail</code>. If an error is \
+         marked “retryable”, the same request may succeed later. Events that are sent again count \
+         only once.</p><div class=\"card codes\"><h3 id=\"problems\">Problems</h3>{}</div><div \
+         class=\"card codes\"><h3 id=\"refused-events\">Rejected events</h3><p>An invalid event \
+         does not affect the others: it is listed under <code>rejected</code> and stored as a \
+         dead letter.</p>{}</div></section>",
         ErrorCode::ALL.map(problem).concat(),
         RejectCode::ALL.map(event).concat()
     )
@@ -227,9 +241,14 @@ fn schemas(document: &Value) -> String {
     let cards: String = schemas
         .map(|(name, schema)| {
             let rows = fields(schema);
-            let content = if rows.is_empty() { format!("<p>{}</p>", type_of(schema)) } else { table("", &rows) };
+            let content = if rows.is_empty() {
+                format!("<p>{}</p>", type_of(schema))
+            } else {
+                table("", &rows)
+            };
             format!(
-                "<article class=\"card\" id=\"schema-{0}\"><h3>{0}</h3><p>{1}</p>{content}</article>",
+                "<article class=\"card\" \
+                 id=\"schema-{0}\"><h3>{0}</h3><p>{1}</p>{content}</article>",
                 escaped(name),
                 prose(schema["description"].as_str().unwrap_or_default())
             )

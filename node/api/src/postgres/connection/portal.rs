@@ -107,7 +107,8 @@ impl Connection {
             return Ok(());
         }
         let detail = format!(
-            "a session may have {KEPT_MAX} prepared statements and {KEPT_MAX} cursors, with {} MiB in total",
+            "a session may have {KEPT_MAX} prepared statements and {KEPT_MAX} cursors, with {} \
+             MiB in total",
             KEPT_BYTES_MAX >> 20
         );
         Err(Refusal::new(TOO_MUCH, detail).hint("Remove some with DEALLOCATE and CLOSE."))
@@ -119,6 +120,7 @@ pub fn no_statement(name: &str) -> Refusal {
 }
 
 pub fn no_cursor(name: &str) -> Refusal {
-    let hint = "Cursors are closed at the end of their transaction unless declared WITH HOLD, or if their rows are not read within the query timeout.";
+    let hint = "Cursors are closed at the end of their transaction unless declared WITH HOLD, or \
+                if their rows are not read within the query timeout.";
     Refusal::new(NO_CURSOR, format!("cursor \"{name}\" does not exist")).hint(hint)
 }

@@ -96,7 +96,8 @@ impl Connection {
                 "ROLLBACK"
             }
             _ if self.status == TransactionStatus::Error => {
-                let detail = "current transaction is aborted, commands ignored until end of transaction block";
+                let detail = "current transaction is aborted, commands ignored until end of \
+                              transaction block";
                 return Err(Refusal::new(FAILED_TRANSACTION, detail).into());
             }
             Command::Begin => {

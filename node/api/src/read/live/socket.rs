@@ -199,9 +199,8 @@ impl Session {
                     Err(bad("there is no query with this `id`").field("unsubscribe"))
                 }
             }
-            _ => Err(bad(
-                "send {\"subscribe\":\"metric=page_view&range=1h\",\"id\":\"a\"} or {\"unsubscribe\":\"a\"}",
-            )),
+            _ => Err(bad("send {\"subscribe\":\"metric=page_view&range=1h\",\"id\":\"a\"} or \
+                          {\"unsubscribe\":\"a\"}")),
         }
     }
 

@@ -116,7 +116,8 @@ fn may_ask(caller: &Caller, name: &str) -> Result<(), Problem> {
         !narrowing.metrics.is_empty() || !narrowing.filter.is_empty()
     };
     if caller.key.as_ref().is_some_and(is_of_part) {
-        let detail = "this key is restricted to some metrics or by filters, which SQL cannot enforce: it may only run the built-in queries";
+        let detail = "this key is restricted to some metrics or by filters, which SQL cannot \
+                      enforce: it may only run the built-in queries";
         return Err(Problem::new(ErrorCode::Forbidden, detail).field("query"));
     }
     Ok(())
@@ -390,7 +391,8 @@ pub(super) async fn put_named(
         return Err(bad(
             "query",
             format!(
-                "a name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`: it is a part of the address"
+                "a name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`: it is a part of \
+                 the address"
             ),
         ));
     }

@@ -294,7 +294,8 @@ async fn found_of_each(
 ) -> Result<Vec<BTreeSet<LabelSet>>, Failure> {
     if leaves.len() > PROMQL_LOOKUP_QUESTIONS_MAX {
         return Err(Failure::execution(format!(
-            "match[] matches too many metrics: it needs more than {PROMQL_LOOKUP_QUESTIONS_MAX} queries; name the metrics"
+            "match[] matches too many metrics: it needs more than {PROMQL_LOOKUP_QUESTIONS_MAX} \
+             queries; name the metrics"
         )));
     }
     let _own_place = app.queries.admit(caller)?;

@@ -82,7 +82,8 @@ impl Form {
         }
         if (end - start) / step_ms >= PROMQL_POINTS_MAX as i64 {
             return Err(Failure::bad_data(format!(
-                "exceeded maximum resolution of {PROMQL_POINTS_MAX} points per timeseries. Try decreasing the query resolution (?step=XX)"
+                "exceeded maximum resolution of {PROMQL_POINTS_MAX} points per timeseries. Try \
+                 decreasing the query resolution (?step=XX)"
             )));
         }
         let times_ms = (0..=(end - start) / step_ms).map(|i| start + i * step_ms).collect();

@@ -172,7 +172,8 @@ async fn get_status(
     responses((status = 200, description = "A short text.", body = String, content_type = "text/plain"), PrometheusProblems),
 )]
 async fn get_greeting() -> &'static str {
-    "Tallymesh answers Prometheus' queries here: /prometheus/api/v1/query and the like, described at /docs.\n"
+    "Tallymesh answers Prometheus' queries here: /prometheus/api/v1/query and the like, described \
+     at /docs.\n"
 }
 
 /// Check health or readiness

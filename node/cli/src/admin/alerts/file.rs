@@ -62,7 +62,10 @@ impl RulesFile {
                         value.as_str().and_then(|text| text.strip_prefix(ENVIRONMENT))
                     {
                         let found = environment(variable).ok_or_else(|| {
-                            format!("`{field}` of {name} is read from the environment variable {variable}, which is not set")
+                            format!(
+                                "`{field}` of {name} is read from the environment variable \
+                                 {variable}, which is not set"
+                            )
                         })?;
                         *value = Value::String(found);
                     }
@@ -85,7 +88,11 @@ mod tests {
         let environment =
             |name: &str| (name == "HOOK").then(|| "https://a.example/secret".to_owned());
         let parse = |text: &str| RulesFile::parse(text, environment);
-        let file = parse("[[channels]]\nname = \"ops\"\nkind = \"slack\"\nurl = \"env:HOOK\"\n[[alerts]]\nname = \"a\"\nquery = { metric = \"m\" }\nwhen = \"> 1\"").expect("good");
+        let file = parse(
+            "[[channels]]\nname = \"ops\"\nkind = \"slack\"\nurl = \"env:HOOK\"\n[[alerts]]\nname \
+             = \"a\"\nquery = { metric = \"m\" }\nwhen = \"> 1\"",
+        )
+        .expect("good");
         assert_eq!(
             file.channels,
             [("ops".to_owned(), json!({"kind": "slack", "url": "https://a.example/secret"}))]

@@ -154,7 +154,9 @@ fn decoded(text: &str) -> String {
 impl TheirTable {
     /// Error messages do not repeat the address, because it may contain a password.
     fn parse(text: &str, password: Option<String>) -> Result<Self, String> {
-        const FORM: &str = "write --against 'clickhouse://USER@HOST:8123/DATABASE SELECT toDate(time) AS date, name AS event, count() AS count FROM … GROUP BY date, event'";
+        const FORM: &str = "write --against 'clickhouse://USER@HOST:8123/DATABASE SELECT \
+                            toDate(time) AS date, name AS event, count() AS count FROM … GROUP BY \
+                            date, event'";
         let (address, sql) = text
             .trim()
             .split_once(char::is_whitespace)
@@ -192,7 +194,8 @@ impl TheirTable {
         let port = url.port().unwrap_or(if is_secure { 8_443 } else { 8_123 });
         if [9_000, 9_440].contains(&port) {
             return Err(format!(
-                "port {port} is for ClickHouse's native protocol: use its HTTP port, which is usually 8123, or 8443 with TLS"
+                "port {port} is for ClickHouse's native protocol: use its HTTP port, which is \
+                 usually 8123, or 8443 with TLS"
             ));
         }
         let database = url.path().trim_matches('/');
@@ -301,7 +304,8 @@ async fn ours(
                 || answer["receipt"]["rounded"] == json!(true))
         {
             eprintln!(
-                "Tallymesh no longer has counts by the minute for the whole range: its oldest days begin at midnight UTC, or are incomplete. Choose a later --from."
+                "Tallymesh no longer has counts by the minute for the whole range: its oldest \
+                 days begin at midnight UTC, or are incomplete. Choose a later --from."
             );
         }
         for row in answer["data"].as_array().into_iter().flatten() {
@@ -355,7 +359,8 @@ fn as_table(pairs: &Pairs, is_for_people: bool) -> Table {
 mod tests {
     use super::*;
 
-    const SELECT: &str = "SELECT toDate(time) AS date, name AS event, count() AS count FROM events GROUP BY date, event";
+    const SELECT: &str = "SELECT toDate(time) AS date, name AS event, count() AS count FROM \
+                          events GROUP BY date, event";
 
     fn refused(text: &str) -> String {
         TheirTable::parse(text, None).err().unwrap_or_else(|| panic!("{text} is taken"))

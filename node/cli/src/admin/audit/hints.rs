@@ -13,14 +13,19 @@ const SHIFTED_ONE_OF: usize = 4;
 /// Event names that a hint lists.
 const NAMED_MAX: usize = 5;
 
-const SHIFTED: &str = "Some days have more and some have fewer: your days begin at another hour, or use the time of arrival. Set the time zone of your SELECT \
-                       (--tz Europe/Berlin), and use the event's own time there.";
-const MORE_THERE: &str = "Your table has more events: usually duplicates, from requests that were retried after a timeout. Count ids (uniqExact(event_id) AS count), or read with FINAL. \
-                          Events that were never sent to Tallymesh look the same.";
-const MORE_HERE: &str = "Tallymesh has more events: usually some are missing in your table. Look for a filter (bots, test users, one country), for events that came after a daily job had run, and \
-                         for inserts that failed.";
+const SHIFTED: &str = "Some days have more and some have fewer: your days begin at another hour, \
+                       or use the time of arrival. Set the time zone of your SELECT (--tz \
+                       Europe/Berlin), and use the event's own time there.";
+const MORE_THERE: &str = "Your table has more events: usually duplicates, from requests that were \
+                          retried after a timeout. Count ids (uniqExact(event_id) AS count), or \
+                          read with FINAL. Events that were never sent to Tallymesh look the same.";
+const MORE_HERE: &str = "Tallymesh has more events: usually some are missing in your table. Look \
+                         for a filter (bots, test users, one country), for events that came after \
+                         a daily job had run, and for inserts that failed.";
 const LAST_DAY: &str = "Only the last day differs: one side was probably still incomplete.";
-const ONE_DAY: &str = "A single day does not show the reason: your days may begin at another hour (--tz), and your table may have duplicates, or miss some events. Compare two weeks.";
+const ONE_DAY: &str = "A single day does not show the reason: your days may begin at another hour \
+                       (--tz), and your table may have duplicates, or miss some events. Compare \
+                       two weeks.";
 
 pub fn hints(pairs: &Pairs) -> Vec<String> {
     let (theirs, ours) = (names(pairs, |pair| pair.theirs), names(pairs, |pair| pair.ours));

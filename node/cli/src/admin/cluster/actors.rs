@@ -76,7 +76,8 @@ mod tests {
         let csv = as_table(&actors).expect("a list").to_csv();
         assert!(
             csv.contains(
-                "n1,log-writer,running,1,512 bytes,panicked\r\nn1,shards/shard-3,failed,1,,entry 17"
+                "n1,log-writer,running,1,512 bytes,panicked\r\nn1,shards/shard-3,failed,1,,entry \
+                 17"
             ),
             "{csv}"
         );

@@ -19,7 +19,8 @@ use crate::output::{Format, OutputArgs, Table, program};
 
 const EXAMPLES: &str = "\
 Examples:
-  Create the files for three nodes; each node needs ca.pem, cookie, admin-key, cluster.toml and the two files with its name:
+  Create the files for three nodes; each node needs ca.pem, cookie, admin-key, cluster.toml and \
+                        the two files with its name:
     tallymesh cluster certs --dir ./certs --nodes n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
 
   A cluster on this machine alone, to try one, needs no addresses:
@@ -32,7 +33,8 @@ Examples:
   Renew certificates before they expire; a running node uses changed files without a restart:
     tallymesh cluster certs --dir ./certs --nodes n1,n2,n3,n4 --renew
 
-If you have a CA of your own, you need none of this: set peer.tls_ca, tls_cert and tls_key to its files.";
+If you have a CA of your own, you need none of this: set peer.tls_ca, tls_cert and tls_key to its \
+                        files.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -195,7 +197,8 @@ fn addresses_here(taken: &[String]) -> (String, String) {
 fn settings(dir: &Path, files: &ClusterFiles) -> String {
     let text = |path: &Path| toml::Value::from(path.display().to_string());
     format!(
-        "# All nodes of a cluster. Start each one with this file and its own --node. Paths are relative to the directory where you do that.
+        "# All nodes of a cluster. Start each one with this file and its own --node. Paths are \
+         relative to the directory where you do that.
 
 [peer]
 cookie_file = {}
@@ -244,17 +247,21 @@ fn what_next(fleet: &CertsDir, files: &ClusterFiles, are_here: bool) -> String {
     let key_to_copy = if has_key { "admin-key, " } else { "" };
     let clients = if has_key {
         format!(
-            "\nKey     {}, for clients: it has all permissions, and can create other keys. {program} ... --key-file {0}",
+            "\nKey     {}, for clients: it has all permissions, and can create other keys. \
+             {program} ... --key-file {0}",
             key.display()
         )
     } else {
         String::new()
     };
     let first = if are_here {
-        "Start the nodes on this machine. For several machines, add their addresses: --nodes n1=10.0.0.1,n2=10.0.0.2".to_owned()
+        "Start the nodes on this machine. For several machines, add their addresses: --nodes \
+         n1=10.0.0.1,n2=10.0.0.2"
+            .to_owned()
     } else {
         format!(
-            "For each node, copy ca.pem, cookie, {key_to_copy}{CONFIG} and the two files with its name to {dir} on its machine, and start it there:"
+            "For each node, copy ca.pem, cookie, {key_to_copy}{CONFIG} and the two files with its \
+             name to {dir} on its machine, and start it there:"
         )
     };
     format!(

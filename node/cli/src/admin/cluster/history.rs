@@ -82,7 +82,8 @@ mod tests {
         let text = history(&cluster, Paint::NONE);
         assert_eq!(
             text,
-            "\n    HISTORY memory       4.0 MiB   1,200 windows, 1,800 events, since 2026-12-01T00:00:00Z
+            "\n    HISTORY memory       4.0 MiB   1,200 windows, 1,800 events, since \
+             2026-12-01T00:00:00Z
             files here   2.0 KiB   1,200 windows, 1,800 events, since 2026-01-01T00:00:00Z\n"
         );
         let failure = Some("403 Forbidden".to_owned());

@@ -13,8 +13,9 @@ use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, print_json};
 
 const REMOVE: &str = "\
-Removes a node that was drained or is lost for good, and copies its replicas to other nodes. This is refused if events would be lost. Afterwards another node may \
-have the same name, but the old data directory cannot be used again.
+Removes a node that was drained or is lost for good, and copies its replicas to other nodes. This \
+                      is refused if events would be lost. Afterwards another node may have the \
+                      same name, but the old data directory cannot be used again.
 
 Examples:
   Remove a node that will not come back:
@@ -28,19 +29,25 @@ Examples:
     tallymesh cluster remove n3 --dry-run";
 
 const RECOVER: &str = "\
-The last resort if a majority of replicas is lost for good, for example two nodes of three. If one of the lost nodes may come back with its disk, bring it back \
-instead: then no data is lost.
+The last resort if a majority of replicas is lost for good, for example two nodes of three. If one \
+                       of the lost nodes may come back with its disk, bring it back instead: then \
+                       no data is lost.
 
-  1. On the node with the most data, which is running or can be started as usual (it starts without the others):
+  1. On the node with the most data, which is running or can be started as usual (it starts \
+                       without the others):
        tallymesh cluster recover --dry-run
      This lists the shards that can continue, their events, and how many are known to be missing.
-  2. Make sure that the lost nodes cannot come back with their old data: switch them off, or empty their data directories.
+  2. Make sure that the lost nodes cannot come back with their old data: switch them off, or empty \
+                       their data directories.
   3. tallymesh cluster recover
-     The node continues with its own replicas and accepts writes again. Clients can resend the events that they still have: events with ids are not counted twice.
+     The node continues with its own replicas and accepts writes again. Clients can resend the \
+                       events that they still have: events with ids are not counted twice.
   4. If it says that other nodes have the last replica of some shards, do the same there.
-  5. Start new nodes with empty directories and --join. With three nodes, each shard has three replicas again.
+  5. Start new nodes with empty directories and --join. With three nodes, each shard has three \
+                       replicas again.
 
-Without replication, the shards of a lost node are lost with it. With --give-up they start again, empty.";
+Without replication, the shards of a lost node are lost with it. With --give-up they start again, \
+                       empty.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE)]
@@ -86,7 +93,8 @@ pub async fn remove(args: RemoveArgs) -> Result<(), CliError> {
     show_steps(&answer, args.output.format)?;
     if !args.dry_run && args.output.format == Format::Table {
         eprintln!(
-            "{} is no longer part of the cluster. If it is still running, stop it. To let it join again, start it with an empty data directory.",
+            "{} is no longer part of the cluster. If it is still running, stop it. To let it join \
+             again, start it with an empty data directory.",
             args.node
         );
     }
@@ -162,7 +170,8 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         tokio::time::sleep(LOOK_EVERY).await;
     }
     eprintln!(
-        "{} continues. Start new nodes with empty directories and --join; with three nodes, each shard has three replicas again.",
+        "{} continues. Start new nodes with empty directories and --join; with three nodes, each \
+         shard has three replicas again.",
         recovered.node
     );
     Ok(())
@@ -210,7 +219,8 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         text.push_str(&format!("Known to be missing: {missing} events.\n"));
         if unheard > 0 {
             text.push_str(&format!(
-                "Unknown for {unheard} of them: {} has not heard from their leaders since it started.\n",
+                "Unknown for {unheard} of them: {} has not heard from their leaders since it \
+                 started.\n",
                 recovered.node
             ));
         }
@@ -239,7 +249,8 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         let what = if give_up {
             "they start again, empty"
         } else {
-            "they accept no events until a node that has them is back; with --give-up they start again, empty"
+            "they accept no events until a node that has them is back; with --give-up they start \
+             again, empty"
         };
         text.push_str(&format!(
             "{} no replica left ({}), and their events are lost: {what}.\n",

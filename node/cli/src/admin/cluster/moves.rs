@@ -142,12 +142,14 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     .await?;
     if stay == 0 {
         eprintln!(
-            "{0} has no shards any more. You can stop it for good, and then remove it: tallymesh cluster remove {0}",
+            "{0} has no shards any more. You can stop it for good, and then remove it: tallymesh \
+             cluster remove {0}",
             args.node
         );
     } else {
         eprintln!(
-            "{} leads no shards any more, and can be stopped for a while. It keeps {stay} replicas, because no other node can take them. If you start one, they move there.",
+            "{} leads no shards any more, and can be stopped for a while. It keeps {stay} \
+             replicas, because no other node can take them. If you start one, they move there.",
             args.node
         );
     }
@@ -172,7 +174,8 @@ pub async fn move_shard(args: MoveArgs) -> Result<(), CliError> {
     match moved(&cluster(&client).await?, args.shard, &args.node) {
         Some(Moved::On(leader)) => {
             eprintln!(
-                "Meanwhile the cluster has made {leader} the leader of shard {}, to balance itself.",
+                "Meanwhile the cluster has made {leader} the leader of shard {}, to balance \
+                 itself.",
                 args.shard
             )
         }
@@ -301,7 +304,8 @@ async fn wait(
     bar.finish_and_clear();
     let position = last.map_or("unknown".to_owned(), |position| position.to_string());
     Err(CliError::Failed(format!(
-        "{what}: {position} of {all} done after {} s. The cluster continues in the background: tallymesh cluster status --watch",
+        "{what}: {position} of {all} done after {} s. The cluster continues in the background: \
+         tallymesh cluster status --watch",
         how.wait
     )))
 }

@@ -294,7 +294,8 @@ mod tests {
         says(
             0,
             1,
-            "no node may fail: each shard has one replica; `tallymesh cluster settings replication=3`",
+            "no node may fail: each shard has one replica; `tallymesh cluster settings \
+             replication=3`",
         );
     }
 
@@ -324,7 +325,10 @@ mod tests {
             Some(vec!["windows.lateness".to_owned(), "metrics".to_owned()]);
         let text = picture(&cluster, Paint::NONE);
         assert!(
-            text.contains("    the configuration of n2 differs from the cluster's settings, which apply: windows.lateness, metrics\n"),
+            text.contains(
+                "    the configuration of n2 differs from the cluster's settings, which apply: \
+                 windows.lateness, metrics\n"
+            ),
             "{text}"
         );
     }

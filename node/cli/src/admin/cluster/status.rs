@@ -24,7 +24,8 @@ Examples:
   Watch the cluster, for example while you stop a node:
     tallymesh cluster status --watch
 
-  For scripts: exit code 0 if all is well, 1 with an explanation if something is wrong, 3 if no node answers:
+  For scripts: exit code 0 if all is well, 1 with an explanation if something is wrong, 3 if no \
+                        node answers:
     tallymesh cluster status --check -o json";
 
 #[derive(Debug, clap::Args)]

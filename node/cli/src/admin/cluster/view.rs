@@ -271,9 +271,14 @@ impl Cluster {
                 let why = match (self.replication, self.nodes.len()) {
                     (1, 1) => "there is one copy of everything; three nodes keep three".to_owned(),
                     (1, 2) => "each shard has one replica; a third node brings three".to_owned(),
-                    (1, _) => "each shard has one replica; `tallymesh cluster settings replication=3` makes it three".to_owned(),
-                    (2, _) => "a write needs both of the two replicas; a third node brings three".to_owned(),
-                    _ if thin.is_empty() => "too few voting members of the metadata group can be reached".to_owned(),
+                    (1, _) => "each shard has one replica; `tallymesh cluster settings \
+                               replication=3` makes it three"
+                        .to_owned(),
+                    (2, _) => "a write needs both of the two replicas; a third node brings three"
+                        .to_owned(),
+                    _ if thin.is_empty() => {
+                        "too few voting members of the metadata group can be reached".to_owned()
+                    }
                     _ => format!("shards {} have no replica to spare at the moment", ranges(&thin)),
                 };
                 format!("no node may fail: {why}")

@@ -88,7 +88,8 @@ pub fn read(text: &str) -> Result<Vec<Wanted>, String> {
             let meaning = taken(fields, &name, "description")?;
             if let Some(other) = fields.keys().find(|field| *field != "name") {
                 return Err(format!(
-                    "metric `{name}`: `{other}` needs `event` with the names of the events to count"
+                    "metric `{name}`: `{other}` needs `event` with the names of the events to \
+                     count"
                 ));
             }
             (None, meaning)
@@ -258,8 +259,10 @@ mod tests {
         assert_eq!(
             change.changes,
             [
-                "`revenue`: new; it counts `purchase` by `plan`; owner \"checkout team\" instead of nothing",
-                "`page_view`: unit \"views\" instead of nothing; meaning \"A page that somebody saw\" instead of nothing",
+                "`revenue`: new; it counts `purchase` by `plan`; owner \"checkout team\" instead \
+                 of nothing",
+                "`page_view`: unit \"views\" instead of nothing; meaning \"A page that somebody \
+                 saw\" instead of nothing",
             ]
         );
         assert_eq!(
@@ -287,9 +290,8 @@ mod tests {
         let change = plan(&held(before, said), read(FILE).expect("valid"), true);
         assert_eq!(
             change.changes,
-            [
-                "`revenue`: counts `purchase` instead of `purchase`, `refund`; meaning nothing instead of \"Money\""
-            ]
+            ["`revenue`: counts `purchase` instead of `purchase`, `refund`; meaning nothing \
+              instead of \"Money\""]
         );
     }
 

@@ -56,7 +56,8 @@ fn busy(code: ErrorCode) -> Answer {
 
 fn counted(status: StatusCode, count: u64, rejected: &str) -> Answer {
     let body = format!(
-        "{{\"status\":\"accepted\",\"count\":{count},\"duplicates\":1,\"generated_ids\":0,\"rejected\":[{rejected}],\"token\":\"\"}}"
+        "{{\"status\":\"accepted\",\"count\":{count},\"duplicates\":1,\"generated_ids\":0,\"\
+         rejected\":[{rejected}],\"token\":\"\"}}"
     );
     (status, [("x-request-id", "1")], body)
 }

@@ -26,12 +26,14 @@ const LINES_MAX: usize = 40;
     tallymesh seed --file march.ndjson --time-zone Europe/Berlin --import march-2
 
   Remove the test purchases of one morning:
-    tallymesh events delete --event purchase --from 2026-03-01T08:00:00Z --to 2026-03-01T09:30:00Z --filter plan:test
+    tallymesh events delete --event purchase --from 2026-03-01T08:00:00Z --to 2026-03-01T09:30:00Z \
+                        --filter plan:test
 
   Forget a user who asked for it:
     tallymesh events delete --user ada
 
-All metrics are recomputed without the removed events, and their ids are forgotten, so that corrected events with the same ids count. This cannot be undone.
+All metrics are recomputed without the removed events, and their ids are forgotten, so that \
+                        corrected events with the same ids count. This cannot be undone.
 
 Forgetting a user deletes all their events and their profile, but the counts stay.")]
 pub struct DeleteArgs {
@@ -102,7 +104,8 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
             .map(|label| format!(" from the import `{label}`"))
             .unwrap_or_default();
         confirm(&format!(
-            "These {events} events{of} will be deleted for good, and all metrics recomputed without them."
+            "These {events} events{of} will be deleted for good, and all metrics recomputed \
+             without them."
         ))?;
     }
     let begun = post("/v1/events/delete", asked(false)).await?;
@@ -199,7 +202,13 @@ mod tests {
         let text = describe(
             &json!({"state": "planned", "events": 12_000, "days": [day], "stays": ["by_plan"]}),
         );
-        assert!(text.starts_with("2026-03-01        12,000  buy\n12,000 events would be deleted.\nExcept from by_plan: "), "{text}");
+        assert!(
+            text.starts_with(
+                "2026-03-01        12,000  buy\n12,000 events would be deleted.\nExcept from \
+                 by_plan: "
+            ),
+            "{text}"
+        );
         let text = describe(
             &json!({"state": "done", "events": 3, "days": [], "stays": [], "keeps": "What was counted stays."}),
         );

@@ -79,7 +79,8 @@ pub fn for_people(json: &str, with_colour: bool) -> String {
     let [dim, bold, reset] = if with_colour { [DIM, colour_of(&name), RESET] } else { [""; 3] };
     let time = time.unwrap_or_default();
     format!(
-        "{dim}{time:<24}{reset}  {bold}{name:<18}{reset}  {place:<22}  {who:<12}{value}{dim}{properties}{reset}"
+        "{dim}{time:<24}{reset}  {bold}{name:<18}{reset}  {place:<22}  \
+         {who:<12}{value}{dim}{properties}{reset}"
     )
 }
 
@@ -125,7 +126,8 @@ mod tests {
         );
         assert_eq!(
             line,
-            "2026-01-01T12:00:00Z      purchase            web – US                u_1          value=19 plan=team"
+            "2026-01-01T12:00:00Z      purchase            web – US                u_1          \
+             value=19 plan=team"
         );
         assert!(for_people(r#"{"event":"error_occurred"}"#, true).contains(RED));
         assert!(

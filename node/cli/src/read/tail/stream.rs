@@ -70,7 +70,9 @@ mod tests {
 
     #[test]
     fn frames_come_whole_however_the_stream_is_cut() {
-        let text = ": hello\n\nevent: lagged\ndata: {\"missed\":3}\n\ndata:{\"event\":\"départ\"}\r\n\r\ndata: a\ndata: b\nid: 4\n\nevent: nothing\n\ndata: cut";
+        let text = ": hello\n\nevent: lagged\ndata: \
+                    {\"missed\":3}\n\ndata:{\"event\":\"départ\"}\r\n\r\ndata: a\ndata: b\nid: \
+                    4\n\nevent: nothing\n\ndata: cut";
         let frame = |kind: &str, data: &str| Frame { kind: kind.to_owned(), data: data.to_owned() };
         let expected = [
             frame("lagged", "{\"missed\":3}"),

@@ -63,8 +63,10 @@ mod tests {
 
     #[test]
     fn figures_are_summed_over_shards_and_what_cannot_be_told_is_left_out() {
-        let text = "# HELP tallymesh_shard_windows x\ntallymesh_shard_windows{shard=\"0\"} 3\ntallymesh_shard_windows{shard=\"1\"} 5\n\
-                    tallymesh_shard_window_bytes{shard=\"0\"} 800\ntallymesh_shard_open_rows{shard=\"0\"} 0\n";
+        let text = "# HELP tallymesh_shard_windows x\ntallymesh_shard_windows{shard=\"0\"} \
+                    3\ntallymesh_shard_windows{shard=\"1\"} \
+                    5\ntallymesh_shard_window_bytes{shard=\"0\"} \
+                    800\ntallymesh_shard_open_rows{shard=\"0\"} 0\n";
         let costs = Gauges(text.to_owned()).costs();
         assert_eq!(
             costs[..2],

@@ -138,7 +138,8 @@ async fn read_on<P>(
     };
     let mut stream = TcpStream::connect(address).await.map_err(away)?;
     let request = format!(
-        "GET /v1/live?query={query} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\r\n"
+        "GET /v1/live?query={query} HTTP/1.1\r\nhost: {address}\r\naccept: \
+         text/event-stream\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await.map_err(away)?;
     let (mut reader, mut heard) = (SseReader::default(), Vec::new());

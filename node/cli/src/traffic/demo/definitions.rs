@@ -57,7 +57,8 @@ pub fn definitions() -> Vec<MetricDefinition> {
             &["page_view"],
             &["page", "referrer"],
             "value",
-            "The same page views, counted by page and referrer when they arrive, so that queries by these are fast",
+            "The same page views, counted by page and referrer when they arrive, so that queries \
+             by these are fast",
         ),
         metric(
             "page_load",

@@ -62,7 +62,8 @@ impl SampleEvent {
         // outside of `properties` need no escaping.
         let _ = write!(
             out,
-            "{{\"event_id\":\"{:032x}-{:03x}\",\"event\":\"{}\",\"timestamp\":{},\"session_id\":\"{:032x}\",\"user_id\":",
+            "{{\"event_id\":\"{:032x}-{:03x}\",\"event\":\"{}\",\"timestamp\":{},\"session_id\":\"\
+             {:032x}\",\"user_id\":",
             self.session, self.step, self.name, self.timestamp_ms, self.session
         );
         let _ = match self.user {

@@ -173,7 +173,8 @@ fn not_read(error: &csv::Error) -> CliError {
         csv::ErrorKind::Utf8 { pos, .. } => {
             let line = pos.as_ref().map_or(0, csv::Position::line);
             CliError::Usage(format!(
-                "line {line} is not UTF-8: iconv -f WINDOWS-1252 -t UTF-8 FILE | tallymesh profiles load -"
+                "line {line} is not UTF-8: iconv -f WINDOWS-1252 -t UTF-8 FILE | tallymesh \
+                 profiles load -"
             ))
         }
         _ => CliError::Failed(format!("cannot read the table: {error}")),

@@ -109,7 +109,8 @@ impl Lines {
         {
             let time: String = time.chars().take(40).collect();
             return Err(CliError::Usage(format!(
-                "line {number} has no `timestamp`, but `{field}` looks like one ({time}): add `--time-field {field}`, or `--as-of-now` to count events without a time as of now"
+                "line {number} has no `timestamp`, but `{field}` looks like one ({time}): add \
+                 `--time-field {field}`, or `--as-of-now` to count events without a time as of now"
             )));
         }
         if event.event_id.is_none() {
@@ -175,7 +176,8 @@ impl KnownLines {
         };
         if self.once.len() > LINES_KNOWN_MAX {
             let detail = format!(
-                "more than {LINES_KNOWN_MAX} lines have no id: name a field with an id with `--id-field`, or send the file in parts"
+                "more than {LINES_KNOWN_MAX} lines have no id: name a field with an id with \
+                 `--id-field`, or send the file in parts"
             );
             return Err(CliError::Usage(detail));
         }

@@ -82,8 +82,9 @@ impl ResentLines {
         let mut summary = format!("{known} been counted before, {new}: in {places}{more}");
         if new_by < self.known_from {
             summary.push_str(
-                "\n  A new line among old ones may have been changed, and then its old version still counts, too. With `--id-field`, lines\n  \
-                 are identified by a field that does not change, and only their first version counts",
+                "\n  A new line among old ones may have been changed, and then its old version \
+                 still counts, too. With `--id-field`, lines\n  are identified by a field that \
+                 does not change, and only their first version counts",
             );
         }
         Some(summary)

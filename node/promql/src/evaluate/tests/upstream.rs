@@ -219,7 +219,8 @@ fn prometheus_own_expressions_are_answered_alike() {
         count(Verdict::Differs),
     );
     println!(
-        "{} expressions that Prometheus supports: {same} the same, {documented} differ as documented, {refused} refused, {differs} differ; {} skipped",
+        "{} expressions that Prometheus supports: {same} the same, {documented} differ as \
+         documented, {refused} refused, {differs} differ; {} skipped",
         cases.len(),
         unknown.len()
     );

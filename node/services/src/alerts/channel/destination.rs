@@ -21,7 +21,9 @@ const NOT_PUBLIC: [&str; 12] = [
     "64:ff9b:1::/48",
     "2002::/16",
 ];
-pub(super) const HOW_TO_ALLOW: &str = "an address in a private network, which `alerts.private_targets = true` in the node's configuration allows";
+pub(super) const HOW_TO_ALLOW: &str = "an address in a private network, which \
+                                       `alerts.private_targets = true` in the node's \
+                                       configuration allows";
 
 /// Why a message was not delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,8 +25,8 @@ const DIAL_MAX: Duration = Duration::from_secs(4);
 /// How long to wait for the server to close the session.
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
 
-const HOW_TO_TRUST: &str = "for certificates of your own, add their CA to the node's system, or to the file that SSL_CERT_FILE names in \
-    its environment";
+const HOW_TO_TRUST: &str = "for certificates of your own, add their CA to the node's system, or \
+                            to the file that SSL_CERT_FILE names in its environment";
 /// # Errors
 /// Why the mail was not delivered, or not to everybody. Contains no secrets.
 pub async fn deliver(
@@ -42,7 +42,8 @@ pub async fn deliver(
     let Ok(handed_over) = handed_over else {
         let (Server { host, port, .. }, seconds) = (&server, CHANNEL_TIMEOUT.as_secs());
         let why = format!(
-            "{host} did not accept the mail within {seconds} s: is port {port} right (587 and 465 are usual), and open from here?"
+            "{host} did not accept the mail within {seconds} s: is port {port} right (587 and 465 \
+             are usual), and open from here?"
         );
         return Err(DeliveryError::Retryable { why, after: None });
     };
@@ -133,7 +134,8 @@ async fn connect(
     if connection.can_starttls() && !is_unencrypted {
         let what = || {
             format!(
-                "{host} does not complete a TLS handshake; in your own network, `?tls=off` disables TLS"
+                "{host} does not complete a TLS handshake; in your own network, `?tls=off` \
+                 disables TLS"
             )
         };
         connection
@@ -142,7 +144,8 @@ async fn connect(
             .map_err(|e| undelivered(&trusted(what(), &e), &e))?;
     } else if is_far {
         let why = format!(
-            "mail over the internet has to be encrypted, and {host} does not offer TLS at port {port}: try 465"
+            "mail over the internet has to be encrypted, and {host} does not offer TLS at port \
+             {port}: try 465"
         );
         return Err(DeliveryError::Permanent(why));
     }

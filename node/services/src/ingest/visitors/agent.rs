@@ -155,40 +155,101 @@ mod tests {
         let agents = Agents::new();
         let webkit = "AppleWebKit/537.36 (KHTML, like Gecko)";
         for (text, device, os, browser) in [
-            (format!("Mozilla/5.0 (Windows NT 10.0; Win64; x64) {webkit} Chrome/139.0.0.0 Safari/537.36"), "desktop", "Windows", "Chrome"),
-            (format!("Mozilla/5.0 (Windows NT 10.0; Win64; x64) {webkit} Chrome/139.0.0.0 Safari/537.36 Edg/139.0.0.0"), "desktop", "Windows", "Edge"),
-            (format!("Mozilla/5.0 (Linux; Android 10; K) {webkit} Chrome/139.0.0.0 Mobile Safari/537.36"), "mobile", "Android", "Chrome"),
-            (format!("Mozilla/5.0 (Linux; Android 10; K) {webkit} Chrome/139.0.0.0 Safari/537.36"), "tablet", "Android", "Chrome"),
             (
-                format!("Mozilla/5.0 (Linux; Android 10; K) {webkit} SamsungBrowser/28.0 Chrome/130.0.0.0 Mobile Safari/537.36"),
+                format!(
+                    "Mozilla/5.0 (Windows NT 10.0; Win64; x64) {webkit} Chrome/139.0.0.0 \
+                     Safari/537.36"
+                ),
+                "desktop",
+                "Windows",
+                "Chrome",
+            ),
+            (
+                format!(
+                    "Mozilla/5.0 (Windows NT 10.0; Win64; x64) {webkit} Chrome/139.0.0.0 \
+                     Safari/537.36 Edg/139.0.0.0"
+                ),
+                "desktop",
+                "Windows",
+                "Edge",
+            ),
+            (
+                format!(
+                    "Mozilla/5.0 (Linux; Android 10; K) {webkit} Chrome/139.0.0.0 Mobile \
+                     Safari/537.36"
+                ),
+                "mobile",
+                "Android",
+                "Chrome",
+            ),
+            (
+                format!(
+                    "Mozilla/5.0 (Linux; Android 10; K) {webkit} Chrome/139.0.0.0 Safari/537.36"
+                ),
+                "tablet",
+                "Android",
+                "Chrome",
+            ),
+            (
+                format!(
+                    "Mozilla/5.0 (Linux; Android 10; K) {webkit} SamsungBrowser/28.0 \
+                     Chrome/130.0.0.0 Mobile Safari/537.36"
+                ),
                 "mobile",
                 "Android",
                 "Samsung Internet",
             ),
-            ("Mozilla/5.0 (Android 15; Mobile; rv:142.0) Gecko/142.0 Firefox/142.0".to_owned(), "mobile", "Android", "Firefox"),
             (
-                "Mozilla/5.0 (iPhone; CPU iPhone OS 18_6 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.6 Mobile/15E148 Safari/604.1".to_owned(),
+                "Mozilla/5.0 (Android 15; Mobile; rv:142.0) Gecko/142.0 Firefox/142.0".to_owned(),
+                "mobile",
+                "Android",
+                "Firefox",
+            ),
+            (
+                "Mozilla/5.0 (iPhone; CPU iPhone OS 18_6 like Mac OS X) AppleWebKit/605.1.15 \
+                 (KHTML, like Gecko) Version/18.6 Mobile/15E148 Safari/604.1"
+                    .to_owned(),
                 "mobile",
                 "iOS",
                 "Safari",
             ),
             (
-                "Mozilla/5.0 (Macintosh; Intel Mac OS X 10_15_7) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.6 Safari/605.1.15".to_owned(),
+                "Mozilla/5.0 (Macintosh; Intel Mac OS X 10_15_7) AppleWebKit/605.1.15 (KHTML, \
+                 like Gecko) Version/18.6 Safari/605.1.15"
+                    .to_owned(),
                 "desktop",
                 "macOS",
                 "Safari",
             ),
-            ("Mozilla/5.0 (X11; Linux x86_64; rv:142.0) Gecko/20100101 Firefox/142.0".to_owned(), "desktop", "Linux", "Firefox"),
-            (format!("Mozilla/5.0 (X11; CrOS x86_64 14541.0.0) {webkit} Chrome/139.0.0.0 Safari/537.36"), "desktop", "ChromeOS", "Chrome"),
+            (
+                "Mozilla/5.0 (X11; Linux x86_64; rv:142.0) Gecko/20100101 Firefox/142.0".to_owned(),
+                "desktop",
+                "Linux",
+                "Firefox",
+            ),
+            (
+                format!(
+                    "Mozilla/5.0 (X11; CrOS x86_64 14541.0.0) {webkit} Chrome/139.0.0.0 \
+                     Safari/537.36"
+                ),
+                "desktop",
+                "ChromeOS",
+                "Chrome",
+            ),
         ] {
-            assert_eq!(agent(&agents, &text, &[]), (Some(device), Some(os), Some(browser), false), "{text}");
+            assert_eq!(
+                agent(&agents, &text, &[]),
+                (Some(device), Some(os), Some(browser), false),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn client_hints_take_precedence_over_the_user_agent() {
         let agents = Agents::new();
-        let chrome = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/139.0.0.0 Mobile Safari/537.36";
+        let chrome = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) \
+                      Chrome/139.0.0.0 Mobile Safari/537.36";
         let brave = [
             (BRANDS, r#""Brave";v="139", "Chromium";v="139", "Not=A?Brand";v="24""#),
             (PLATFORM, "\"Android\""),

@@ -77,7 +77,8 @@ impl GeoDatabase {
                     "events get no country until then"
                 };
                 let warning = format!(
-                    "the database of places ({}, visitors.places) cannot be used, and {then}: {error}",
+                    "the database of places ({}, visitors.places) cannot be used, and {then}: \
+                     {error}",
                     self.path.display()
                 );
                 tracing::error!("{warning}");
@@ -120,7 +121,8 @@ impl GeoDatabase {
             (u128::from(age) > AGE_MAX.as_millis()).then(|| {
                 let (days, file) = (age / 86_400_000, self.path.display());
                 format!(
-                    "the database of places ({file}, visitors.places) is {days} days old: more and more countries are wrong, because networks move"
+                    "the database of places ({file}, visitors.places) is {days} days old: more \
+                     and more countries are wrong, because networks move"
                 )
             })
         };

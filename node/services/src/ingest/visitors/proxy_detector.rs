@@ -84,14 +84,16 @@ impl ProxyDetector {
         let (most, _) = addresses.first()?;
         if is_nearly_all(self.proxied) {
             return Some(format!(
-                "all visitors seem to come from {most}, which is a proxy: add it to `clients.trusted_proxies`, or their countries are wrong"
+                "all visitors seem to come from {most}, which is a proxy: add it to \
+                 `clients.trusted_proxies`, or their countries are wrong"
             ));
         }
         let from_few: u64 =
             addresses.iter().take(PROXY_ADDRESSES_MAX).map(|(_, requests)| requests).sum();
         (is_nearly_all(from_few) && self.agents.len() >= AGENTS_MIN).then(|| {
             format!(
-                "all visitors seem to come from {most}, with many browsers: a proxy hides their addresses. Have it send `X-Forwarded-For`, and add it to \
+                "all visitors seem to come from {most}, with many browsers: a proxy hides their \
+                 addresses. Have it send `X-Forwarded-For`, and add it to \
                  `clients.trusted_proxies`, or their countries are wrong"
             )
         })

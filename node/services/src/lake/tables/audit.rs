@@ -26,8 +26,10 @@ use crate::config::tables::TableName;
 /// checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
-const ADVICE: &str = "The counts of this cluster are right, but programs that read this table fail or miss data. It is written again within two minutes: repeat the audit then. If it \
-                      still differs, find out who else writes to the place of the tables, or deletes from it.";
+const ADVICE: &str = "The counts of this cluster are right, but programs that read this table \
+                      fail or miss data. It is written again within two minutes: repeat the audit \
+                      then. If it still differs, find out who else writes to the place of the \
+                      tables, or deletes from it.";
 
 /// A pending audit of a shard's part in all tables.
 pub(super) struct Audit {

@@ -60,7 +60,8 @@ impl Tables {
         if kept.iter().any(|kept| !kept.is_whole()) {
             // Clients would read the replaced windows as well.
             let why = format!(
-                "windows of {name} were recomputed, and its files are being rewritten: ask again in a moment"
+                "windows of {name} were recomputed, and its files are being rewritten: ask again \
+                 in a moment"
             );
             return Err(PublishError { why, is_late: true });
         }

@@ -32,7 +32,8 @@ pub async fn promql_at(
             vec![(BTreeMap::new(), values.into_iter().map(Some).collect())]
         }
         Outcome::Text(_) | Outcome::Samples(..) => {
-            let detail = "the result is not a number at each time: write for example `sum(rate(purchase[5m]))`";
+            let detail = "the result is not a number at each time: write for example \
+                          `sum(rate(purchase[5m]))`";
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("promql"));
         }
     };

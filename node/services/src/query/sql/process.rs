@@ -180,7 +180,9 @@ impl Process {
     async fn start(&self) -> Result<(Child, Arc<Running>, UnixStream), String> {
         if !self.program.is_file() {
             return Err(format!(
-                "SQL needs a separate program, which is missing at {}: build it with `make sql` (`make demo` does so while the demo runs already), or set its path in `sql.program`",
+                "SQL needs a separate program, which is missing at {}: build it with `make sql` \
+                 (`make demo` does so while the demo runs already), or set its path in \
+                 `sql.program`",
                 self.program.display()
             ));
         }

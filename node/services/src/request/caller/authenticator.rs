@@ -125,13 +125,17 @@ impl Authenticator {
                 ""
             };
             return refused(format!(
-                "there are no keys yet, so only requests from this machine itself are accepted{old}: create one there with `tallymesh keys create --admin`, and {HOW_TO_SEND}"
+                "there are no keys yet, so only requests from this machine itself are \
+                 accepted{old}: create one there with `tallymesh keys create --admin`, and \
+                 {HOW_TO_SEND}"
             ));
         }
         match host_of(head).filter(|host| !is_local(host)) {
             None => Ok(()),
             Some(host) => refused(format!(
-                "without keys, address this machine as `localhost` or by its IP address, not as `{host}`, which a web page may have chosen: `tallymesh keys create --admin` creates a key"
+                "without keys, address this machine as `localhost` or by its IP address, not as \
+                 `{host}`, which a web page may have chosen: `tallymesh keys create --admin` \
+                 creates a key"
             )),
         }
     }

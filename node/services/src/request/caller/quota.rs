@@ -80,8 +80,13 @@ impl Quotas {
         let Some(per_s) = agreed.limits_of(tenant).events_per_s else { return Ok(()) };
         self.with_events(tenant, per_s, |bucket, now| bucket.spend(now, 0)).map_err(|wait| {
             self.refused_requests.add(1);
-            let detail = format!("the tenant `{tenant}` sends over {per_s} events a second, which is its limit: `tallymesh tenants limits {tenant}` changes it");
-            Problem::new(ErrorCode::RateLimited, detail).limit(per_s).retry_after_ms((wait.as_millis() as u64).max(1))
+            let detail = format!(
+                "the tenant `{tenant}` sends over {per_s} events a second, which is its limit: \
+                 `tallymesh tenants limits {tenant}` changes it"
+            );
+            Problem::new(ErrorCode::RateLimited, detail)
+                .limit(per_s)
+                .retry_after_ms((wait.as_millis() as u64).max(1))
         })
     }
 
@@ -130,7 +135,8 @@ impl Quotas {
         }
         self.refused_queries.add(1);
         let detail = format!(
-            "{max} queries of the tenant `{tenant}` run already, which is its limit: `tallymesh tenants limits {tenant}` changes it"
+            "{max} queries of the tenant `{tenant}` run already, which is its limit: `tallymesh \
+             tenants limits {tenant}` changes it"
         );
         Err(Problem::new(ErrorCode::RateLimited, detail)
             .limit(u64::from(max))

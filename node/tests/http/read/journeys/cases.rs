@@ -133,7 +133,8 @@ fn clickhouse_takes_one_event_for_several_steps() {
         let conditions: Vec<String> =
             steps.split(',').map(|step| format!("event = '{step}'")).collect();
         format!(
-            "SELECT {at} AS at, windowFunnel({})(time, {}) AS level FROM values('time UInt64, event String', {})",
+            "SELECT {at} AS at, windowFunnel({})(time, {}) AS level FROM values('time UInt64, \
+             event String', {})",
             window_s * SECOND_MS,
             conditions.join(", "),
             rows.join(", ")

@@ -14,7 +14,8 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use super::super::super::harness::{TestNode, answer};
 use super::super::sql::node as with_sql;
 
-const DAILY: &str = "-- title: Day by day\n-- cache: 1h\n-- parameter days: integer = 7 -- how many\n-- parameter source: text\nselect $days, $source";
+const DAILY: &str = "-- title: Day by day\n-- cache: 1h\n-- parameter days: integer = 7 -- how \
+                     many\n-- parameter source: text\nselect $days, $source";
 
 /// Number of received queries.
 #[derive(Default)]

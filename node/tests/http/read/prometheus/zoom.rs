@@ -100,7 +100,8 @@ async fn prometheus_alerts_on_silence_see_who_is_silent() {
         );
     }
     // No traffic must give no value, not the upper limit.
-    let clamped = "clamp_max(sum(increase(refund{country_code=\"XX\"}[5m])) / sum(increase(purchase{country_code=\"XX\"}[5m])), 1)";
+    let clamped = "clamp_max(sum(increase(refund{country_code=\"XX\"}[5m])) / \
+                   sum(increase(purchase{country_code=\"XX\"}[5m])), 1)";
     let form = form_urlencoded::Serializer::new(String::new())
         .append_pair("query", &clamped.replace("refund", "purchase"))
         .finish();

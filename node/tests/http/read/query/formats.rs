@@ -42,7 +42,8 @@ async fn an_arrow_stream_says_the_same_as_json() {
         .collect();
     assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 200);
     for query in [
-        "metric=buy&agg=count,avg,p95,users&from=2026-01-01&to=2026-01-03&step=1h&group_by=country_code&compare=day&fill=null",
+        "metric=buy&agg=count,avg,p95,users&from=2026-01-01&to=2026-01-03&step=1h&\
+         group_by=country_code&compare=day&fill=null",
         "metric=buy&agg=max,count&from=2026-01-01&to=2026-01-03",
         "metric=buy&from=2030-01-01&to=2030-01-03&group_by=country_code",
     ] {
@@ -128,8 +129,9 @@ async fn the_schema_version_of_a_request_is_that_of_events_without_one() {
             .1,
         2
     );
-    let own =
-        "{\"event\":\"page_view\",\"schema_version\":\"3\"}\n{\"event\":\"page_view\",\"_metadata\":{\"schema_version\":\"3\"}}".to_owned();
+    let own = "{\"event\":\"page_view\",\"schema_version\":\"3\"}\n{\"event\":\"page_view\",\"\
+               _metadata\":{\"schema_version\":\"3\"}}"
+        .to_owned();
     assert_eq!(send(&[("schema-version", "1.0.0")], own).await.counts().1, 2);
     assert_eq!(send(&[], lines(5..6)).await.counts().1, 1);
     let contradicting =

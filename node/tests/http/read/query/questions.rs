@@ -179,7 +179,12 @@ async fn a_formula_is_by_time_and_group_and_unknown_where_nothing_divides() {
         (share(&rest), &json!(true), 2)
     );
 
-    let csv = node.text("/v1/query?formula=buy%2Fview&name=conversion&unit=%25&from=2026-01-01&to=2026-01-02&format=csv").await;
+    let csv = node
+        .text(
+            "/v1/query?formula=buy%2Fview&name=conversion&unit=%25&from=2026-01-01&to=2026-01-02&\
+             format=csv",
+        )
+        .await;
     assert_eq!(csv.lines().next(), Some("conversion (%),buy,view"));
     for (path, status, field) in [
         ("formula=buy%2Fviews", 404, "formula"),

@@ -24,9 +24,11 @@ async fn people_are_followed_in_sql_as_elsewhere() {
         .iter()
         .map(|step| &step["people"])
         .collect();
-    let level = "select funnel(time, interval '6 hours', event = 'open', event = 'look', event = 'buy') as level from events group by \"user\"";
+    let level = "select funnel(time, interval '6 hours', event = 'open', event = 'look', event = \
+                 'buy') as level from events group by \"user\"";
     let sql = format!(
-        "select sum((level >= 1)::int), sum((level >= 2)::int), sum((level >= 3)::int) from ({level}) as people"
+        "select sum((level >= 1)::int), sum((level >= 2)::int), sum((level >= 3)::int) from \
+         ({level}) as people"
     );
     let got = rows(&node, &sql).await;
     assert_eq!(got, json!([expected]));
@@ -47,7 +49,8 @@ async fn people_are_followed_in_sql_as_elsewhere() {
         sum(&|cohort| &cohort["periods"][0]["people"]),
         sum(&|cohort| &cohort["periods"][2]["people"]),
     ];
-    let came = "select retention(time, interval '1 day', 3, event = 'open', event = 'buy') as came from events group by \"user\"";
+    let came = "select retention(time, interval '1 day', 3, event = 'open', event = 'buy') as \
+                came from events group by \"user\"";
     assert_eq!(
         rows(
             &node,

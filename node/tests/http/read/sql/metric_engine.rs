@@ -214,7 +214,8 @@ async fn events_are_counted_as_files_have_them() {
         );
         engine.body
     };
-    let by_event = "select event, count(*), count(distinct country_code) from events group by event order by event";
+    let by_event = "select event, count(*), count(distinct country_code) from events group by \
+                    event order by event";
     let counted = same(by_event).await;
     assert_eq!(
         (&counted["rows"], &counted["receipt"]["counted"]),
@@ -224,10 +225,12 @@ async fn events_are_counted_as_files_have_them() {
         format!("select count(*) from events where time between '{}' and '{}'", at(10), at(20));
     assert_eq!(same(&within).await["rows"], json!([[1]]));
     for sql in [
-        "select event, sum(value), avg(value), min(value), max(value), count(value) from events group by event order by event",
+        "select event, sum(value), avg(value), min(value), max(value), count(value) from events \
+         group by event order by event",
         "select max(n) from (select event, count(*) as n from events group by event) as by_event",
         "select count(*), sum(value) from events where event = 'nothing'",
-        "select country_code, count(*) from events where time >= date_trunc('minute', now() - interval '1 day') group by 1 order by 1",
+        "select country_code, count(*) from events where time >= date_trunc('minute', now() - \
+         interval '1 day') group by 1 order by 1",
     ] {
         same(sql).await;
     }

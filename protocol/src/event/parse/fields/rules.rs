@@ -212,7 +212,8 @@ impl<'a> Reader<'_, 'a> {
         Weight::of(number).ok_or_else(|| {
             let name = Field::Weight.name();
             let detail = format!(
-                "`{name}` is how many events this one stands for: 0.000001 to 1000000, not {number}"
+                "`{name}` is how many events this one stands for: 0.000001 to 1000000, not \
+                 {number}"
             );
             Rejection::new(RejectCode::BadValue, Some(name), detail)
         })
