@@ -51,6 +51,8 @@ const explore = createRoute({
 const journeys = createRoute({
   getParentRoute: () => root,
   path: "/journeys",
+  // Only the funnel is compared with an earlier time.
+  staticData: { isCompared: (search) => !journeySchema.parse(search).show },
   validateSearch: (search) => journeySchema.parse(search),
   component: lazyRouteComponent(() => import("./pages/journeys/Journeys"), "Journeys"),
 });
@@ -136,6 +138,8 @@ declare module "@tanstack/react-router" {
   }
   interface StaticDataRouteOption {
     isOfNow?: boolean;
+    /** Whether a comparison holds at this address, on a page where it does not always. */
+    isCompared?: (search: object) => boolean;
     /** Without menu and tools: for those who see nothing else. */
     isBare?: boolean;
   }

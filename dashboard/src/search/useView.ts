@@ -41,3 +41,10 @@ export function useView() {
 /** Whether the page shows what was counted over the view's range; else only the time zone means something there. */
 export const useHasRange = (): boolean =>
   useMatches({ select: (matches) => !matches.some((match) => match.staticData.isOfNow) });
+
+/** Whether the page can compare what it shows with an earlier time. */
+export const useHasComparison = (): boolean =>
+  useMatches({
+    select: (matches) =>
+      matches.every(({ staticData, search }) => !staticData.isOfNow && (staticData.isCompared?.(search) ?? true)),
+  });

@@ -1,6 +1,6 @@
 import { lazy, Suspense } from "react";
 import { browserZone, wallClock } from "../../lib/zone";
-import { useHasRange, useView } from "../../search/useView";
+import { useHasComparison, useHasRange, useView } from "../../search/useView";
 import { COMPARISONS } from "../../search/view";
 import { RangePicker } from "./RangePicker";
 
@@ -14,12 +14,13 @@ const lastYear = (tz: string) => wallClock(Date.now() - 365 * 86_400_000, tz).sl
 export function Toolbar() {
   const { view, tz, set } = useView();
   const hasRange = useHasRange();
+  const hasComparison = useHasComparison();
   const since = view.compare && !(view.compare in COMPARISONS) ? view.compare : undefined;
   return (
     <section aria-label="What is shown" className="flex flex-wrap items-center gap-2 border-b border-line pb-3">
-      {hasRange ? (
+      {hasRange ? <RangePicker /> : null}
+      {hasComparison ? (
         <>
-          <RangePicker />
           <select
             aria-label="Compare with"
             className={field}
