@@ -1,5 +1,6 @@
 // Funnels, and why somebody went no further.
 import { useQuery } from "@tanstack/react-query";
+import { useEffect, useState } from "react";
 import { z } from "zod";
 import { request } from "../client/request";
 import { receiptSchema } from "./receipt";
@@ -65,16 +66,50 @@ const SHARE_OF_TIME = 20;
 /** One that takes longer is left alone until its time comes, whatever happens meanwhile, in milliseconds. */
 export const HEAVY_MS = 1_000;
 
+/** An answer knows its question, because it is still shown while the next one is on its way. */
+const ask = async (asked: string, signal: AbortSignal) => ({
+  ...(await request(`/v1/funnel?${asked}&cache=on`, funnelSchema, { signal })),
+  asked,
+});
+
 /** A funnel, asked anew as events come: the more it takes, the less often. */
 export function useFunnel(asked: string | null) {
   return useQuery({
     queryKey: ["funnel", asked],
-    queryFn: ({ signal }) => request(`/v1/funnel?${asked}&cache=on`, funnelSchema, { signal }),
+    queryFn: ({ signal }) => ask(asked ?? "", signal),
     enabled: asked !== null,
     placeholderData: (old) => old,
     refetchInterval: ({ state }) => Math.max(POLL_MS, SHARE_OF_TIME * (state.data?.receipt.took_ms ?? 0)),
     retry: false,
   });
+}
+
+/** An estimate looks at one person in so many. */
+export const SAMPLE = 32;
+/** Fewer people than this tell too little: neither an estimate nor a change is worth believing. */
+export const PEOPLE_MIN = 30;
+const ESTIMATE_AFTER_MS = 300;
+
+/** An estimate of a funnel whose first exact answer is slow to come; nothing once that is there. */
+export function useEstimate(asked: string | null, isAnswered: boolean) {
+  const awaited = isAnswered ? null : asked;
+  const [late, setLate] = useState<string | null>(null);
+  useEffect(() => {
+    const timer = setTimeout(() => setLate(awaited), ESTIMATE_AFTER_MS);
+    return () => {
+      clearTimeout(timer);
+      setLate(null);
+    };
+  }, [awaited]);
+  const { data } = useQuery({
+    queryKey: ["funnel estimate", awaited],
+    queryFn: ({ signal }) => ask(`${awaited}&sample=${SAMPLE}`, signal),
+    enabled: awaited !== null && late === awaited,
+    staleTime: Number.POSITIVE_INFINITY,
+    gcTime: 0,
+    retry: false,
+  });
+  return (data?.data[0]?.steps[0]?.people ?? 0) >= SAMPLE * PEOPLE_MIN ? data : undefined;
 }
 
 export const explain = (asked: string, signal: AbortSignal) =>

@@ -33,6 +33,8 @@ interface FilterFieldProps {
   view: View;
   tz: string;
   onAdd: (filter: string) => void;
+  /** Makes the button a small icon with this name, for where there are several. */
+  label?: string;
 }
 
 export function FilterField(props: FilterFieldProps) {
@@ -40,12 +42,23 @@ export function FilterField(props: FilterFieldProps) {
   return (
     <Popover.Root open={isOpen} onOpenChange={setOpen}>
       <Popover.Trigger asChild>
-        <button
-          type="button"
-          className="inline-flex items-center gap-1.5 rounded-md border border-line bg-surface px-2.5 py-1.5 hover:bg-raised"
-        >
-          <FilterIcon size={14} aria-hidden className="text-muted" /> Filter
-        </button>
+        {props.label ? (
+          <button
+            type="button"
+            aria-label={props.label}
+            title={props.label}
+            className="rounded p-1 text-muted hover:bg-raised hover:text-ink"
+          >
+            <FilterIcon size={13} aria-hidden />
+          </button>
+        ) : (
+          <button
+            type="button"
+            className="inline-flex items-center gap-1.5 rounded-md border border-line bg-surface px-2.5 py-1.5 hover:bg-raised"
+          >
+            <FilterIcon size={14} aria-hidden className="text-muted" /> Filter
+          </button>
+        )}
       </Popover.Trigger>
       <Popover.Content
         align="start"

@@ -10,7 +10,6 @@ import { openFrom } from "../../charts/axis";
 import { Chart } from "../../charts/Chart";
 import { SERIES_COLORS, type Series } from "../../charts/model";
 import { number, percent } from "../../lib/format";
-import { Delta } from "../../panels/Delta";
 import { Panel } from "../../panels/Panel";
 import { PanelBody } from "../../panels/PanelBody";
 import { Skeleton } from "../../panels/states";
@@ -19,6 +18,7 @@ import { rangeMs, rowsFor, STEP_MS, zoomOf } from "../../search/view";
 import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { ShareOverTime } from "../boards/panels/ShareOverTime";
 import { inWords, queryOf, titleOf } from "../boards/questions";
+import { Compared } from "./Compared";
 import { covered, earlierQuery, funnelQuery } from "./question";
 
 /** Hour by hour or day by day who began, and who of them got to the end. */
@@ -82,12 +82,11 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
               {number(done?.people)} of {number(begun.people)}
             </span>
           ) : null}
-          <Delta
-            now={whole?.conversion}
-            before={before.data?.data[0]?.conversion}
+          <Compared
+            now={whole}
+            before={before.data?.data[0]}
             comparedWith={panel.comparedWith}
-            isShare
-            {...(shown.good ? { good: shown.good } : {})}
+            good={shown.good ?? undefined}
           />
         </p>
       }

@@ -1,28 +1,38 @@
 import { useQueries, useQuery } from "@tanstack/react-query";
 import { useNavigate, useSearch } from "@tanstack/react-router";
 import { useCallback } from "react";
-import { propertiesOf } from "../../api/events/events";
-import { type FunnelGroup, useFunnel } from "../../api/journeys/funnel";
+import { DIMENSIONS, propertiesQuery } from "../../api/journeys/fields";
+import { type FunnelGroup, SAMPLE, useEstimate, useFunnel } from "../../api/journeys/funnel";
 import { eventIn, stepOf } from "../../api/journeys/steps";
 import { allMetrics } from "../../api/metrics/metrics";
 import { Picker } from "../../components/Picker";
-import { number, percent, shownName } from "../../lib/format";
-import { Delta } from "../../panels/Delta";
+import { number, percent, shareText, shownName } from "../../lib/format";
 import { Panel } from "../../panels/Panel";
 import { Failed, NoEventsYet, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
 import { comparedWith } from "../../search/view";
 import { AlertMe } from "../alerts/AlertMe";
-import { Paths } from "./Paths";
+import { Compared } from "./Compared";
 import { People } from "./People";
-import { covered, earlierQuery, funnelQuery, type Journey, proposedSteps, WINDOW_DEFAULT, WINDOWS } from "./question";
+import { Paths } from "./paths/Paths";
+import {
+  covered,
+  EXCLUDED_MAX,
+  earlierQuery,
+  excludedIn,
+  funnelQuery,
+  type Journey,
+  proposedSteps,
+  WINDOW_DEFAULT,
+  WINDOWS,
+} from "./question";
 import { Retention } from "./Retention";
 import { StepPicker } from "./StepPicker";
 import { Steps } from "./Steps";
 import { Visits } from "./Visits";
+import { rowNames, stepInWords } from "./wording";
 
 const field = "rounded-md border border-line bg-surface px-2.5 py-1.5";
-const DIMENSIONS = ["source", "device_type", "country_code"];
 
 const VIEWS = [
   [undefined, "Funnel"],
@@ -47,6 +57,9 @@ export function Journeys() {
     refetchInterval: 30_000,
   });
   const names = (metrics.data?.metrics ?? []).map((metric) => metric.name).filter((name) => name !== "*");
+  // Elsewhere `by` tells groups apart, of paths it makes the steps: one is no choice for the other.
+  const open = (show: Journey["show"]) =>
+    set((show === "paths") === (journey.show === "paths") ? { show } : { show, by: undefined });
   return (
     <div className="flex flex-col gap-4">
       <h1 className="sr-only">Journeys</h1>
@@ -56,7 +69,7 @@ export function Journeys() {
             key={label}
             type="button"
             aria-pressed={journey.show === show}
-            onClick={() => void set({ show })}
+            onClick={() => void open(show)}
             className={`rounded-md px-2.5 py-1.5 hover:bg-raised ${journey.show === show ? "bg-raised text-ink" : "text-muted"}`}
           >
             {label}
@@ -90,17 +103,13 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   const steps = journey.steps?.length ? journey.steps : proposedSteps(names).map((name) => stepOf(name));
   // Whatever one of the steps says tells people apart, also what they say only later.
   const said = useQueries({
-    queries: [...new Set(steps.map(eventIn))].map((event) => ({
-      queryKey: ["properties", event],
-      queryFn: ({ signal }: { signal: AbortSignal }) => propertiesOf(event, signal),
-      enabled: event !== "",
-      retry: false,
-    })),
+    queries: [...new Set(steps.map(eventIn))].map(propertiesQuery),
     combine: (all) => all.map(({ data }) => data ?? []),
   });
   const isLater = journey.by !== undefined && !DIMENSIONS.includes(journey.by) && !said[0]?.includes(journey.by);
   const asked = steps.length >= 2 ? funnelQuery(steps, { ...journey, by: undefined }, tz) : null;
   const funnel = useFunnel(asked);
+  const estimate = useEstimate(asked, funnel.isFetched);
   const byGroup = useFunnel(asked && journey.by ? funnelQuery(steps, journey, tz, isLater) : null);
   // What came before says nothing of another property.
   const groups = byGroup.data?.data.every(
@@ -113,57 +122,84 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   );
   // Another funnel has other people.
   const setSteps = (next: string[]) => void set({ steps: next, at: undefined, state: undefined });
-  const whole = funnel.data?.data[0];
-  const receipt = funnel.data && covered(funnel.data.receipt, tz);
+  const answer = estimate ?? funnel.data;
+  const whole = answer?.data[0];
+  const isExact = funnel.data !== undefined && !funnel.isPlaceholderData;
+  // The answer to the last question stands in until there is one to this.
+  const isOld = !isExact && !estimate;
+  const before = journey.compare && isExact ? earlier.data?.data[0] : undefined;
+  const receipt = answer && covered(answer.receipt, tz);
+  const excluded = excludedIn(journey);
+  const toggleExcluded = (name: string) => {
+    const next = excluded.includes(name) ? excluded.filter((other) => other !== name) : [...excluded, name];
+    if (next.length <= EXCLUDED_MAX) void set({ exclude: next.length ? next : undefined });
+  };
+  const isAny = journey.order === "any";
+  const title = steps.map(stepInWords).join(isAny ? ", " : " → ");
 
   return (
     <>
-      <section aria-label="The funnel" className="flex flex-wrap items-center gap-2">
-        <StepPicker steps={steps} names={names} onChange={setSteps} />
-        <select
-          aria-label="Time from the first step to the last"
-          className={field}
-          value={journey.window ?? WINDOW_DEFAULT}
-          onChange={(e) => void set({ window: e.target.value as Journey["window"] })}
-        >
-          {WINDOWS.map((window) => (
-            <option key={window} value={window}>
-              within {window}
-            </option>
-          ))}
-        </select>
-        <select
-          aria-label="Order of the steps"
-          className={field}
-          value={journey.order ?? ""}
-          onChange={(e) => void set({ order: (e.target.value || undefined) as Journey["order"] })}
-        >
-          <option value="">in this order</option>
-          <option value="strict">with nothing in between</option>
-          <option value="any">in any order</option>
-        </select>
-        <Picker
-          label="By"
-          shown={journey.by ?? "nothing"}
-          options={fieldsOf(steps.map(eventIn), said)}
-          selected={journey.by ? [journey.by] : []}
-          onToggle={(by) => void set({ by: by === journey.by ? undefined : by })}
-        />
+      <section aria-label="The funnel" className="flex flex-col gap-2">
+        <div className="flex flex-wrap items-center gap-2">
+          <StepPicker steps={steps} names={names} onChange={setSteps} />
+        </div>
+        <div className="flex flex-wrap items-center gap-2">
+          <select
+            aria-label="Time from the first step to the last"
+            className={field}
+            value={journey.window ?? WINDOW_DEFAULT}
+            onChange={(e) => void set({ window: e.target.value as Journey["window"] })}
+          >
+            {WINDOWS.map((window) => (
+              <option key={window} value={window}>
+                within {window}
+              </option>
+            ))}
+          </select>
+          <select
+            aria-label="Order of the steps"
+            className={field}
+            value={journey.order ?? ""}
+            onChange={(e) => void set({ order: (e.target.value || undefined) as Journey["order"] })}
+          >
+            <option value="">in this order</option>
+            <option value="strict">with nothing in between</option>
+            <option value="any">in any order</option>
+          </select>
+          {isAny ? null : (
+            <Picker
+              label="Excluded"
+              shown={excluded.join(", ") || "nothing"}
+              options={[...new Set([...names, ...excluded])].map((value) => ({ value }))}
+              selected={excluded}
+              onToggle={toggleExcluded}
+              isMany
+            />
+          )}
+          <Picker
+            label="By"
+            shown={journey.by ?? "nothing"}
+            options={fieldsOf(steps.map(eventIn), said)}
+            selected={journey.by ? [journey.by] : []}
+            onToggle={(by) => void set({ by: by === journey.by ? undefined : by })}
+          />
+        </div>
       </section>
       <Panel
-        title={steps.map(eventIn).join(" → ") || "Journeys"}
-        hint="How many people did one after the other; each counts once"
+        title={title || "Journeys"}
+        hint={`How many people did ${isAny ? "these, in any order" : "one after the other"}; each counts once`}
         tz={tz}
         actions={
-          asked ? (
+          // An alert knows neither another order nor exclusions: it would watch another funnel.
+          asked && !journey.order && !excluded.length ? (
             <AlertMe
-              title={steps.map(eventIn).join(" → ")}
+              title={title}
               question={{
                 funnel: steps.join(","),
                 window: journey.window ?? WINDOW_DEFAULT,
                 filters: journey.filter ?? [],
                 // A fifth less than now is worth hearing of.
-                ...(whole?.conversion_settled
+                ...(isExact && whole?.conversion_settled
                   ? { limit: Number((0.8 * whole.conversion_settled).toPrecision(2)) }
                   : {}),
               }}
@@ -172,23 +208,20 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
         }
         figure={
           whole ? (
-            <p className="flex flex-wrap items-baseline gap-x-3">
+            <p className={`flex flex-wrap items-baseline gap-x-3 ${isOld ? "opacity-60" : ""}`}>
               <span className="tabular text-2xl font-semibold" data-testid="conversion">
-                {percent(whole.conversion)}
+                {estimate ? `≈ ${shareText(whole.conversion)}` : percent(whole.conversion)}
               </span>
               <span className="text-muted">
                 came through
-                {whole.conversion_settled === null || whole.conversion_settled === whole.conversion
+                {estimate || whole.conversion_settled === null || whole.conversion_settled === whole.conversion
                   ? ""
                   : `, ${percent(whole.conversion_settled)} of those whose time is over`}
               </span>
-              <Delta
-                now={whole.conversion}
-                before={journey.compare ? earlier.data?.data[0]?.conversion : null}
-                comparedWith={comparedWith(journey.compare)}
-                isShare
-                good="up"
-              />
+              <Compared now={whole} before={before} comparedWith={comparedWith(journey.compare)} good="up" />
+              <span role="status" className="text-xs text-warn">
+                {estimate ? `Estimate from one person in ${SAMPLE}; the exact numbers follow` : ""}
+              </span>
             </p>
           ) : undefined
         }
@@ -203,22 +236,27 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
           )
         ) : funnel.isError && !funnel.data ? (
           <Failed error={funnel.error} onRetry={() => void funnel.refetch()} />
-        ) : !whole ? (
+        ) : !answer || !whole ? (
           <Skeleton height="h-56" />
         ) : (
-          <Steps
-            group={whole}
-            before={journey.compare ? earlier.data?.data[0] : undefined}
-            picked={journey.at && journey.state ? { at: journey.at, state: journey.state } : undefined}
-            onPick={(at, state) => void set({ at, state })}
-          />
+          <div aria-busy={!isExact} className={`transition-opacity ${isOld ? "opacity-60" : ""}`}>
+            <Steps
+              group={whole}
+              asked={answer.asked}
+              isEstimate={estimate !== undefined}
+              before={before}
+              comparedWith={comparedWith(journey.compare)}
+              picked={journey.at && journey.state ? { at: journey.at, state: journey.state } : undefined}
+              onPick={(at, state) => void set({ at, state })}
+            />
+          </div>
         )}
         {whole && journey.by ? (
           <div className="mt-4">
             {byGroup.isError && !byGroup.data ? (
               <Failed error={byGroup.error} onRetry={() => void byGroup.refetch()} />
             ) : groups ? (
-              <ByGroup groups={groups} by={journey.by} />
+              <ByGroup groups={groups} names={rowNames(byGroup.data?.asked ?? "")} by={journey.by} />
             ) : (
               <Skeleton height="h-32" />
             )}
@@ -235,7 +273,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
           asked={asked}
           at={journey.at}
           state={journey.state}
-          step={eventIn(steps[journey.at - 1] ?? "")}
+          step={isAny ? `${journey.at} of the steps` : stepInWords(steps[journey.at - 1] ?? "")}
           tz={tz}
           onClose={() => void set({ at: undefined, state: undefined })}
         />
@@ -255,18 +293,17 @@ function fieldsOf(events: readonly string[], said: readonly string[][]) {
 }
 
 /** The same steps of each group, beside each other. */
-function ByGroup({ groups, by }: { groups: FunnelGroup[]; by: string }) {
-  const steps = groups[0]?.steps ?? [];
+function ByGroup({ groups, names, by }: { groups: FunnelGroup[]; names: string[]; by: string }) {
   return (
     <section className="overflow-x-auto" aria-label="By group" tabIndex={0}>
       <table className="tabular w-full text-left">
         <thead className="text-xs text-muted">
           <tr>
             <th className="py-1.5 font-normal">{by}</th>
-            {steps.map((step, i) => (
+            {names.map((name, i) => (
               // biome-ignore lint/suspicious/noArrayIndexKey: a step is its place
               <th key={i} className="px-3 text-right font-normal">
-                {eventIn(step.event)}
+                {name}
               </th>
             ))}
             <th className="text-right font-normal">Came through</th>

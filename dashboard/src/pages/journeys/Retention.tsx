@@ -32,6 +32,13 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
           selected={start ? [start] : []}
           onToggle={(name) => onChange({ start: name })}
         />
+        <Picker
+          label="Then did"
+          shown={journey.return ?? "anything"}
+          options={names.map((value) => ({ value }))}
+          selected={journey.return ? [journey.return] : []}
+          onToggle={(name) => onChange({ return: name === journey.return ? undefined : name })}
+        />
         <select
           aria-label="Length of a period"
           className={field}
@@ -40,12 +47,16 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
         >
           {["day", "week", "month"].map((name) => (
             <option key={name} value={name}>
-              and came back {name} by {name}
+              {name} by {name}
             </option>
           ))}
         </select>
       </section>
-      <Panel title="Who comes back" hint="Of those who began, how many did anything in the periods after it" tz={tz}>
+      <Panel
+        title="Who comes back"
+        hint={`Of those who began, how many did ${journey.return ?? "anything"} in the periods after it`}
+        tz={tz}
+      >
         {start === undefined ? (
           <NoEventsYet event="page_view" />
         ) : answer.isError && !answer.data ? (

@@ -1,12 +1,16 @@
 import type { FunnelGroup } from "../../api/journeys/funnel";
-import { eventIn } from "../../api/journeys/steps";
 import { count, number, percent } from "../../lib/format";
 import { type State, spokenTime } from "./question";
+import { isAnyOrder, rowNames } from "./wording";
 
 interface StepsProps {
   group: FunnelGroup;
-  /** The same of an earlier time. */
+  /** The question that it answers. */
+  asked: string;
+  isEstimate: boolean;
+  /** The same of an earlier time, and what that time is called. */
   before?: FunnelGroup | undefined;
+  comparedWith: string | null;
   picked?: { at: number; state: State } | undefined;
   onPick?: (at: number, state: State) => void;
 }
@@ -18,7 +22,9 @@ const MISSING: [Exclude<State, "reached">, string][] = [
 ];
 
 /** Steps one below the other, each as long as it has people; who is missing stands between them. */
-export function Steps({ group, before, picked, onPick }: StepsProps) {
+export function Steps({ group, asked, isEstimate, before, comparedWith, picked, onPick }: StepsProps) {
+  const [names, isAny] = [rowNames(asked), isAnyOrder(asked)];
+  const about = isEstimate ? "≈ " : "";
   const entered = Math.max(1, group.steps[0]?.people ?? 0);
   const button = (at: number, state: State, text: string) => {
     const isPicked = picked?.at === at && picked.state === state;
@@ -45,33 +51,34 @@ export function Steps({ group, before, picked, onPick }: StepsProps) {
           <li key={i}>
             {missing.length ? (
               <div className="flex flex-wrap gap-2 py-1.5 pl-8">
-                {missing.map(([state, words]) => button(i + 1, state, `${number(step[state])} ${words}`))}
+                {missing.map(([state, words]) => button(i + 1, state, `${about}${number(step[state])} ${words}`))}
               </div>
             ) : null}
-            <div className="relative flex min-h-11 items-center overflow-hidden rounded-md bg-raised px-3">
+            <div className="relative flex min-h-11 items-center overflow-hidden rounded-md bg-raised px-3 py-1">
               <span
                 aria-hidden
                 className="absolute inset-y-0 left-0 rounded-md bg-accent/25"
                 style={{ width: `${(100 * step.people) / entered}%` }}
               />
-              <span className="tabular relative w-5 text-ink">{i + 1}</span>
-              <span className="relative min-w-0 flex-1 truncate font-medium" title={step.event}>
-                {eventIn(step.event)}
+              {isAny ? null : <span className="tabular relative w-5 shrink-0 text-ink">{i + 1}</span>}
+              <span className="relative min-w-28 flex-1 truncate font-medium" title={names[i]}>
+                {names[i]}
               </span>
-              <span className="relative flex shrink-0 items-baseline gap-3 pl-4">
+              <span className="relative flex max-w-2/3 items-center gap-3 pl-4">
                 {step.from_previous === null ? null : (
-                  <span className="tabular text-xs text-ink">
-                    {percent(step.from_previous)} of the step before
-                    {median ? `, half within ${median}` : ""}
-                    {earlier === null || earlier === undefined ? "" : ` (${percent(earlier)} earlier)`}
+                  <span className="tabular text-right text-xs text-ink">
+                    {percent(step.from_previous)} of the {isAny ? "row above" : "step before"}
+                    {earlier === null || earlier === undefined ? "" : ` (${comparedWith}: ${percent(earlier)})`}
+                    {median ? <span className="block">half of them within {median}</span> : null}
                   </span>
                 )}
                 <button
                   type="button"
                   title="Show the last of them"
                   onClick={() => onPick?.(i + 1, "reached")}
-                  className="tabular font-semibold hover:underline"
+                  className="tabular shrink-0 font-semibold hover:underline"
                 >
+                  {about}
                   {count(step.people, "person", "people")}
                 </button>
               </span>

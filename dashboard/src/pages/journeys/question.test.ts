@@ -1,6 +1,15 @@
 import { describe, expect, it } from "vitest";
-import { eventIn, stepOf } from "../../api/journeys/steps";
-import { earlierQuery, funnelQuery, journeySchema, proposedSteps, spokenTime } from "./question";
+import { eventIn, filtersIn, isPlain, stepOf } from "../../api/journeys/steps";
+import {
+  earlierQuery,
+  funnelQuery,
+  journeySchema,
+  pathsQuery,
+  proposedSteps,
+  retentionQuery,
+  spokenTime,
+} from "./question";
+import { hasFew, rowNames } from "./wording";
 
 describe("the page of journeys", () => {
   it("proposes what people begin and end, behind the page that they see", () => {
@@ -17,6 +26,42 @@ describe("the page of journeys", () => {
     expect(stepOf("a,b|c{d}", ["page:/x}"])).toBe("a\\,b\\|c\\{d\\}{page:/x\\}}");
     expect(eventIn(stepOf("a,b"))).toBe("a,b");
     expect(eventIn("page_view{page:/x}")).toBe("page_view");
+  });
+
+  it("reads back the steps that it wrote", () => {
+    for (const event of ["br{x}", "a\\", 'a|b,"c"']) {
+      for (const filters of [[], ["page:/a\\,b|/c", "!id~=^x{2}$", "path:c\\\\"]]) {
+        const step = stepOf(event, filters);
+        expect([eventIn(step), filtersIn(step), isPlain(step)]).toEqual([event, filters, true]);
+      }
+    }
+    expect(isPlain("a{x:1}|b")).toBe(false);
+  });
+
+  it("names rows by their events, but in any order by their number", () => {
+    const steps = ["a{page:/x}", "br\\{x\\}", "c|d"];
+    expect(rowNames(funnelQuery(steps, {}, "UTC"))).toEqual(["a (page is /x)", "br{x}", "c|d"]);
+    expect(rowNames(funnelQuery(steps, { order: "any" }, "UTC"))).toEqual(["Any step", "Any 2 steps", "All 3 steps"]);
+  });
+
+  it("asks with exclusions, the event of a return and the property of paths", () => {
+    const read = (query: string, name: string) => new URLSearchParams(query).get(name);
+    const exclude = ["x,y", "z"];
+    expect(read(funnelQuery(["a", "b"], { exclude }, "UTC"), "exclude")).toBe("x\\,y,z");
+    expect(read(funnelQuery(["a", "b"], { exclude, order: "any" }, "UTC"), "exclude")).toBeNull();
+    expect(read(retentionQuery("a", { return: "b|c" }, "UTC"), "return")).toBe("b\\|c");
+    expect(read(pathsQuery({ by: "page" }, "UTC"), "by")).toBe("page");
+  });
+
+  it("believes no change of a few people, however many still have time", () => {
+    const group = (people: number, open: number) =>
+      ({
+        steps: [
+          { people, open: 0 },
+          { people: 0, open },
+        ],
+      }) as never;
+    expect([group(4, 0), group(500, 490), group(500, 100)].map(hasFew)).toEqual([true, true, false]);
   });
 
   it("asks within what the page shows", () => {

@@ -7,6 +7,7 @@ import { timeOf, type View, viewSchema } from "../../search/view";
 import { pageOf, pairsOf } from "../boards/proposal/eventRoles";
 
 export const STEPS_MAX = 20;
+export const EXCLUDED_MAX = 8;
 export const WINDOWS = ["10m", "1h", "1d", "7d", "30d"] as const;
 export const STATES = ["dropped", "open", "excluded", "reached"] as const;
 export type State = (typeof STATES)[number];
@@ -15,6 +16,8 @@ export const journeySchema = viewSchema.extend({
   steps: z.array(z.string().max(2_000)).max(STEPS_MAX).optional().catch(undefined),
   window: z.enum(WINDOWS).optional().catch(undefined),
   order: z.enum(["strict", "any"]).optional().catch(undefined),
+  /** Events that may not come between the steps. */
+  exclude: z.array(z.string().max(200)).max(EXCLUDED_MAX).optional().catch(undefined),
   by: z.string().max(200).optional().catch(undefined),
   /** Whose people are listed: those who ended on the way to this step. */
   at: z.number().int().min(1).max(STEPS_MAX).optional().catch(undefined),
@@ -22,6 +25,8 @@ export const journeySchema = viewSchema.extend({
   show: z.enum(["visits", "retention", "paths"]).optional().catch(undefined),
   /** What people begin with, for whoever asks who comes back or what they do next. */
   start: z.string().max(200).optional().catch(undefined),
+  /** The event that counts as coming back; without it, any does. */
+  return: z.string().max(200).optional().catch(undefined),
   period: z.enum(["day", "week", "month"]).optional().catch(undefined),
 });
 export type Journey = z.infer<typeof journeySchema>;
@@ -45,12 +50,17 @@ const put = (params: URLSearchParams, view: View, tz: string) => {
   for (const filter of view.filter ?? []) params.append("filter", filter);
 };
 
+/** The events that are excluded; steps in any order have no "between". */
+export const excludedIn = (journey: Journey): string[] => (journey.order === "any" ? [] : (journey.exclude ?? []));
+
 /** The question without its time, for whoever asks for another one. `isLater`: what tells groups apart is said by a later step than the first. */
 export function funnelQuery(steps: readonly string[], journey: Journey, tz: string, isLater = false): string {
   const params = new URLSearchParams({ steps: steps.join(",") });
   put(params, journey, tz);
   params.set("window", journey.window ?? WINDOW_DEFAULT);
   if (journey.order) params.set("order", journey.order);
+  const excluded = excludedIn(journey).map((name) => stepOf(name));
+  if (excluded.length) params.set("exclude", excluded.join(","));
   if (journey.by) {
     params.set("group_by", journey.by.replaceAll(",", "\\,"));
     params.set("top", "8");
@@ -61,6 +71,7 @@ export function funnelQuery(steps: readonly string[], journey: Journey, tz: stri
 
 export function retentionQuery(start: string, journey: Journey, tz: string): string {
   const params = new URLSearchParams({ start: stepOf(start), period: journey.period ?? "day" });
+  if (journey.return) params.set("return", stepOf(journey.return));
   put(params, journey, tz);
   return params.toString();
 }
@@ -74,6 +85,7 @@ export function sessionsQuery(by: string | undefined, journey: Journey, tz: stri
 
 export function pathsQuery(journey: Journey, tz: string): string {
   const params = new URLSearchParams(journey.start ? { start: stepOf(journey.start) } : {});
+  if (journey.by) params.set("by", journey.by);
   put(params, journey, tz);
   return params.toString();
 }
@@ -111,13 +123,14 @@ export function covered(receipt: JourneyReceipt, tz: string): { text: string; is
   ].filter((text) => text !== false);
   const told = [
     ...wrong,
-    `${count(receipt.events, "event")} of people who entered from ${moment(Date.parse(receipt.from), tz)} on`,
+    `people who began from ${moment(Date.parse(receipt.from), tz)} on`,
+    `${count(receipt.events, "event")} looked at in all`,
     ...(receipt.nameless_events > 0
       ? [`${count(receipt.nameless_events, "event")} of nobody: they have no id of a user, a device or a visit`]
       : []),
     ...(flagged > 0 ? [`${count(flagged, "person", "people")} with too many events to look at all`] : []),
   ];
-  return { text: told.join(" · "), isBad: wrong.length > 0 };
+  return { text: told.join(" · ").replace(/^./, (first) => first.toUpperCase()), isBad: wrong.length > 0 };
 }
 
 /** Seconds as people say them. */

@@ -1,0 +1,14 @@
+// What events say, to filter them by and to tell people apart.
+import { queryOptions } from "@tanstack/react-query";
+import { propertiesOf } from "../events/events";
+
+/** Fields of every event. */
+export const DIMENSIONS = ["source", "device_type", "country_code"];
+
+export const propertiesQuery = (event: string) =>
+  queryOptions({
+    queryKey: ["properties", event],
+    queryFn: ({ signal }) => propertiesOf(event, signal),
+    enabled: event !== "",
+    retry: false,
+  });

@@ -1,0 +1,24 @@
+// What the steps of a funnel are called, and what may be said of a change.
+import { type FunnelGroup, PEOPLE_MIN } from "../../api/journeys/funnel";
+import { eventIn, filtersIn, isPlain, stepsIn } from "../../api/journeys/steps";
+import { filterInWords } from "../../lib/filterText";
+
+/** `page_view (page is /pricing)`; a step of several events stays as it is written. */
+export function stepInWords(step: string): string {
+  if (!isPlain(step)) return step;
+  const filters = filtersIn(step).map(filterInWords).join(", ");
+  return filters ? `${eventIn(step)} (${filters})` : eventIn(step);
+}
+
+export const isAnyOrder = (asked: string): boolean => new URLSearchParams(asked).get("order") === "any";
+
+/** The rows of the answer to a question. In any order, row n has those who did n of the steps, whichever they were. */
+export function rowNames(asked: string): string[] {
+  const steps = stepsIn(new URLSearchParams(asked).get("steps") ?? "");
+  if (!isAnyOrder(asked)) return steps.map(stepInWords);
+  return steps.map((_, i) => (i === 0 ? "Any step" : `${i + 1 === steps.length ? "All" : "Any"} ${i + 1} steps`));
+}
+
+/** Whether so few are done with a funnel that a change may well be chance. */
+export const hasFew = ({ steps }: FunnelGroup): boolean =>
+  steps.reduce((people, step) => people - step.open, steps[0]?.people ?? 0) < PEOPLE_MIN;
