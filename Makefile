@@ -50,7 +50,9 @@ fmt:
 	cargo fmt --all --check
 
 lint:
+	ops/circles.py
 	cargo clippy $(ALL),tallymesh-node/chaos --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL),tallymesh-node/chaos --no-deps
 
 dashboard-test: dashboard
 	ops/dashboard.sh check

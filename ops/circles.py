@@ -13,7 +13,6 @@ import collections
 import pathlib
 import re
 import sys
-import tomllib
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 # Comments, strings and characters.
@@ -159,7 +158,8 @@ def circles(pairs):
 
 
 def main():
-    members = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
+    listed = re.search(r"^members = \[(.*?)\]", (ROOT / "Cargo.toml").read_text(), re.M | re.S)
+    members = re.findall(r'"(.+?)"', listed[1])
     count = 0
     for member in sys.argv[1:] or members:
         roots = [ROOT / member / "src" / name for name in ("lib.rs", "main.rs")]

@@ -58,7 +58,7 @@ pub struct Report {
     pub trace_events: u64,
     pub trace: Vec<String>,
     pub violations: Vec<String>,
-    /// Whether the run ended early because of a known debug assertion in openraft; see [`KNOWN`].
+    /// Whether the run ended early because of a known debug assertion in openraft; see `KNOWN`.
     pub is_cut_short: bool,
     pub stats: Stats,
     pub virtual_time: Duration,

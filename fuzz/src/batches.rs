@@ -1,4 +1,4 @@
-//! Target for the log entries of a shard. What passes validation must be counted as [`model`]
+//! Target for the log entries of a shard. What passes validation must be counted as `model`
 //! counts it, and equally on all replicas and after a snapshot.
 
 mod model;

@@ -1,4 +1,4 @@
-//! Target for request bodies. What is accepted, rejected and encoded must match [`oracle`], whether
+//! Target for request bodies. What is accepted, rejected and encoded must match `oracle`, whether
 //! a body arrives whole or in pieces.
 
 mod encoded;

@@ -1,5 +1,6 @@
-//! Encodes events as one columnar [`ShardBatch`] per shard. Routing, deduplication hashes and the
-//! rows of defined metrics are all determined here, once, when an event is received.
+//! Encodes events as one columnar [`ShardBatch`](crate::event::batch::ShardBatch) per shard.
+//! Routing, deduplication hashes and the rows of defined metrics are all determined here, once,
+//! when an event is received.
 
 mod columns;
 mod people;

@@ -1,7 +1,7 @@
 //! Events: checked and typed, but still borrowing from the request body.
 //!
-//! [`parse`] creates an `Event` from bytes, and [`encode`] turns events into the batches for the
-//! shards ([`batch`]).
+//! [`parse`] creates an `Event` from bytes, and [`encode`](crate::encode) turns events into the
+//! batches for the shards ([`batch`]).
 
 pub mod batch;
 pub mod body;

@@ -7,7 +7,7 @@
 //! &[u8] -> Event -> ShardBatch -> (log entry)
 //! ```
 //!
-//! On the way out ([`question`]):
+//! On the way out ([`query`]):
 //!
 //! ```text
 //! MetricQuery -> ShardQuery -> PartialAnswer -> Answer

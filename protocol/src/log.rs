@@ -1,4 +1,5 @@
-//! Log entries of maintenance: moving data into history files, and recomputing metrics.
+//! What the log of a shard contains: commands, their formats, and the entries that move data into
+//! history files or recompute metrics.
 
 pub mod command;
 pub mod history;

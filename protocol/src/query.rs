@@ -1,6 +1,7 @@
-//! Queries: parsing what a client asks ([`query`], [`filter`], [`formula`], [`token`]), planning
-//! which windows to read ([`plan`]), sending queries and answers between nodes ([`wire`]) and to
-//! the SQL process ([`sql`]), and combining the answers of the shards ([`merge`], [`answer`]).
+//! Queries: parsing what a client asks ([`request`], [`token`]), planning which windows to read
+//! ([`plan`]), and combining the answers of the shards ([`merge`], [`answer`]). [`prepared`] leads
+//! a query through these steps. [`wire`] has the messages between nodes, [`sql`] those to the SQL
+//! process.
 
 pub mod ad_hoc;
 pub mod answer;

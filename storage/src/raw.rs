@@ -104,7 +104,7 @@ pub struct Went {
     pub given_up: u64,
     /// Files deleted because their retention was over.
     pub expired: u64,
-    /// Files that have current events and others that expired more than [`OVERDUE_MS`] ago.
+    /// Files that have current events and others that expired more than `OVERDUE_MS` ago.
     pub overdue: u64,
     /// Replacements of history files, or of raw events by history files.
     pub replaced: u64,

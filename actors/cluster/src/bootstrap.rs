@@ -78,7 +78,7 @@ pub struct NodeDescriptor {
     pub name: String,
     pub address: String,
     /// Newest log format that this node's build can read
-    /// ([`tallymesh_protocol::event::command::FORMAT`]), or 0 if unknown.
+    /// ([`tallymesh_protocol::log_format::FORMAT`]), or 0 if unknown.
     #[serde(default)]
     pub reads: u16,
 }

@@ -111,7 +111,7 @@ pub enum Ask {
     Journeys { shard: u16, asked: Box<RowsAsked> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
-    /// A request to the receiver's [`super::services::TableService`], which defines both the text
+    /// A request to the receiver's [`super::services::TableRequest`], which defines both the text
     /// and the answer.
     Tables { asked: String },
     /// Asks for the profiles of these people. Answered by those that exist, as

@@ -203,7 +203,7 @@ pub enum MetaCommand {
         spread: Spread,
     },
     /// Proposed only when every member's build knows it
-    /// ([`FORMAT_SETTINGS`](tallymesh_protocol::event::command::FORMAT_SETTINGS)).
+    /// ([`FORMAT_SETTINGS`](tallymesh_protocol::log_format::FORMAT_SETTINGS)).
     Set(SettingsChange),
     /// Drops windows of a grain from before a time although their retention has not expired.
     /// Proposed only when every member's build knows it.
@@ -219,7 +219,7 @@ pub enum MetaCommand {
         before_ms: i64,
     },
     /// This and the next three commands are proposed only when every member's build knows API keys
-    /// ([`FORMAT_KEYS`](tallymesh_protocol::event::command::FORMAT_KEYS)).
+    /// ([`FORMAT_KEYS`](tallymesh_protocol::log_format::FORMAT_KEYS)).
     AddKey {
         id: String,
         record: KeyRecord,
@@ -244,7 +244,7 @@ pub enum MetaCommand {
     },
     /// Replaces all schemas of an event, the newest of which is `from`. Proposed only when every
     /// member's build knows it
-    /// ([`FORMAT_INTAKE`](tallymesh_protocol::event::command::FORMAT_INTAKE)).
+    /// ([`FORMAT_INTAKE`](tallymesh_protocol::log_format::FORMAT_INTAKE)).
     SetSchemas {
         tenant: Tenant,
         event: String,
@@ -253,7 +253,7 @@ pub enum MetaCommand {
     },
     /// Plans to count events of these names on several shards, which starts once all shards have
     /// agreed. Proposed only when every member's build knows it
-    /// ([`FORMAT_HOT`](tallymesh_protocol::event::command::FORMAT_HOT)).
+    /// ([`FORMAT_HOT`](tallymesh_protocol::log_format::FORMAT_HOT)).
     Widen {
         /// Refused unless the settings are still at this version: the times were derived from them.
         settings_version: u64,
@@ -268,7 +268,7 @@ pub enum MetaCommand {
         agreed_ms: Option<i64>,
     },
     /// Proposed only when every member's build knows documents
-    /// ([`FORMAT_DOCUMENTS`](tallymesh_protocol::event::command::FORMAT_DOCUMENTS)).
+    /// ([`FORMAT_DOCUMENTS`](tallymesh_protocol::log_format::FORMAT_DOCUMENTS)).
     Document(DocumentChange),
     /// Results of evaluating alert rules and sending notifications. Proposed only when every
     /// member's build knows documents.

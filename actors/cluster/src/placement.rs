@@ -1,5 +1,5 @@
-//! Placement of shards: [`plan`] decides what to move, [`rebalancer`] changes Raft groups
-//! accordingly, [`reconciler`] opens and closes replicas on this node, and [`replica_gc`] deletes
+//! Placement of shards: [`plan`] decides what to move, `rebalancer` changes Raft groups
+//! accordingly, `reconciler` opens and closes replicas on this node, and `replica_gc` deletes
 //! the data of removed replicas.
 
 pub mod plan;

@@ -1,4 +1,4 @@
-//! Replicas of shards on different nodes: [`files`] and [`backup`] transfer their data, [`compare`]
+//! Replicas of shards on different nodes: [`files`] and `backup` transfer their data, [`compare`]
 //! finds differences, and [`repair`] replaces wrong replicas.
 
 mod backup;

@@ -2,7 +2,7 @@
 //! that large files do not delay requests.
 //!
 //! Each transfer uses one connection to the peer port, after the usual handshake. The client sends
-//! a [`FileRequest`] as JSON, preceded by its length `u32`. The server answers with a status byte,
+//! a `FileRequest` as JSON, preceded by its length `u32`. The server answers with a status byte,
 //! the file's length and then blocks: length `u32`, CRC-32, data. A block of length zero ends the
 //! file. All integers are little-endian. An interrupted transfer can be resumed at any offset. A
 //! [`RateLimiter`] bounds what a server sends over all transfers.

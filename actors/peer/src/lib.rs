@@ -2,9 +2,9 @@
 //!
 //! # The path of a call
 //!
-//! [`Peers::call`] -> [`session::link`] splits the request into frames, within the peer's
+//! [`Peers::call`] -> `session::link` splits the request into frames, within the peer's
 //! flow-control window -> a `ractor_cluster` session (one TCP connection) -> the peer's endpoint
-//! actor -> its [`session::link`] reassembles the request -> [`Handler::handle`] in a task of its
+//! actor -> its `session::link` reassembles the request -> [`Handler::handle`] in a task of its
 //! own -> the answer, the same way back. Every call ends: with an answer, with a refusal, at its
 //! deadline, or at once when the session ends.
 //!
@@ -18,8 +18,8 @@
 //!
 //! # Connections
 //!
-//! Every connection to the peer port begins with [`auth::tls`], where configured, and an
-//! [`auth::handshake`]. Certificates, cookie, version, cluster and node have been checked before
+//! Every connection to the peer port begins with `auth::tls`, where configured, and an
+//! `auth::handshake`. Certificates, cookie, version, cluster and node have been checked before
 //! `ractor_cluster` sees a byte. A peer that hangs or is cut off does not close its TCP connection,
 //! so whoever detects failures has to call [`Peers::drop_session`]. Whether the peer has processed
 //! a request without an answer is then unknown; neither outcome may be assumed.

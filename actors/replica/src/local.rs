@@ -102,7 +102,8 @@ struct Inner {
     query_threads: usize,
     rows: RowCache,
     /// Opens files with windows that are no longer in memory. Set after the start, because its
-    /// store is opened for a cluster id, and a new node gets that only by joining with these shards.
+    /// store is opened for a cluster id, and a new node gets that only by joining with these
+    /// shards.
     history: OnceLock<Arc<dyn HistoryReader>>,
     removed: Mutex<RemovedReplicas>,
     /// Locked while replicas are opened or closed.

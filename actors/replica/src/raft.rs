@@ -50,7 +50,7 @@ pub type LogId = openraft::LogId<u64>;
 pub type Membership = openraft::StoredMembership<u64, Peer>;
 pub type RaftStorageError = openraft::StorageError<u64>;
 
-/// An encoded command ([`tallymesh_protocol::event::command`]). Prints only its size, because log
+/// An encoded command ([`tallymesh_protocol::command`]). Prints only its size, because log
 /// messages must never contain data of users.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command(pub Bytes);

@@ -1,5 +1,5 @@
 //! The actor of one shard on this node. It merges queued batches into log entries, gives each entry
-//! its log time and proposes it. Its only input is [`Message`]. The thread that delivers a message
+//! its log time and proposes it. Its only input is `Message`. The thread that delivers a message
 //! also handles it, so a request needs no switch to another task:
 //!
 //! ```text
@@ -174,7 +174,7 @@ impl Shard {
         last.clone()
     }
 
-    /// See [`ShardActor::closed_timestamp_ms`].
+    /// See `ShardActor::closed_timestamp_ms`.
     pub fn closed_timestamp_ms(&self) -> Option<i64> {
         self.actor.closed_timestamp_ms()
     }

@@ -2,7 +2,7 @@
 //! They can send events here without changes. The node keeps no topics, and nothing can be
 //! consumed.
 //!
-//! Producers only need a few request types. [`wire`] decodes them, because existing protocol
+//! Producers only need a few request types. `wire` decodes them, because existing protocol
 //! libraries are written for clients and trust the lengths they receive
 //! ([details](../../../ops/adr/2026-12-20-kafka.md)).
 

@@ -1,5 +1,5 @@
 //! The OpenAPI document. Handlers refer to its building blocks: parameters, bodies and errors.
-//! [`document`] assembles it.
+//! `pages::openapi` assembles it.
 
 pub mod bodies;
 mod parameters;

@@ -2,9 +2,9 @@
 //! queries and alerts. It is independent of HTTP: it gets a [`Caller`] and a [`MetricQuery`].
 //!
 //! A query first passes the client's limits and is planned ([`QueryService::prepare`]). If the
-//! client allows it, a cached answer is returned ([`cache`]). Otherwise the query becomes an actor
-//! (`actors/cluster/src/services/queries.rs`) that waits for its turn ([`gate`]), asks all shards
-//! and merges their answers ([`run`]).
+//! client allows it, a cached answer is returned (`cache`). Otherwise the query becomes an actor
+//! (`actors/cluster/src/services/queries.rs`) that waits for its turn (`gate`), asks all shards
+//! and merges their answers (`run`).
 //!
 //! [`promql`] and [`live`] queries are built on it. [`sql`] is answered by a process of its own,
 //! and [`named`] queries are SQL.

@@ -23,7 +23,7 @@ pub struct AdHocQuery {
     /// The field that `users` counts, if it is not the user.
     pub users_of: Option<String>,
     /// Whether to partition the groups by user, for exact distinct counts
-    /// ([`super::query::PARTS`]). The last value of a group is then its partition.
+    /// ([`super::prepared::PARTS`]). The last value of a group is then its partition.
     #[serde(default)]
     pub is_exact: bool,
     /// Ignore events that arrived later, UTC milliseconds.

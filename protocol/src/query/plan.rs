@@ -3,7 +3,7 @@
 //! Windows are stored in UTC with three grains, each with its own retention. A step in some time
 //! zone is read as the coarsest windows that fit into it: days inside, hours and minutes at its
 //! edges. Where finer grains are already deleted, an edge moves to the nearest border between
-//! stored windows ([`Kept::nearest`]). The same moment always moves to the same border, so adjacent
+//! stored windows (`Kept::nearest`). The same moment always moves to the same border, so adjacent
 //! ranges neither share nor miss an event. [`QueryPlan::rounded`] reports such a move.
 
 mod earlier;

@@ -42,7 +42,7 @@ pub enum Aggregate {
     /// Distinct values of some field, such as accounts or devices.
     Unique,
     Sessions,
-    /// Distinct people, including those without a `user_id` ([`people`]).
+    /// Distinct people, including those without a `user_id` (`people`).
     People,
     /// A quantile: `q` in 0..=1, `label` as requested (`p95`, `p99.9`).
     Quantile {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Path at which the process answers [`Asked`], and then the path for its description
-/// ([`Described`]).
+/// (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
 /// Paths at which the node answers [`Find`], [`Read`] and [`Count`].

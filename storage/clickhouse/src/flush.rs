@@ -4,7 +4,7 @@
 //! The only persistent state is in ClickHouse itself: after each batch it is told up to which log
 //! entry a shard is written. The next leader of a shard continues from there, and may write some
 //! windows again. The version of a row is the log index at which it was read, so the newest content
-//! wins, in whatever order writers finish. From time to time [`rounds`] has everything compared.
+//! wins, in whatever order writers finish. From time to time `rounds` has everything compared.
 
 mod comparing;
 mod rounds;

@@ -1,9 +1,9 @@
 //! History files: windows and raw events that were moved out of the memory of the shards, as
 //! Parquet files that any engine can read.
 //!
-//! - [`write()`] and [`read`] handle files of windows, [`events`] files of raw events.
-//! - [`merge()`] combines several files, and [`rewrite()`](rewrite::rewrite) leaves out data that
-//!   does not count any more.
+//! - [`write`](mod@write) and [`read`] handle files of windows, [`events`] files of raw events.
+//! - [`merge`](mod@merge) combines several files, and [`rewrite()`](rewrite::rewrite) leaves out
+//! data that   does not count any more.
 //! - [`open`] caches open files.
 //! - `store` (with the feature `store`) puts files into a directory or bucket that all nodes share,
 //!   and [`tiering`] decides when.

@@ -1,14 +1,14 @@
 //! Checks whether a replica of a shard agrees with itself: the files of its snapshot, plus the log
 //! entries since, must have the same content as memory. Each of the three is counted independently,
-//! by metric and hour; [`judge`] decides which of them is wrong, and where the event counts agree,
-//! [`contents`] compares values and identities. Appends only wait while the state is captured, as
+//! by metric and hour; `judge` decides which of them is wrong, and where the event counts agree,
+//! `contents` compares values and identities. Appends only wait while the state is captured, as
 //! for a snapshot.
 //!
 //! ```text
 //! files, as of entry S  +  log, S+1 to A  =  memory, as of entry A
 //! ```
 //!
-//! Windows that were moved to history files are checked in [`departed`].
+//! Windows that were moved to history files are checked in `departed`.
 
 mod departed;
 mod in_files;

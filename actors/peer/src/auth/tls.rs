@@ -148,7 +148,7 @@ impl Tls {
     }
 
     /// Runs the client's side of the TLS handshake. It completes before the server has checked the
-    /// client's certificate; a refusal shows in the first read, see [`explained`].
+    /// client's certificate; a refusal shows in the first read, see `explained`.
     ///
     /// # Errors
     /// As [`Self::accept`].

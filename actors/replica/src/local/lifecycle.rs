@@ -195,7 +195,7 @@ impl LocalShards {
         forced.map_err(|e| e.to_string())
     }
 
-    /// Deletes what is left of a closed replica; see [`tombstone::remove`].
+    /// Deletes what is left of a closed replica; see `tombstone::remove`.
     ///
     /// # Errors
     /// Why it failed. The next attempt continues.

@@ -8,7 +8,7 @@
 //!   the meantime, heartbeats on the urgent lane keep the follower from starting an election.
 //! - For a snapshot, only its manifest is sent. The receiver fetches the files that it lacks
 //!   ([`SnapshotFetch`]), and then installs the snapshot. The files come from this node, which
-//!   therefore sees the progress. If the receiver fetches nothing for [`SNAPSHOT_STALL_MAX`] and
+//!   therefore sees the progress. If the receiver fetches nothing for `SNAPSHOT_STALL_MAX` and
 //!   does not answer either, the manifest is sent again.
 
 mod message;

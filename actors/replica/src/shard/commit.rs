@@ -24,7 +24,7 @@ const _: () = assert!(MERGED_ENTRY_BYTES_MAX <= ENTRY_BYTES_MAX);
 /// The batch of one request for this shard. `reply` is whatever the caller needs to answer it.
 #[derive(Debug)]
 pub struct Part<T> {
-    /// See [`tallymesh_protocol::event::command::PartView`].
+    /// See [`tallymesh_protocol::command::PartView`].
     pub request: u64,
     pub bytes: Bytes,
     /// Monotonic time of arrival.

@@ -1,6 +1,7 @@
 //! Measures how much slower than idle the machine is while a fleet runs on it. What must hold at
-//! any speed is always checked, with [`Patience`]. That no request times out is checked only while
-//! the machine is fast enough; otherwise `make test` would fail next to other work.
+//! any speed is always checked, with [`Patience`](crate::patience::Patience). That no request times
+//! out is checked only while the machine is fast enough; otherwise `make test` would fail next to
+//! other work.
 
 use parking_lot::Mutex;
 

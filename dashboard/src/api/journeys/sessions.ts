@@ -11,7 +11,7 @@ export const sessionsSchema = z.object({
       group: z.record(z.string(), z.string().nullable()).optional(),
       rest: z.boolean().optional(),
       sessions: z.number(),
-      people: z.number(),
+      people: z.number().nullable(),
       events_per_session: z.number().nullable(),
       median_duration_s: z.number().nullable(),
       bounce_rate: z.number().nullable(),

@@ -1870,8 +1870,8 @@ export interface paths {
         /**
          * Count sessions
          * @description A session consists of somebody's events without a pause longer than `gap`. Nothing else ends it,
-         *     and it counts for the step of time in which it began. By contrast, `agg=sessions` of a query
-         *     counts the distinct ids that clients sent.
+         *     and it counts for the step of time in which it began. With `by=id`, the ids that clients sent
+         *     decide instead.
          */
         get: operations["get_sessions"];
         put?: never;
@@ -3932,7 +3932,7 @@ export interface components {
              * @description People who reached the step before, but did not reach this one in time.
              */
             dropped: number;
-            /** @description The step as it was requested. */
+            /** @description The step as it was requested. With `order=any`, how many of them: `any 2 steps`. */
             event: string;
             /**
              * Format: int64
@@ -5726,9 +5726,9 @@ export interface components {
             median_duration_s: number | null;
             /**
              * Format: int64
-             * @description Number of people who had them.
+             * @description Number of people who had them. Null with `by=id`.
              */
-            people: number;
+            people: number | null;
             /** @description Whether this row combines all groups beyond `top`. Absent if false. */
             rest?: boolean;
             /**
@@ -23804,7 +23804,9 @@ export interface operations {
     get_sessions: {
         parameters: {
             query?: {
-                /** @description Only events that match, whatever the step; written as in a query. Every property can be used. Repeatable. */
+                /** @description `gap`: a pause ends a session. `id`: a session is all events with one `session_id`. */
+                by?: "gap" | "id";
+                /** @description Only sessions with an event that matches; they count with all their events. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;

@@ -38,7 +38,8 @@ pub struct Connection {
     before: Option<Settings>,
     prepared: HashMap<String, Prepared>,
     portals: HashMap<String, Portal>,
-    /// Portal with a pending `Describe`. `Execute` usually follows, and then one query answers both.
+    /// Portal with a pending `Describe`. `Execute` usually follows, and then one query answers
+    /// both.
     described: Option<String>,
     out: BytesMut,
 }
@@ -93,7 +94,8 @@ impl Connection {
                 Ok(None) => return Ok(()),
                 Err(Failed::Gone(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     self.close(Refusal::new(PROTOCOL, error.to_string())).await?;
-                    // Closed over unread input, the connection would break before the client reads why.
+                    // Closed over unread input, the connection would break before the client reads
+                    // why.
                     return tokio::time::timeout(WRITE_STALL_MAX, drain(&mut self.wire)).await?;
                 }
                 Err(Failed::Gone(error)) => return Err(error),
@@ -130,7 +132,8 @@ impl Connection {
         let shared = self.shared.clone();
         let patience = shared.app.config.sql.timeout.duration();
         loop {
-            // An unread result holds files and a stream of the SQL process, so it expires, whatever else the client asks.
+            // An unread result holds files and a stream of the SQL process, so it expires, whatever
+            // else the client asks.
             let oldest = self.portals.values().filter_map(Portal::unread_since).min();
             let expired = async {
                 match oldest {

@@ -121,8 +121,8 @@ impl Rows {
         }
     }
 
-    /// Announces a copy. Its rows only get another message type: the SQL process wrote those of a text
-    /// format as lines, and those in binary format are the usual ones.
+    /// Announces a copy. Its rows only get another message type: the SQL process wrote those of a
+    /// text format as lines, and those in binary format are the usual ones.
     pub fn begin_copy(&mut self, is_binary: bool, out: &mut BytesMut) {
         self.copy_end = if is_binary { EMPTY_COPY } else { TEXT_END };
         let count = self

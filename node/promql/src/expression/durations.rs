@@ -44,7 +44,7 @@ pub fn check(expression: &str) -> Result<(), String> {
 /// Checks a single duration: all its numbers must fit into 32 bits.
 ///
 /// # Errors
-/// Like [`check`]. Text that is not a duration passes.
+/// Like `check`. Text that is not a duration passes.
 pub fn check_duration(word: &str) -> Result<(), String> {
     let mut rest = word;
     let mut is_over = false;

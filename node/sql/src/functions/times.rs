@@ -1,5 +1,5 @@
-//! What PostgreSQL does with times and DataFusion does not: its patterns, names of time zones in any
-//! case, and `age`.
+//! What PostgreSQL does with times and DataFusion does not: its patterns, names of time zones in
+//! any case, and `age`.
 
 use std::sync::Arc;
 

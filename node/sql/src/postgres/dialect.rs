@@ -1,5 +1,5 @@
-//! Rewrites PostgreSQL's types, operators and functions that DataFusion lacks, mainly those in catalog
-//! queries.
+//! Rewrites PostgreSQL's types, operators and functions that DataFusion lacks, mainly those in
+//! catalog queries.
 
 mod casts;
 mod functions;
@@ -25,8 +25,8 @@ use super::names::{self, folded};
 use super::{PUBLIC, empty, values};
 pub use parameters::{ImpliedTypes, placeholders};
 
-/// Patterns of `LIKE ANY` in a statement. Each becomes an operator, after [`crate::budget`] has counted
-/// those that are written.
+/// Patterns of `LIKE ANY` in a statement. Each becomes an operator, after [`crate::budget`] has
+/// counted those that are written.
 const PATTERNS_MAX: usize = 100;
 
 /// # Errors

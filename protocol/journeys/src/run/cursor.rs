@@ -23,8 +23,8 @@ pub(crate) struct Cursor<'r> {
     who: u64,
 }
 
-/// One part of a run, decoded, with only the rows that match the query. Several decoded are merged by
-/// person.
+/// One part of a run, decoded, with only the rows that match the query. Several decoded are merged
+/// by person.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedPart {
     /// People as in [`Cursor`], then [`NOBODY`].

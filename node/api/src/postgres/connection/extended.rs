@@ -1,5 +1,5 @@
-//! The extended query protocol: statements are parsed, bound to parameters, described and executed one
-//! message at a time.
+//! The extended query protocol: statements are parsed, bound to parameters, described and executed
+//! one message at a time.
 
 use bytes::Bytes;
 use pgwire::messages::data::{NoData, ParameterDescription};
@@ -94,7 +94,8 @@ impl Connection {
         }
     }
 
-    /// Returns the columns of a result, or `None` for commands without one. Fills in the types of parameters.
+    /// Returns the columns of a result, or `None` for commands without one. Fills in the types of
+    /// parameters.
     async fn columns(&mut self, portal: &mut Portal) -> Result<Option<Bytes>, Failed> {
         match command(&portal.sql) {
             Command::Show(_) => Ok(Some(self.shown(&portal.sql)?.columns)),

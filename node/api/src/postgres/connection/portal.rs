@@ -1,5 +1,5 @@
-//! Prepared statements, and portals: statements with their parameters and result. A cursor is a portal,
-//! too.
+//! Prepared statements, and portals: statements with their parameters and result. A cursor is a
+//! portal, too.
 
 use bytes::Bytes;
 use tallymesh_protocol::sql::{CopyText, PgValue};

@@ -24,8 +24,8 @@ pub fn any_of(expr: &Expr) -> Option<Vec<Expr>> {
     }
 }
 
-/// Rewrites `x like any (…)` as `x like 'a%' or x like 'b%'`, because DataFusion has no `any` there.
-/// The tree is balanced: in a chain, each `or` would be one level deeper.
+/// Rewrites `x like any (…)` as `x like 'a%' or x like 'b%'`, because DataFusion has no `any`
+/// there. The tree is balanced: in a chain, each `or` would be one level deeper.
 pub fn spelled_out(expr: &Expr, patterns: &[Expr]) -> Expr {
     match patterns {
         [] => boolean(false),

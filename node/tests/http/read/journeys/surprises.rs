@@ -6,7 +6,8 @@ use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 use super::{people, send};
 use crate::http::harness::TestNode;
 
-/// A node with events. Each has a name, its minute after a midnight nine days ago, and other fields.
+/// A node with events. Each has a name, its minute after a midnight nine days ago, and other
+/// fields.
 struct Story {
     node: TestNode,
     /// Parameters for the first day.

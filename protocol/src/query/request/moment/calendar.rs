@@ -174,7 +174,7 @@ impl CalendarRange {
     }
 }
 
-/// Prints the range as [`CalendarRange::parse`] reads it.
+/// Prints the range as `CalendarRange::parse` reads it.
 impl fmt::Display for CalendarRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = self.unit.as_str();

@@ -63,7 +63,7 @@ impl Compare {
     }
 }
 
-/// Prints the comparison as [`Compare::parse`] reads it.
+/// Prints the comparison as `Compare::parse` reads it.
 impl std::fmt::Display for Compare {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some((name, _)) = Self::NAMES.iter().find(|(_, known)| known == self) {
