@@ -49,7 +49,7 @@ impl Run {
             return None;
         };
         if time_bits > u64::from(TIME_BITS)
-            || kind_bits + time_bits >= u64::from(u64::BITS)
+            || kind_bits.saturating_add(time_bits) >= u64::from(u64::BITS)
             || base > last
             || last >> TIME_BITS != 0
         {

@@ -397,6 +397,10 @@ impl ExplainQuery {
                     let missing = format!("{next} did not come within {window} of `{first}`.");
                     (missing, "Nothing else came in that time, either.")
                 };
+                // A strict funnel does not see events that the filters reject.
+                if funnel.order == Order::Strict && !prepared.asked.filters.is_empty() {
+                    return format!("{missing} Only events that match the filters were looked at.");
+                }
                 let Some(row) = way.last().and_then(|row| rows.get(*row as usize + 1)) else {
                     return format!("{missing} {nothing}");
                 };
