@@ -3,7 +3,7 @@
 //!
 //! - [`write`](mod@write) and [`read`] handle files of windows, [`events`] files of raw events.
 //! - [`merge`](mod@merge) combines several files, and [`rewrite()`](rewrite::rewrite) leaves out
-//! data that   does not count any more.
+//!   data that does not count any more.
 //! - [`open`] caches open files.
 //! - `store` (with the feature `store`) puts files into a directory or bucket that all nodes share,
 //!   and [`tiering`] decides when.
