@@ -52,7 +52,7 @@ fmt:
 lint:
 	ops/circles.py
 	cargo clippy $(ALL),tallymesh-node/chaos --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL),tallymesh-node/chaos --no-deps
+	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL),tallymesh-node/chaos --no-deps --keep-going
 
 dashboard-test: dashboard
 	ops/dashboard.sh check

@@ -43,7 +43,7 @@ pub struct Report {
     pub read_ms_quiet: Times,
     pub write_ms_quiet: Times,
     /// Requests that failed although only graceful operations were in progress, and those of them
-    /// for which the machine was too slow ([`SLOW`](super::load::pace::SLOW)).
+    /// for which the machine was too slow ([`SLOW`]).
     pub failed_while_graceful: usize,
     pub failed_while_slow: usize,
     /// Set if the nodes keep their history in an object store.
