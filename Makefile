@@ -68,12 +68,12 @@ unit: export TALLYMESH_PROMTOOL = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallyme
 unit: export TALLYMESH_MOTO = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-moto/bin/moto_server
 unit: export TALLYMESH_DUCKDB = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python
 unit: export TALLYMESH_SQL = $(CARGO_TARGET_DIR)/debug/tallymesh-sql
+# `make sim` runs thousands of seeds, and checks that they reach every kind of fault.
+unit: export TALLYMESH_SIM_SEEDS ?= 40
+# The programs are fetched while the tests are compiled.
 unit: dashboard
-	@ops/setup.sh --promtool
-	@ops/setup.sh --s3
-	@ops/setup.sh --duckdb
-	@ops/setup.sh --clickhouse
-	cargo build $(ALL) --bins --tests
+	(for tool in promtool s3 duckdb clickhouse; do ops/setup.sh --$$tool || exit; done) & fetching=$$!; \
+		cargo build $(ALL) --bins --tests; built=$$?; wait $$fetching && exit $$built
 	cargo test $(ALL) --tests -- $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
 
 deny: ## Licences, duplicate and banned crates, sources (installs cargo-deny when it is missing)
