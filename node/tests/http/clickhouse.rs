@@ -372,6 +372,8 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
             }
         })
         .await;
+        // A running node could record its progress again between these two statements.
+        node.stop().await;
         server.run("TRUNCATE TABLE analytics.tallymesh_events").await.expect("it is emptied");
         server.run("TRUNCATE TABLE analytics.events").await.expect("it is emptied");
         node.restart_with(|_| {}).await;
