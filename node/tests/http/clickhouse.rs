@@ -348,7 +348,7 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
                 .await
                 .is_ok_and(|rows| rows == right)
             {
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(Duration::from_millis(500)).await;
             }
         })
         .await;
@@ -368,7 +368,7 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
     for _ in 0..2 {
         in_time("events that were taken back", async {
             while !server.ask::<(i64, i64)>(sql).await.is_ok_and(|rows| rows == [(24_800, 0)]) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(Duration::from_millis(500)).await;
             }
         })
         .await;
