@@ -154,6 +154,26 @@ fn silent(verdict: &Verdict, members: &BTreeSet<u64>) -> BTreeSet<u64> {
         Verdict::Equal(equal) => {
             members.iter().copied().filter(|member| !equal.contains_key(member)).collect()
         }
+        // Without a majority, the members that are still missing may tell which replica is wrong.
+        Verdict::Differ(difference) if difference.right.is_empty() => members - &difference.odd,
         Verdict::Differ(_) => BTreeSet::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_cluster::replicas::compare::Difference;
+
+    use super::*;
+
+    #[test]
+    fn third_replica_is_waited_for_when_two_disagree() {
+        let silent_at = |right: &[u64], odd: &[u64]| {
+            let [right, odd] = [right, odd].map(|members| members.iter().copied().collect());
+            silent(&Verdict::Differ(Difference { index: 7, right, odd }), &[1, 2, 3].into())
+        };
+        assert_eq!(silent_at(&[], &[1, 3]), [2].into());
+        assert_eq!(silent_at(&[], &[1, 2, 3]), [].into());
+        assert_eq!(silent_at(&[2, 3], &[1]), [].into());
     }
 }
