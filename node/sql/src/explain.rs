@@ -68,6 +68,10 @@ fn of_scan(scan: &FileScanConfig, scans: &Scans) -> Vec<String> {
         let _ = write!(first, "; columns {columns}");
     }
     let mut lines = vec![cut(first)];
+    let declined = scans.declined.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    if let Some((_, why)) = declined.iter().find(|(table, _)| *table == name) {
+        lines.push(cut(format!("  not by the metric engine: {why}")));
+    }
     if let Some(filter) = scan.file_source.filter() {
         lines.push(cut(format!("  where {filter}")));
     }

@@ -63,6 +63,9 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 const EVENTS: &str = "events";
 /// Windows of this period may not be in blocks yet, in milliseconds.
 const FRESH_MS: i64 = 7 * DAY_MS;
+/// Raw events extend the range of windows by at most this, in milliseconds. Each minute of the
+/// range costs time in planning, and a single event may be dated 1970.
+const IMPORTED_MS_MAX: i64 = 92 * DAY_MS;
 /// Maximum number of queries of a tenant that wait for a slot.
 const WAITERS_MAX: usize = 64;
 
@@ -392,8 +395,13 @@ impl Sql {
 
     /// The minutes whose events are all kept, and will be for at least another minute. They may
     /// contain periods in which no events were kept. `None` if events are not kept at all.
-    fn windows_of_events(&self) -> Option<Windows> {
-        let (agreed, windows) = (self.router.agreed(), self.windows(Grain::Minute));
+    fn windows_of_events(&self, tenant: &Tenant) -> Option<Windows> {
+        let (agreed, mut windows) = (self.router.agreed(), self.windows(Grain::Minute));
+        // The windows of imported events are in no block at first, however old they are.
+        if let Some(oldest_ms) = self.router.local().oldest_raw_event_ms(tenant.as_str()) {
+            let oldest_ms = oldest_ms.max(windows.to_ms - IMPORTED_MS_MAX);
+            windows.from_ms = windows.from_ms.min(Grain::Minute.floor(oldest_ms));
+        }
         let kept_ms = agreed.settings().retention_raw_ms.unwrap_or(FOREVER);
         let since_ms = self
             .router
@@ -474,7 +482,7 @@ impl Sql {
                 dimensions: if is_of_events { Vec::new() } else { of_windows() },
                 windows: match of {
                     TableOf::Windows(grain) => Some(self.windows(grain)),
-                    TableOf::Events => self.windows_of_events(),
+                    TableOf::Events => self.windows_of_events(tenant),
                 },
             }
         };

@@ -30,13 +30,14 @@ pub async fn ask(
     schema: SchemaRef,
     state: &dyn Session,
 ) -> Result<Option<(RecordBatch, String)>> {
-    let Some(stretches) = files
-        .windows
-        .map(|windows| stretches(need, windows, files.name == EVENTS, state))
-        .transpose()?
-        .flatten()
-    else {
-        return Ok(None);
+    let declined = |why: String| {
+        let mut all = files.scans.declined.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        all.push((files.name.clone(), why));
+        Ok(None)
+    };
+    let Some(windows) = files.windows else { return Ok(None) };
+    let Some(stretches) = stretches(need, windows, files.name == EVENTS, state)? else {
+        return declined("its times are not whole minutes, or there are too many".to_owned());
     };
     let has = |names: &[&str]| names.iter().any(|name| need.sums.contains(*name));
     let count = Count {
@@ -56,7 +57,10 @@ pub async fn ask(
         stretches,
     };
     // If there is a real problem, reading files reports it, too.
-    let Ok(answer) = files.node.count(&count).await else { return Ok(None) };
+    let answer = match files.node.count(&count).await {
+        Ok(answer) => answer,
+        Err(problem) => return declined(problem.detail),
+    };
     let rows = Rows { count: &count, answer: &answer };
     let columns =
         schema.fields().iter().map(|field| rows.column(field)).collect::<Result<Vec<_>>>()?;

@@ -43,6 +43,8 @@ pub struct Scans {
     bytes: AtomicU64,
     /// For each scan, its table and the number of files that the table has.
     pub found: Mutex<Vec<(String, usize)>>,
+    /// Why the metric engine did not answer in place of a scan, by table.
+    pub declined: Mutex<Vec<(String, String)>>,
 }
 
 pub struct Files {

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::Config;
-use tallymesh_protocol::time::{MINUTE_MS, rfc3339};
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 
 use super::super::super::harness::{Answer, TestNode, answer, in_time};
 use super::super::super::lake::crowded;
@@ -193,6 +193,24 @@ async fn events_past_their_time_are_in_no_answer() {
     assert_eq!(rows(&node, by_event).await, json!([["debug", 2], ["open", 1]]));
     node.set(json!({"retention.raw": "0s"})).await;
     assert_eq!(rows(&node, "select count(*) from events").await, json!([[0]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn imported_events_are_counted_at_once_or_the_plan_says_why_not() {
+    let Some(node) = node(|_| {}).await else { return };
+    let then_ms = node.node().app().now_ms() / MINUTE_MS * MINUTE_MS - 20 * DAY_MS;
+    let sent = json!([{"event": "open", "timestamp": then_ms + 30_000}, {"event": "open"}]);
+    assert!(node.post_json("/v1/events", &sent).await.is_ok());
+    let [engine, _] = both(&node, "select event, count(*) from events group by event").await;
+    assert_eq!(
+        (&engine.body["rows"], &engine.body["receipt"]["counted"]),
+        (&json!([["open", 2]]), &json!(["events"]))
+    );
+
+    let since = rfc3339(then_ms + 10_000);
+    let sql = format!("explain select count(*) from events where time >= '{since}'");
+    let plan = rows(&node, &sql).await.to_string();
+    assert!(plan.contains("not by the metric engine: its times are not whole minutes"), "{plan}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
