@@ -186,11 +186,8 @@ pub fn gather(
                 (Id::of(event, Kind::User, keys), Id::of_visitor(event, keys))
             };
             let [user, before_hash] = [of_user, of_visitor].map(|id| id.map(|id| id.person));
-            let Some(person) = user.or(before_hash) else {
-                nameless += u64::from(is_named);
-                return Ok(());
-            };
-            if let Some(people) = &asked.people {
+            let person = user.or(before_hash);
+            if let (Some(people), Some(_)) = (&asked.people, person) {
                 if ![user, before_hash].into_iter().flatten().any(|hash| people.contains(&hash)) {
                     return Ok(());
                 }
@@ -230,6 +227,10 @@ pub fn gather(
             // Also reads the fields that make the groups.
             let is_meant = (fields.is_empty() && (fits != 0 || of_all.filters.is_empty()))
                 || said.matches(event);
+            let Some(person) = person else {
+                nameless += u64::from(is_meant && fits != 0);
+                return Ok(());
+            };
             let context = if is_meant && !fields.is_empty() {
                 groups.number(&said, fields.len(), event)
             } else {

@@ -110,3 +110,18 @@ async fn placeholders_for_missing_ids_do_not_make_one_person_of_strangers() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_nobody_are_reported_only_if_the_query_is_about_them() {
+    let story = Story::of(&[
+        ("a", 0, json!({"user_id": "ada", "plan": "pro"})),
+        ("b", 1, json!({"user_id": "ada", "plan": "pro"})),
+        ("a", 2, json!({"plan": "pro"})),
+        ("a", 3, json!({"plan": "free"})),
+    ])
+    .await;
+    for (funnel, events) in [("a,b", 2), ("a{plan:pro},b", 1), ("a,b&filter=plan:pro", 1)] {
+        let answer = story.ask(&format!("funnel?steps={funnel}")).await;
+        assert_eq!(answer["receipt"]["nameless_events"], events, "{funnel}: {answer}");
+    }
+}
