@@ -38,18 +38,35 @@ const LCP_PER_READY_MAX = 8;
 /** Other programs on the machine can only make a load slower: the best of these counts. */
 const LOADS = 3;
 
+/** The rules of axe whose result depends on the theme. */
+const COLOUR_RULES = ["color-contrast", "link-in-text-block"];
+const WIDTHS = [1440, 820];
+
+async function violations(axe: AxeBuilder): Promise<string[]> {
+  // The pages have no frames, so axe needs no second page to merge results in.
+  const found = await axe.setLegacyMode().analyze();
+  return found.violations.map((v) => `${v.id}: ${v.nodes.map((n) => n.html).join(" | ")}`);
+}
+
+// One load of a page serves all of these checks: loading is most of what they cost.
 for (const [name, path] of Object.entries(PAGES)) {
-  for (const theme of ["dark", "light"] as const) {
-    test(`axe finds nothing on the page ${name}, ${theme}`, async ({ page, node }) => {
-      await page.addInitScript((value) => localStorage.setItem("theme", value), theme);
-      await page.emulateMedia({ reducedMotion: "reduce" });
-      await page.goto(node.url + path);
-      await expect(page.locator("main h2").first()).toBeVisible();
-      await expect(page.locator("main .animate-pulse")).toHaveCount(0);
-      const { violations } = await new AxeBuilder({ page }).analyze();
-      expect(violations.map((v) => `${v.id}: ${v.nodes.map((n) => n.html).join(" | ")}`)).toEqual([]);
-    });
-  }
+  test(`the page ${name} passes axe, dark and light, and fits the window`, async ({ page, node }) => {
+    await page.emulateMedia({ reducedMotion: "reduce" });
+    await page.goto(node.url + path);
+    await expect(page.locator("main h2").first()).toBeVisible();
+    await expect(page.locator("main .animate-pulse")).toHaveCount(0);
+    await expect(page.locator("html")).toHaveAttribute("data-theme", "dark");
+    expect(await violations(new AxeBuilder({ page }))).toEqual([]);
+
+    await page.emulateMedia({ colorScheme: "light" });
+    await expect(page.locator("html")).toHaveAttribute("data-theme", "light");
+    expect(await violations(new AxeBuilder({ page }).withRules(COLOUR_RULES))).toEqual([]);
+
+    for (const width of WIDTHS) {
+      await page.setViewportSize({ width, height: 1180 });
+      await expect.poll(() => page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
+    }
+  });
 }
 
 test("the title of a panel leads to what its metric means", async ({ page, node }) => {
@@ -66,8 +83,7 @@ test("axe finds nothing in the palette and the help", async ({ page, node }) => 
   for (const keys of ["Control+k", "?"]) {
     await page.keyboard.press(keys);
     await expect(page.getByRole("dialog")).toBeVisible();
-    const { violations } = await new AxeBuilder({ page }).include("dialog").analyze();
-    expect(violations.map((v) => v.id)).toEqual([]);
+    expect(await violations(new AxeBuilder({ page }).include("dialog"))).toEqual([]);
     await page.keyboard.press("Escape");
     await expect(page.getByRole("dialog")).toHaveCount(0);
   }
@@ -79,8 +95,7 @@ test("axe finds nothing in what opens over a page", async ({ page, node }) => {
     await page.goto(node.url + path);
     await page.getByRole("button", { name }).first().click();
     await expect(page.getByRole("dialog").or(page.getByRole("complementary")).first()).toBeVisible();
-    const { violations } = await new AxeBuilder({ page }).analyze();
-    expect(violations.map((v) => `${path}: ${v.id}: ${v.nodes.map((n) => n.html).join(" | ")}`)).toEqual([]);
+    expect(await violations(new AxeBuilder({ page })), path).toEqual([]);
   }
 });
 
@@ -124,14 +139,3 @@ test("the first load is small, and its largest paint early", async ({ page, node
   console.log(`first load ${bytes} bytes compressed; scripts ready ${shown(ready)}, largest paint ${shown(paints)} ms`);
   expect(Math.min(...paints)).toBeLessThan(Math.max(LCP_MAX_MS, LCP_PER_READY_MAX * Math.min(...ready)));
 });
-
-for (const width of [1440, 820]) {
-  test(`nothing is wider than the window at ${width} pixels`, async ({ page, node }) => {
-    await page.setViewportSize({ width, height: 1180 });
-    for (const path of Object.values(PAGES)) {
-      await page.goto(node.url + path);
-      await expect(page.locator("main h2").first()).toBeVisible();
-      expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
-    }
-  });
-}
