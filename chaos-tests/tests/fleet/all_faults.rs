@@ -10,6 +10,8 @@ use tallymesh_chaos_tests::fleet::report::Report;
 use tallymesh_chaos_tests::process::binary;
 use tokio::sync::watch;
 
+use crate::test_cluster::light_campaign;
+
 /// A leader's lease lasts one and a half seconds, so a change that takes longer was an election and
 /// not a leadership transfer. At least half of the transfers must be far quicker, unless the
 /// machine is much slower than idle, in which case nothing can be concluded.
@@ -25,19 +27,9 @@ pub async fn passes(options: &CampaignOptions) -> Result<Report> {
     Ok(report)
 }
 
-/// Three nodes with a light load. Two such campaigns run at a time, in a debug build, on what may
-/// be two slow processors; with the usual load they would spend minutes on catching up.
-fn three(seed: u64) -> Result<CampaignOptions> {
-    let mut options = CampaignOptions::new(3, seed, binary()?);
-    (options.fleet.shards, options.writers) = (4, 3);
-    options.writing.batches_per_second = 3.0;
-    options.read_every = Duration::from_millis(250);
-    Ok(options)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_keep_their_promises_through_kills_pauses_cuts_and_restarts() -> Result<()> {
-    let mut options = three(2)?;
+    let mut options = light_campaign(2)?;
     options.kinds = vec![
         Kind::KillLeader,
         Kind::Pause,
@@ -56,7 +48,7 @@ async fn three_nodes_keep_their_promises_through_kills_pauses_cuts_and_restarts(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_keep_their_promises_over_tls() -> Result<()> {
-    let mut options = three(4)?;
+    let mut options = light_campaign(4)?;
     options.fleet.tls = true;
     options.kinds = vec![Kind::KillLeader, Kind::Isolate, Kind::Restart, Kind::Wipe];
     options.steps_max = Some(4);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use tallymesh_chaos_tests::fleet::campaign::CampaignOptions;
 use tallymesh_chaos_tests::fleet::load::ledger::{Ledger, Place};
 use tallymesh_chaos_tests::fleet::load::stream::{Batch, DEFINITIONS, Request, Shape};
 use tallymesh_chaos_tests::fleet::load::{Load, What, writers};
@@ -25,6 +26,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The query time limit at the node is three seconds, but on a busy machine the answer may take
 /// longer.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(40);
+/// Fewer than a cluster has by default: every node still leads one, and the tests take half the CPU.
+pub const SHARDS: u16 = 4;
 const SEED: u64 = 5;
 const EVENTS_MAX: u16 = 200;
 
@@ -36,8 +39,18 @@ pub struct TestCluster {
 }
 
 pub fn options(nodes: usize) -> Result<FleetOptions> {
-    let mut options = FleetOptions::new(nodes, binary()?);
+    let mut options = FleetOptions { shards: SHARDS, ..FleetOptions::new(nodes, binary()?) };
     DEFINITIONS.clone_into(&mut options.config);
+    Ok(options)
+}
+
+/// A campaign on three nodes with a light load. It runs in a debug build beside other tests, on what
+/// may be two slow processors; with the usual load it would spend minutes on catching up.
+pub fn light_campaign(seed: u64) -> Result<CampaignOptions> {
+    let mut options = CampaignOptions::new(3, seed, binary()?);
+    (options.fleet.shards, options.writers) = (SHARDS, 3);
+    options.writing.batches_per_second = 3.0;
+    options.read_every = Duration::from_millis(250);
     Ok(options)
 }
 

@@ -13,13 +13,7 @@ use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
 use tallymesh_chaos_tests::patience::Patience;
 
-use crate::test_cluster::{PATIENCE, TestCluster, options};
-
-const SHARDS: u16 = 4;
-
-fn small(nodes: usize) -> Result<FleetOptions> {
-    Ok(FleetOptions { shards: SHARDS, ..options(nodes)? })
-}
+use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options};
 
 /// Starts a backup on a node and waits until it is complete.
 async fn back_up(fleet: &Fleet, node: usize, dir: &Path) -> Result<Value> {
@@ -41,7 +35,7 @@ async fn back_up(fleet: &Fleet, node: usize, dir: &Path) -> Result<Value> {
 
 /// Starts a cluster whose first node uses a restored directory; the others join it.
 async fn restored(nodes: usize, dir: &Path) -> Result<Fleet> {
-    let fleet = Fleet::prepare(small(nodes)?).await?;
+    let fleet = Fleet::prepare(options(nodes)?).await?;
     let mut command = tokio::process::Command::new(&fleet.options.binary);
     command.arg("restore").arg(dir).arg("--data-dir").arg(&fleet.nodes[0].data_dir);
     command.args(["--set", &format!("cluster.shards={SHARDS}")]);
@@ -80,7 +74,7 @@ async fn send_again(fleet: &Fleet, test: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_from_the_middle_of_a_failover_has_all_that_was_acked() -> Result<()> {
-    let (mut test, dir) = (TestCluster::start(small(3)?).await?, tempfile::tempdir()?);
+    let (mut test, dir) = (TestCluster::start(options(3)?).await?, tempfile::tempdir()?);
     test.write_some(&[0, 1, 2], 5).await?;
     // The shards that it leads have no leader when the backup starts.
     test.fleet.nodes[2].kill().await?;
@@ -103,7 +97,7 @@ async fn a_backup_from_the_middle_of_a_failover_has_all_that_was_acked() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_without_a_copy_on_the_node_that_is_asked_are_in_the_backup_too() -> Result<()> {
     let (mut test, dir) = (
-        TestCluster::start(FleetOptions { replication: "1".to_owned(), ..small(3)? }).await?,
+        TestCluster::start(FleetOptions { replication: "1".to_owned(), ..options(3)? }).await?,
         tempfile::tempdir()?,
     );
     test.write_some(&[0, 1, 2], 5).await?;

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use tallymesh_chaos_tests::fleet::campaign::CampaignOptions;
 use tallymesh_chaos_tests::fleet::growth::Mishap;
 use tallymesh_chaos_tests::fleet::nemesis::plan::Kind;
-use tallymesh_chaos_tests::process::binary;
 
 use crate::all_faults::passes;
+use crate::test_cluster::light_campaign;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollups_in_clickhouse_are_those_of_every_event_once() -> Result<()> {
-    let mut options = CampaignOptions::new(3, 6, binary()?);
-    options.fleet.shards = 4;
+    let mut options = light_campaign(6)?;
     options.kinds = vec![Kind::KillLeader, Kind::Restart, Kind::Isolate];
     options.steps_max = Some(3);
     options.lasts_max = Duration::from_secs(2);

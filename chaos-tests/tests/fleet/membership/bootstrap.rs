@@ -204,7 +204,7 @@ async fn more_copies_than_nodes_are_not_promised() -> Result<()> {
 async fn a_configuration_that_differs_later_is_refused_at_boot() -> Result<()> {
     let test = TestCluster::start(options(3)?).await?;
     test.fleet.terminate(2).await?;
-    test.fleet.nodes[2].set_start_options(with(&["--set", "cluster.shards=4"])).await;
+    test.fleet.nodes[2].set_start_options(with(&["--set", "cluster.shards=2"])).await;
     test.fleet.nodes[2].start().await?;
     refused(&test, 2).await?;
     test.logged(2, "shards").await

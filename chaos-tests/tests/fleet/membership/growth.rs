@@ -2,14 +2,12 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tallymesh_chaos_tests::fleet::campaign::CampaignOptions;
 use tallymesh_chaos_tests::fleet::growth::{self, Mishap};
 use tallymesh_chaos_tests::fleet::nemesis::whole;
 use tallymesh_chaos_tests::fleet::node::http::{Asked, Http};
-use tallymesh_chaos_tests::process::binary;
 
 use crate::all_faults::passes;
-use crate::test_cluster::{PATIENCE, TestCluster, options};
+use crate::test_cluster::{PATIENCE, TestCluster, light_campaign, options};
 
 pub async fn ask(test: &TestCluster, node: usize, path: &str, body: Value) -> Result<Value> {
     match Http::again(async || {
@@ -61,7 +59,7 @@ async fn one_node_with_data_becomes_three_of_which_any_may_die() -> Result<()> {
 /// only copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_that_is_disturbed_while_it_grows_keeps_its_promises() -> Result<()> {
-    let mut options = CampaignOptions::new(3, 6, binary()?);
+    let mut options = light_campaign(6)?;
     options.grows = Some(Mishap::KillNewcomerRestartFirst);
     options.steps_max = Some(0);
     let report = passes(&options).await?;
@@ -110,7 +108,7 @@ async fn copies_on_their_way_outlive_what_happens_to_the_nodes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
     let mut options = options(3)?;
-    (options.shards, options.replication) = (4, "1".to_owned());
+    options.replication = "1".to_owned();
     let mut test = TestCluster::start(options).await?;
     test.write_some(&[0, 1, 2], 5).await?;
     let settings = |copies: &str, dry_run: bool| json!({ "set": { "replication": copies }, "dry_run": dry_run });
@@ -154,7 +152,7 @@ async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn five_that_become_three_again_can_replace_their_next_dead_node() -> Result<()> {
     let mut options = options(5)?;
-    (options.founders, options.shards) = (Some(3), 4);
+    options.founders = Some(3);
     let mut test = TestCluster::start(options).await?;
     test.write_some(&[0, 3, 4], 5).await?;
     let voters = async || -> Result<Vec<String>, String> {

@@ -5,7 +5,7 @@ use serde_json::json;
 use tallymesh_chaos_tests::fleet::node::http::Asked;
 
 use super::growth::{ask, may_lose};
-use crate::test_cluster::{PATIENCE, TestCluster, options, stays_unready};
+use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options, stays_unready};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
@@ -32,7 +32,7 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
             .await
             .map_err(|error| format!("{error:#}"))?;
         let shards = plan["shards"].as_array().map_or(0, Vec::len);
-        if plan["lost"] == json!(["n2", "n3"]) && shards == 16 {
+        if plan["lost"] == json!(["n2", "n3"]) && shards == usize::from(SHARDS) {
             Ok(())
         } else {
             Err(plan.to_string())
@@ -80,9 +80,7 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_removed_when_nothing_is_lost_with_it() -> Result<()> {
-    let mut options = options(3)?;
-    options.shards = 4;
-    let mut test = TestCluster::start(options).await?;
+    let mut test = TestCluster::start(options(3)?).await?;
     test.write_some(&[0, 1, 2], 5).await?;
     let remove = async |name: &str| {
         test.fleet
