@@ -9,7 +9,7 @@ TARGET ?= events
 MINUTES ?= 5
 BIN_DIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help demo install quick sql test fmt lint unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-figures clean-demo sim planted
+.PHONY: help demo install quick sql test test-tools test-binaries fmt lint unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-figures clean-demo sim planted
 
 help: ## What there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 16
@@ -41,26 +41,35 @@ install: quick sql ## Put the binaries that `make demo` built where Cargo puts p
 quick: dashboard
 	cargo build --profile demo --no-default-features --locked --package tallymesh-node
 
-test: setup fmt dashboard lint dashboard-test unit dashboard-e2e ## Format check, lints with warnings denied, every test
+# Each step of the build has something beside it, so that no core waits.
+test: setup fmt dashboard ## Format check, lints with warnings denied, every test
+	ops/circles.py
+	$(MAKE) --no-print-directory -j test-tools dashboard-test test-binaries
+	$(MAKE) --no-print-directory -j dashboard-e2e lint
+	$(MAKE) --no-print-directory unit
 
 # Every command of `make test` names the same packages and features. Cargo compiles shared dependencies once for each set of features that it is asked for.
-ALL = --workspace --locked --features tallymesh-chaos-tests/planted-bugs
+ALL = --workspace --locked --features tallymesh-chaos-tests/planted-bugs,tallymesh-node/chaos
+test-binaries lint unit oracle planted flights-year: export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/ops/lint.sh
 
 fmt:
 	cargo fmt --all --check
 
-lint:
-	ops/circles.py
-	cargo clippy $(ALL),tallymesh-node/chaos --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL),tallymesh-node/chaos --no-deps --keep-going
+test-tools:
+	@for tool in promtool s3 duckdb clickhouse browser; do ops/setup.sh --$$tool || exit; done
+
+# With one small test, Cargo chooses the features that the other tests need, too.
+test-binaries: dashboard
+	cargo build $(ALL) --bins --test corpus
+
+lint: test-binaries ## Compile everything, with Clippy and rustdoc
+	nice -n 19 cargo build $(ALL) --all-targets
 
 dashboard-test: dashboard
 	ops/dashboard.sh check
 	ops/dashboard.sh test
 
-dashboard-e2e: dashboard ## The dashboard in a browser, against a node of the debug build
-	@ops/setup.sh --browser
-	cargo build $(ALL) --bins --tests
+dashboard-e2e: test-tools test-binaries ## The dashboard in a browser, against a node of the debug build
 	ops/dashboard.sh e2e
 
 # A test that needs one of these programs fails where it is not there.
@@ -70,11 +79,10 @@ unit: export TALLYMESH_DUCKDB = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh
 unit: export TALLYMESH_SQL = $(CARGO_TARGET_DIR)/debug/tallymesh-sql
 # `make sim` runs thousands of seeds, and checks that they reach every kind of fault.
 unit: export TALLYMESH_SIM_SEEDS ?= 40
-# The programs are fetched while the tests are compiled.
-unit: dashboard
-	(for tool in promtool s3 duckdb clickhouse; do ops/setup.sh --$$tool || exit; done) & fetching=$$!; \
-		cargo build $(ALL) --bins --tests; built=$$?; wait $$fetching && exit $$built
-	cargo test $(ALL) --tests -- $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
+# nextest runs the tests of all crates side by side, which is quicker. Without it Cargo runs them.
+RUN_TESTS = $(if $(shell command -v cargo-nextest),cargo nextest run --config-file ops/nextest.toml,cargo test)
+unit: test-tools test-binaries ## The tests in Rust: make unit ONLY=funnel runs those with that word in their name
+	$(RUN_TESTS) $(ALL) --tests -- $(ONLY) $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
 
 deny: ## Licences, duplicate and banned crates, sources (installs cargo-deny when it is missing)
 	command -v cargo-deny >/dev/null || cargo install cargo-deny --version 0.20.2 --locked --debug
@@ -97,7 +105,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED)) --store
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
-		cargo test --locked --package tallymesh-chaos-tests --test machine -- --ignored --nocapture --test-threads=1
+		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes --ignored --nocapture
 
@@ -119,9 +127,8 @@ fuzz: ## One fuzz target for minutes of CPU time: make fuzz TARGET=events|querie
 fuzz-merge: ## Keep the least of what a run found that covers as much: make fuzz-merge TARGET=events
 	ops/fuzz/merge.sh $(TARGET)
 
-flights-year: ## The flights of a year through kills, then out of files alone: make flights-year FILE=flights.ndjson.gz
-	cargo build $(ALL) --bins --tests
-	TALLYMESH_FLIGHTS=$(abspath $(FILE)) cargo test $(ALL) --test flights -- --nocapture
+flights-year: test-binaries ## The flights of a year through kills, then out of files alone: make flights-year FILE=flights.ndjson.gz
+	TALLYMESH_FLIGHTS=$(abspath $(FILE)) cargo test $(ALL) --test fleet -- flights:: --nocapture
 	@ops/setup.sh --s3
 	@ops/setup.sh --duckdb
 	@ops/setup.sh --clickhouse

@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Compiles one crate of the workspace and lints it. Cargo calls this in place of rustc in
+# `make test` (RUSTC_WORKSPACE_WRAPPER), with rustc and its arguments.
+#
+# `cargo clippy` and `cargo doc` would first check all dependencies again, for minutes. Here Clippy
+# and rustdoc read the libraries that the build has compiled. See ops/adr/2026-12-25-lints-in-the-build.md.
+set -euo pipefail
+rustc=$1
+shift
+# Cargo also asks rustc for its version and targets.
+[[ " $* " == *" --out-dir "* ]] || exec "$rustc" "$@"
+"$rustc" "$@" -D warnings
+
+# The arguments that describe the crate, without those that say how and where to compile it.
+crate=()
+is_library=false
+while (($#)); do
+  case $1 in
+    -C | --out-dir) shift ;;
+    --emit=* | --json=* | --error-format=*) ;;
+    --crate-type) [ "$2" != lib ] || is_library=true; crate+=("$1") ;;
+    *) crate+=("$1") ;;
+  esac
+  shift
+done
+
+out=$(mktemp -d)
+trap 'rm -rf "$out"' EXIT
+if $is_library; then
+  # Clippy sees this code when it is compiled again with its tests.
+  rustdoc "${crate[@]}" -D warnings --out-dir "$out"
+else
+  clippy-driver "${crate[@]}" -D warnings --emit=metadata --out-dir "$out"
+fi
