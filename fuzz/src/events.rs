@@ -112,7 +112,11 @@ fn read<'c>(
 }
 
 fn same(whole: &Result<Vec<Item>, Problem>, pieces: &Result<Vec<Item>, Problem>, how: &str) {
-    let is_too_large = |outcome: &Result<Vec<Item>, Problem>| matches!(outcome, Err(p) if p.code == ErrorCode::BodyTooLarge);
+    let is_too_large = |outcome: &Result<Vec<Item>, Problem>| {
+        matches!(
+            outcome, Err(p) if p.code == ErrorCode::BodyTooLarge
+        )
+    };
     // Pieces before the one that exceeds the limit may be refused for another reason.
     if is_too_large(whole) {
         assert!(pieces.is_err(), "{how}: taken, though the body is too large");

@@ -238,7 +238,12 @@ impl RunningNode {
         app.router
             .supervisor()
             .spawn(HISTORY, move |context| history.clone().run(router.clone(), context));
-        tracing::info!(url = %format!("{}://{}", app.config.http.scheme(), server.address()), node = app.config.node.name, data_dir = %data_dir.display(), "ready");
+        tracing::info!(
+            url = %format!("{}://{}", app.config.http.scheme(), server.address()),
+            node = app.config.node.name,
+            data_dir = %data_dir.display(),
+            "ready"
+        );
         if let Some(port) = &kafka {
             tracing::info!(address = %port.address(), "listening for Kafka producers");
         }

@@ -38,7 +38,13 @@ Each command has examples: tallymesh query --help";
 
 /// Real-time analytics for product events, with numbers that you can trust.
 #[derive(Debug, Parser)]
-#[command(name = "tallymesh", version, propagate_version = true, max_term_width = 120, after_help = EXAMPLES)]
+#[command(
+    name = "tallymesh",
+    version,
+    propagate_version = true,
+    max_term_width = 120,
+    after_help = EXAMPLES
+)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,

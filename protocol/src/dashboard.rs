@@ -91,7 +91,11 @@ pub struct Panel {
     /// For the kind `query`: the query, written like the body of `POST /v1/query`, but without a
     /// time range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Object, required = false, example = json!({"metric": "page_view", "group_by": ["page"]}))]
+    #[schema(
+        value_type = Object,
+        required = false,
+        example = json!({"metric": "page_view", "group_by": ["page"]})
+    )]
     pub query: Option<Value>,
     /// Another query, written in the same way. The panel shows the result of `query` as a share of
     /// it: errors of all events, or the users of a feature of all users.
@@ -363,9 +367,10 @@ mod tests {
     fn a_short_text_is_a_whole_panel() {
         assert_eq!(with(json!({})), Ok(()));
         assert_eq!(
-            with(
-                json!({"query": {"metric": "*", "group_by": ["page"], "filter": ["event:a"], "top": 5}, "picture": "ranking"})
-            ),
+            with(json!({
+                "query": {"metric": "*", "group_by": ["page"], "filter": ["event:a"], "top": 5},
+                "picture": "ranking"
+            })),
             Ok(())
         );
         assert_eq!(with(json!({"query": {"formula": "buy / view", "unit": "%"}})), Ok(()));

@@ -173,7 +173,10 @@ impl Dedup {
     pub fn known(&self, hashes: &[u128]) -> Result<Vec<u128>, StorageError> {
         let cold = self.look_up_cold(hashes.iter().copied())?;
         let is_known = |at: usize| {
-            let is_recent = matches!(self.recent.find(hashes[at]), Place::Found { second, .. } if second >= self.floor_second);
+            let is_recent = matches!(
+                self.recent.find(hashes[at]),
+                Place::Found { second, .. } if second >= self.floor_second
+            );
             is_recent || cold.chunk(at / INSERT_CHUNK) & (1 << (at % INSERT_CHUNK)) != 0
         };
         Ok((0..hashes.len()).filter(|at| is_known(*at)).map(|at| hashes[at]).collect())

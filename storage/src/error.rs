@@ -36,7 +36,9 @@ impl StorageError {
     /// Whether the disk was full. If nothing was left incomplete, it may work later.
     pub fn lacks_room(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+        matches!(
+            self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded)
+        )
     }
 
     pub fn damaged(path: impl Into<PathBuf>, offset: u64, detail: impl Into<String>) -> Self {

@@ -457,7 +457,11 @@ impl Bootstrap {
     /// Whether a member reports the cluster whose proposal this node has accepted.
     fn learn(&self) -> Option<Proposal> {
         let ours = self.durable.accepted.as_ref()?;
-        let same = |report: &Report| matches!(&report.membership, Some(Membership::Initial(theirs)) if theirs == ours);
+        let same = |report: &Report| {
+            matches!(
+                &report.membership, Some(Membership::Initial(theirs)) if theirs == ours
+            )
+        };
         self.reports.values().any(|(report, _)| same(report)).then(|| ours.clone())
     }
 

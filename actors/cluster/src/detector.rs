@@ -283,7 +283,9 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
             cluster.inner.leaders.heard(member, heartbeat, asked_at);
         }
         Err(error) => {
-            tracing::warn!(member = %NodeName(member), %error, "the answer to a heartbeat cannot be read")
+            tracing::warn!(
+                member = %NodeName(member), %error, "the answer to a heartbeat cannot be read"
+            )
         }
     }
 }
@@ -377,7 +379,12 @@ fn campaign(
         let waited = detector.lock().leaderless_for(shard);
         match server.voter().stand(waited).await {
             Ok(()) => {
-                tracing::info!(%shard, lost = node_names(group.leader), term = group.term, "campaigning for leadership")
+                tracing::info!(
+                    %shard,
+                    lost = node_names(group.leader),
+                    term = group.term,
+                    "campaigning for leadership"
+                )
             }
             Err(held) => {
                 tracing::debug!(%shard, %held, "not campaigning for leadership");

@@ -392,7 +392,10 @@ async fn define_new(cluster: &Cluster) {
         tokio::time::sleep(DEFINE_PAUSE).await;
     }
     if let Some(why) = refused {
-        tracing::warn!(%why, "could not add new metrics of [[metrics]] to the cluster; the next start tries again");
+        tracing::warn!(
+            %why,
+            "could not add new metrics of [[metrics]] to the cluster; the next start tries again"
+        );
     }
 }
 

@@ -54,7 +54,9 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     if let Err(error) =
         socket2::SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX))
     {
-        tracing::debug!(%error, "cannot set the TCP user timeout: a dead connection may stay open for long");
+        tracing::debug!(
+            %error, "cannot set the TCP user timeout: a dead connection may stay open for long"
+        );
     }
     stream.set_nodelay(true)
 }

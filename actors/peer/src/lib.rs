@@ -130,7 +130,11 @@ impl Peers {
             return Err(PeerStartError::NoCookie);
         }
         if tls.is_none() && !listen.ip().is_loopback() {
-            tracing::warn!(%listen, "connections between nodes are not encrypted: whoever reads or changes packets on this network can read and change data; set peer.tls_ca, tls_cert and tls_key");
+            tracing::warn!(
+                %listen,
+                "connections between nodes are not encrypted: whoever reads or changes packets on \
+                 this network can read and change data; set peer.tls_ca, tls_cert and tls_key"
+            );
         }
         let tls = tls.map(|files| Tls::load(files, clock.clone())).transpose()?;
         let credentials =

@@ -148,9 +148,14 @@ pub enum PeerError {
     #[error("no connection to node {}", NodeName(.0.member()))]
     Unreachable(NodeId),
     /// Nothing was sent: the limit for this peer is reached.
-    #[error("node {} is overloaded: {limit} {what} are queued for it already", NodeName(.node.member()))]
+    #[error(
+        "node {} is overloaded: {limit} {what} are queued for it already", NodeName(.node.member())
+    )]
     Overloaded { node: NodeId, limit: usize, what: &'static str },
-    #[error("a message of {bytes} bytes to node {} is over the limit of {limit_bytes}", NodeName(.node.member()))]
+    #[error(
+        "a message of {bytes} bytes to node {} is over the limit of {limit_bytes}",
+        NodeName(.node.member())
+    )]
     TooLarge { node: NodeId, bytes: usize, limit_bytes: usize },
     #[error("node {} did not answer in time", NodeName(.0.member()))]
     Timeout(NodeId),

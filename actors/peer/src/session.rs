@@ -150,7 +150,12 @@ impl Session {
 
     /// Ends the session because the peer violated the protocol.
     pub fn end_for_violation(&self, what: &str) {
-        tracing::error!(node = %self.peer.node, name = self.peer.name, what, "a peer violated the protocol: closing its session");
+        tracing::error!(
+            node = %self.peer.node,
+            name = self.peer.name,
+            what,
+            "a peer violated the protocol: closing its session"
+        );
         self.actor.stop(Some("violation".to_owned()));
     }
 

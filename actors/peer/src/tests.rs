@@ -221,12 +221,18 @@ async fn refusal_panic_and_deadline_each_end_the_call() {
     let (a, b) = pair().await;
     let refused = ask(&a, &b, rpc(RpcKind::Metadata, 1)).await;
     assert!(
-        matches!(&refused, Err(PeerError::Refused { refusal, .. }) if *refusal == Refusal::new(RefusalCode::Stopped, "as asked")),
+        matches!(
+            &refused,
+            Err(PeerError::Refused { refusal, .. })
+                if *refusal == Refusal::new(RefusalCode::Stopped, "as asked")
+        ),
         "{refused:?}"
     );
     let failed = ask(&a, &b, rpc(RpcKind::ReadIndex, 1)).await;
     assert!(
-        matches!(&failed, Err(PeerError::Refused { refusal, .. }) if refusal.code == RefusalCode::Failed),
+        matches!(
+            &failed, Err(PeerError::Refused { refusal, .. }) if refusal.code == RefusalCode::Failed
+        ),
         "{failed:?}"
     );
     let node = NodeId::from_u128(2);

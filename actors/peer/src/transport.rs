@@ -316,7 +316,11 @@ impl ConnectionLoop {
                 if let Some(session) =
                     self.start.registry.session(node).filter(|session| session.peer.boot == boot)
                 {
-                    tracing::warn!(%node, name = session.peer.name, "a peer is unresponsive: closing its session");
+                    tracing::warn!(
+                        %node,
+                        name = session.peer.name,
+                        "a peer is unresponsive: closing its session"
+                    );
                     self.end(session.connection, "silent");
                 }
             }
@@ -581,7 +585,12 @@ impl ConnectionLoop {
             endpoint,
             self.handler.clone(),
         );
-        tracing::info!(node = %session.peer.node, name = session.peer.name, address = session.peer.address, "connected to a peer");
+        tracing::info!(
+            node = %session.peer.node,
+            name = session.peer.name,
+            address = session.peer.address,
+            "connected to a peer"
+        );
         if let Some(replaced) = self.start.registry.ready(&session) {
             self.end(replaced.connection, "replaced");
         }
@@ -613,7 +622,12 @@ impl ConnectionLoop {
         open.since = now;
         self.dialer.lost(open.peer.node, now);
         if let Some(session) = session {
-            tracing::info!(node = %session.peer.node, name = session.peer.name, reason, "disconnected from a peer");
+            tracing::info!(
+                node = %session.peer.node,
+                name = session.peer.name,
+                reason,
+                "disconnected from a peer"
+            );
             session.end(reason);
         }
     }

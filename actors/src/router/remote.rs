@@ -50,7 +50,9 @@ impl ShardRouter {
         let answer = tokio::select! {
             biased;
             answer = cluster.call(member, RpcKind::Ingest, Lane::Normal, body, deadline) => answer.map_err(|e| (send_failure(&e, began), e.to_string())),
-            () = led_elsewhere(cluster, member, &shards) => Err((SendFailure::Retryable, "its shards are led by another node now".to_owned())),
+            () = led_elsewhere(cluster, member, &shards) => Err((
+                SendFailure::Retryable, "its shards are led by another node now".to_owned()
+            )),
         };
         let read = answer.and_then(|bytes| {
             messages::decode_outcomes(&shards, &bytes)
@@ -107,7 +109,8 @@ impl ShardRouter {
         let answer = tokio::select! {
             biased;
             answer = answer => answer.map_err(|e| e.to_string()),
-            () = led_elsewhere(cluster, member, shards), if kind == RpcKind::Query => Err("its shards are led by another node now".to_owned()),
+            () = led_elsewhere(cluster, member, shards),
+            if kind == RpcKind::Query => Err("its shards are led by another node now".to_owned()),
         };
         let unavailable = |detail: String| all(&Problem::new(ErrorCode::ShardUnavailable, detail));
         match answer.map(|bytes| wire::decode_answers(&bytes)) {

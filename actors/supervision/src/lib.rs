@@ -213,7 +213,9 @@ impl Context {
             biased;
             // An error means that the supervisor was dropped.
             _ = self.end.wait_for(|end| *end) => None,
-            () = self.panics.notified() => std::panic::panic_any(format!("{} panics on request", self.name)),
+            () = self.panics.notified() => std::panic::panic_any(
+                format!("{} panics on request", self.name)
+            ),
             event = event => Some(event),
         }
     }

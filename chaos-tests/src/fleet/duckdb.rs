@@ -171,7 +171,13 @@ impl DuckDb {
                 .with_context(|| format!("{table}, with all nodes and the store well"))?;
             let rows = rows.iter().map(|row| {
                 let hour = step_time(row[0].as_i64().unwrap_or_default() * HOUR_MS);
-                let values = json!({"events": row[2], "count": row[3], "users": row[4], "sessions": row[5], "sum": row[6]});
+                let values = json!({
+                    "events": row[2],
+                    "count": row[3],
+                    "users": row[4],
+                    "sessions": row[5],
+                    "sum": row[6]
+                });
                 json!({"time": hour, "group": {"event": row[1]}, "values": values})
             });
             let receipt = json!({"error": {"users": STATED_ERROR, "sessions": STATED_ERROR}});

@@ -66,7 +66,8 @@ impl Store {
             Some(url) => {
                 let invalid = || {
                     format!(
-                        "`{url}` is no S3 server: write s3://bucket/prefix?endpoint=http://host:port"
+                        "`{url}` is no S3 server: write \
+                         s3://bucket/prefix?endpoint=http://host:port"
                     )
                 };
                 let (place, options) = url

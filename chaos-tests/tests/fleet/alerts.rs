@@ -149,7 +149,9 @@ async fn an_incident_is_one_also_when_its_messenger_dies_before_it_can_say_so() 
         ("pager", json!({"kind": "pagerduty", "key": "k", "url": url(&receivers.pager)?})),
         (
             "mail",
-            json!({"kind": "email", "server": server, "from": "t@a.example", "to": "ops@a.example"}),
+            json!({
+                "kind": "email", "server": server, "from": "t@a.example", "to": "ops@a.example"
+            }),
         ),
     ] {
         put(&fleet, &format!("/v1/channels/{name}"), &channel).await?;

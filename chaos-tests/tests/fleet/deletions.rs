@@ -56,7 +56,10 @@ impl Sent {
         let event = |n: u64| {
             let plan = if n.is_multiple_of(2) { "free" } else { "pro" };
             let mut event = json!({"event": "buy", "event_id": format!("{}{n}", if import.is_some() { "i" } else { "e" }), "timestamp": self.now_ms - (n % 48) as i64 * 3_600_000,
-                                   "user_id": format!("u{}", n % 100), "source": format!("s{}", n % 40), "plan": plan, "amount": import.unwrap_or(3)});
+                                   "user_id": format!("u{}", n % 100),
+                                   "source": format!("s{}", n % 40),
+                                   "plan": plan,
+                                   "amount": import.unwrap_or(3)});
             if import.is_some() {
                 event["import_label"] = json!(IMPORT);
             }
@@ -90,7 +93,13 @@ async fn sales(fleet: &Fleet, node: usize) -> Result<Option<Value>> {
     }
     let mut rows = answer["data"].as_array().context("rows")?.clone();
     rows.sort_by_key(|row| row["group"]["plan"].to_string());
-    let plain = |row: &Value| json!({"group": row["group"]["plan"], "events": row["values"]["events"], "sum": row["values"]["sum"].as_f64().map(|sum| sum as u64)});
+    let plain = |row: &Value| {
+        json!({
+            "group": row["group"]["plan"],
+            "events": row["values"]["events"],
+            "sum": row["values"]["sum"].as_f64().map(|sum| sum as u64)
+        })
+    };
     Ok(Some(rows.iter().map(plain).collect()))
 }
 
@@ -133,8 +142,15 @@ async fn until_gone(fleet: &Fleet) -> Result<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_taken_back_is_gone_whoever_is_lost_meanwhile_and_may_come_again() -> Result<()> {
     let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
-    post(&fleet, 0, "/v1/definitions", &json!({"name": "sales", "event": ["buy"], "dimensions": ["plan"], "value": "properties.amount"}))
-        .await?;
+    post(
+        &fleet,
+        0,
+        "/v1/definitions",
+        &json!({
+            "name": "sales", "event": ["buy"], "dimensions": ["plan"], "value": "properties.amount"
+        }),
+    )
+    .await?;
     let mut sent = Sent { now_ms: wall_ms(), rounds: 0 };
     let imported = 8;
     for round in 0..imported {

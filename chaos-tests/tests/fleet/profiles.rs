@@ -45,8 +45,15 @@ async fn buy(
     before: &mut BTreeMap<String, u64>,
 ) -> Result<BTreeMap<String, u64>> {
     let round: u64 = before.values().sum();
-    let events: Vec<Value> =
-        (0..USERS).map(|user| json!({"event": "buy", "event_id": format!("{round}-{user}"), "user_id": format!("u{user}")})).collect();
+    let events: Vec<Value> = (0..USERS)
+        .map(|user| {
+            json!({
+                "event": "buy",
+                "event_id": format!("{round}-{user}"),
+                "user_id": format!("u{user}")
+            })
+        })
+        .collect();
     post(fleet, node, "/v1/events", &json!(events)).await?;
     let asked = [("metric", "plans"), ("range", "1h"), ("agg", "count"), ("group_by", "user.plan")];
     let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/query", &asked).await?;

@@ -62,7 +62,15 @@ async fn sales(fleet: &Fleet, node: usize) -> Result<Option<Value>> {
     }
     let mut rows = answer["data"].as_array().context("rows")?.clone();
     rows.sort_by_key(|row| row["group"]["plan"].to_string());
-    let plain = |row: &Value| json!({"group": row["group"], "values": {"events": row["values"]["events"], "sum": row["values"]["sum"].as_f64().map(|sum| sum as u64)}});
+    let plain = |row: &Value| {
+        json!({
+            "group": row["group"],
+            "values": {
+                "events": row["values"]["events"],
+                "sum": row["values"]["sum"].as_f64().map(|sum| sum as u64)
+            }
+        })
+    };
     Ok(Some(rows.iter().map(plain).collect()))
 }
 

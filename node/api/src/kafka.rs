@@ -216,7 +216,11 @@ impl Acceptor {
     fn serve(&self, stream: TcpStream, peer: SocketAddr, permit: OwnedSemaphorePermit) {
         let app = &self.shared.app;
         let Some(client_permit) = app.clients.connect(peer.ip()) else {
-            tracing::debug!(%peer, limit = app.config.clients.connections_max, "a client has too many connections");
+            tracing::debug!(
+                %peer,
+                limit = app.config.clients.connections_max,
+                "a client has too many connections"
+            );
             return;
         };
         let (shared, tls, stop, abort) =
@@ -252,7 +256,11 @@ async fn open(
         let bytes = tokio::time::timeout(timeout, stream.peek(&mut first)).await.ok()?.ok()?;
         if bytes > 0 && first[0] != HANDSHAKE {
             if shared.protocol_errors.allows(shared.app.monotonic()) {
-                tracing::warn!(%peer, "a Kafka client connected without TLS, which this port requires: set its security protocol to SSL or SASL_SSL");
+                tracing::warn!(
+                    %peer,
+                    "a Kafka client connected without TLS, which this port requires: set its \
+                     security protocol to SSL or SASL_SSL"
+                );
             }
             return None;
         }

@@ -159,7 +159,9 @@ impl Connections {
             tokio::select! {
                 () = async {
                     let timeout = app.config.http.header_timeout.duration();
-                    if let Some(wire) = Wire::open(stream, tls.as_deref(), timeout, &app.ids).await {
+                    if let Some(wire) = Wire::open(
+                        stream, tls.as_deref(), timeout, &app.ids
+                    ).await {
                         connection(builder, router, (wire, peer), stop, &app).await;
                     }
                 } => {}
@@ -209,10 +211,15 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
                 until = Some(tokio::time::Instant::now() + HANDSHAKE_TIME);
                 refuse_handshakes(&listener);
             }
-            () = async { tokio::time::sleep_until(until.unwrap_or_else(tokio::time::Instant::now)).await }, if until.is_some() => {
+            () = async {
+                tokio::time::sleep_until(until.unwrap_or_else(tokio::time::Instant::now)).await
+            },
+            if until.is_some() => {
                 // Accepts what arrived in the last moment.
                 let Ok(listener) = listener.into_std() else { return };
-                while let (Ok((stream, peer)), Ok(permit)) = (listener.accept(), connections.permits.clone().try_acquire_owned()) {
+                while let (Ok((stream, peer)), Ok(permit)) = (
+                    listener.accept(), connections.permits.clone().try_acquire_owned()
+                ) {
                     if stream.set_nonblocking(true).is_ok() && let Ok(stream) = TcpStream::from_std(stream) {
                         connections.serve(stream, peer, permit);
                     }

@@ -78,7 +78,12 @@ enum What {
   tallymesh bench stream --stream dense --events 100000 > events.ndjson")]
 struct StreamOutArgs {
     /// Number of events
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=50_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u64).range(1..=50_000_000)
+    )]
     events: u64,
     /// Spread the events over a day, or over an hour
     #[arg(long, value_enum, default_value = "sparse")]
@@ -91,7 +96,12 @@ struct StreamOutArgs {
 #[derive(Debug, clap::Args)]
 struct StreamArgs {
     /// Number of events
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=50_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u64).range(1..=50_000_000)
+    )]
     events: u64,
     /// Spread the events over a day, or over an hour
     #[arg(long, value_enum, default_value = "sparse")]
@@ -100,10 +110,20 @@ struct StreamArgs {
     #[arg(long, default_value_t = 42)]
     seed: u64,
     /// Events per request
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u64).range(1..=10_000)
+    )]
     batch: u64,
     /// Number of parallel requests
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u16).range(1..=4_096)
+    )]
     connections: u16,
     /// Use a running node; its CPU and memory cannot be measured
     #[arg(long, value_name = "URL", conflicts_with = "data_dir")]
@@ -141,7 +161,12 @@ struct QueryArgs {
     #[arg(long, conflicts_with = "url")]
     settle: bool,
     /// Repetitions of each query
-    #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     repeat: u32,
     #[command(flatten)]
     output: OutputArgs,

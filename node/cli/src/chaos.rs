@@ -65,7 +65,12 @@ pub struct ChaosArgs {
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
     /// Number of nodes
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u8).range(1..=9)
+    )]
     nodes: u8,
     /// Kinds of faults, comma-separated: kill-leader, kill, kill-all, kill-majority, pause,
     /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, set-back and
@@ -107,13 +112,23 @@ pub struct ChaosArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     writers: Option<u16>,
     /// Events in the largest batches
-    #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 300,
+        value_parser = clap::value_parser!(u16).range(1..=10_000)
+    )]
     batch: u16,
     /// Maximum duration of a fault, in seconds
     #[arg(long, value_name = "S", default_value_t = 60.0)]
     longest: f64,
     /// How often each shard is probed through each node, in milliseconds; shorter gaps are not seen
-    #[arg(long, value_name = "MS", default_value_t = 200, value_parser = clap::value_parser!(u64).range(10..=60_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 200,
+        value_parser = clap::value_parser!(u64).range(10..=60_000)
+    )]
     probe: u64,
     /// Print the schedule and exit
     #[arg(long)]

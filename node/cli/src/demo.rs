@@ -45,7 +45,12 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
     /// Number of nodes; several are separate processes
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
+    )]
     pub nodes: u16,
     /// Average events per second; there are more by day than by night
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 10.0)]

@@ -45,7 +45,10 @@ pub enum ConfigError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("{origin} is not valid TOML: {detail}")]
     Syntax { origin: String, detail: String },
-    #[error("unknown setting `{key}` in {origin}{}", .guess.as_ref().map(|g| format!("; did you mean `{g}`?")).unwrap_or_default())]
+    #[error(
+        "unknown setting `{key}` in {origin}{}",
+        .guess.as_ref().map(|g| format!("; did you mean `{g}`?")).unwrap_or_default()
+    )]
     Unknown { origin: String, key: String, guess: Option<String> },
     #[error("`{text}` is not `section.key=value`")]
     NotAnAssignment { text: String },

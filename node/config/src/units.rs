@@ -296,7 +296,8 @@ macro_rules! serde_by_text {
             }
         }
 
-        impl<'de, $($generic)*> Deserialize<'de> for $type where $type: FromStr, <$type as FromStr>::Err: fmt::Display {
+        impl<'de, $($generic)*> Deserialize<'de> for $type where $type: FromStr,
+        <$type as FromStr>::Err: fmt::Display {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 deserializer.deserialize_any(TextVisitor(std::marker::PhantomData))
             }

@@ -282,7 +282,9 @@ impl History {
         let (written, leaving) = match written {
             Ok(Ok(written)) => written,
             Ok(Err(error)) => {
-                tracing::error!(%shard, %error, "cannot move windows to a history file: writing failed");
+                tracing::error!(
+                    %shard, %error, "cannot move windows to a history file: writing failed"
+                );
                 return false;
             }
             // A panic, which has been logged.
@@ -290,7 +292,9 @@ impl History {
         };
         let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
         if bytes > ENTRY_FILES_BYTES_MAX as u64 {
-            tracing::error!(%shard, bytes, "cannot move windows to a history file: the file would be too large");
+            tracing::error!(
+                %shard, bytes, "cannot move windows to a history file: the file would be too large"
+            );
             return false;
         }
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
@@ -315,7 +319,11 @@ impl History {
             match self.read(router, kept).await {
                 Ok(file) => open.push(file),
                 Err(error) => {
-                    tracing::warn!(%shard, error, "cannot read small history files to merge them; retrying later");
+                    tracing::warn!(
+                        %shard,
+                        error,
+                        "cannot read small history files to merge them; retrying later"
+                    );
                     return false;
                 }
             }
@@ -384,7 +392,11 @@ impl History {
         };
         let content = match content {
             Err(error) if !kept.is_stored() => {
-                tracing::error!(%shard, error, "cannot read a history file to upload it to the store; retrying later");
+                tracing::error!(
+                    %shard,
+                    error,
+                    "cannot read a history file to upload it to the store; retrying later"
+                );
                 self.damaged
                     .lock()
                     .insert(kept.file.name.clone(), now_ms.saturating_add(RECHECK_MS));

@@ -90,7 +90,12 @@ impl PanelMetrics {
             // No metric can be defined for some queries. Dashboards show this to their readers, so
             // a debug message is enough here.
             if let Err(why) = self.define_if_useful(app, &tenant, &query).await {
-                tracing::debug!(%tenant, %query, %why, "cannot define a metric for this panel; it continues to read events");
+                tracing::debug!(
+                    %tenant,
+                    %query,
+                    %why,
+                    "cannot define a metric for this panel; it continues to read events"
+                );
             }
         }
     }
@@ -186,7 +191,11 @@ impl PanelMetrics {
             }
             return Err(problem);
         }
-        tracing::info!(%tenant, metric = definition.name, "defined a metric for a panel that dashboards show all the time");
+        tracing::info!(
+            %tenant,
+            metric = definition.name,
+            "defined a metric for a panel that dashboards show all the time"
+        );
         Ok(())
     }
 }

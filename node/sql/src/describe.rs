@@ -62,7 +62,9 @@ pub fn all(tables: &[Table], state: &SessionState) -> Result<Value> {
     let table = |table: &Table| {
         let columns = Columns::new(table)?;
         let of = columns.schema.fields().iter().zip(&columns.abouts);
-        let of: Vec<Value> = of.map(|(field, about)| json!({"name": field.name(), "type": type_name(field), "about": about})).collect();
+        let of: Vec<Value> = of.map(
+            |(field, about)| json!({"name": field.name(), "type": type_name(field), "about": about})
+        ).collect();
         Ok(json!({"name": table.name, "about": about_of(&table.name), "columns": of}))
     };
     let tables = tables.iter().map(table).collect::<Result<Vec<Value>>>()?;
@@ -80,9 +82,10 @@ pub fn all(tables: &[Table], state: &SessionState) -> Result<Value> {
         .collect();
     functions.sort_by(|one, other| one.0.cmp(&other.0));
     functions.dedup_by(|one, other| one.0 == other.0);
-    Ok(
-        json!({"tables": tables, "functions": functions.into_iter().map(|(_, function)| function).collect::<Vec<Value>>()}),
-    )
+    Ok(json!({
+        "tables": tables,
+        "functions": functions.into_iter().map(|(_, function)| function).collect::<Vec<Value>>()
+    }))
 }
 
 fn function(name: &str, said: Option<&Documentation>) -> (String, Value) {

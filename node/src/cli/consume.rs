@@ -70,7 +70,12 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "FILE")]
     properties: Option<PathBuf>,
     /// Events per request
-    #[arg(long, value_name = "N", default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5_000,
+        value_parser = clap::value_parser!(u64).range(1..=10_000)
+    )]
     batch: u64,
 }
 
@@ -105,7 +110,9 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
         tokio::select! {
             biased;
             _ = &mut stopped => break Ok(()),
-            filled = reading.fill(&source, &args, &mut batch) => if let Err(error) = filled { break Err(error) },
+            filled = reading.fill(&source, &args, &mut batch) => if let Err(error) = filled {
+                break Err(error)
+            },
         }
         skipped += batch.skipped;
         let mut is_stopped = false;

@@ -50,7 +50,9 @@ async fn run_one(args: DemoArgs) -> Result<(), CliError> {
     let url = reachable(&node.url());
     let sent = tokio::select! {
         sent = send_traffic(&args, key, &url) => sent,
-        stopped = interrupted() => stopped.map_err(|e| CliError::Failed(format!("cannot listen for signals: {e}"))),
+        stopped = interrupted() => stopped.map_err(
+            |e| CliError::Failed(format!("cannot listen for signals: {e}"))
+        ),
     };
     eprintln!("\nStopping: finishing running requests ...");
     node.shutdown().await;

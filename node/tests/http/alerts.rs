@@ -176,7 +176,12 @@ async fn silence_is_noticed_while_events_of_yesterday_keep_coming() {
         save(
             &node,
             "no_purchases",
-            json!({"query": {"metric": "purchase", "over": "5m"}, "when": "absent", "to": "ops", "severity": "critical"}),
+            json!({
+                "query": {"metric": "purchase", "over": "5m"},
+                "when": "absent",
+                "to": "ops",
+                "severity": "critical"
+            }),
         )
         .await;
         receiver.next(200).await
@@ -204,8 +209,16 @@ async fn a_new_rule_lists_what_was_and_tells_of_what_is() {
     assert!(made.is_ok() && !made.body.to_string().contains("secret-token"), "{made:?}");
     send(&node, "error", 180..190, 30).await;
     send(&node, "error", 0..30, 30).await;
-    let saved =
-        save(&node, "errors", json!({"query": {"metric": "error", "group_by": "country_code"}, "when": "> 100", "to": "ops"})).await;
+    let saved = save(
+        &node,
+        "errors",
+        json!({
+            "query": {"metric": "error", "group_by": "country_code"},
+            "when": "> 100",
+            "to": "ops"
+        }),
+    )
+    .await;
     assert_eq!(saved["warnings"], json!([]));
 
     let refused = receiver.next(503).await;
@@ -324,7 +337,11 @@ async fn mail_is_tried_out_and_one_who_has_left_does_not_keep_others_from_it() {
     let (node, receiver) = (node().await, Receiver::new().await);
     let server =
         receiver.url().replace("http://", "smtp://me:secret%23@").replace("/secret-token", "");
-    let channel = |to: Value| json!({"kind": "email", "server": server, "from": "Tallymesh <t@a.example>", "to": to});
+    let channel = |to: Value| {
+        json!({
+            "kind": "email", "server": server, "from": "Tallymesh <t@a.example>", "to": to
+        })
+    };
     let saved = node.put_json("/v1/channels/mail", &channel(json!("ops@a.example"))).await;
     assert!(
         saved.is_ok()
@@ -375,7 +392,9 @@ async fn what_is_unusual_is_told_without_a_number_to_compare_with() {
     );
     // 1 800 in the last day are 75 per hour, and none came in the last hour.
     send(&node, "purchase", 70..130, 30).await;
-    let rule = json!({"query": {"metric": "purchase", "tz": "Europe/Berlin"}, "when": "unusual", "to": "ops"});
+    let rule = json!({
+        "query": {"metric": "purchase", "tz": "Europe/Berlin"}, "when": "unusual", "to": "ops"
+    });
     let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
     assert_eq!(
         (&tried.body["messages"], tried.body["incidents"].as_array().map(Vec::len)),
@@ -532,7 +551,11 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
         }
     }
     assert!(node.post_ndjson(lines).await.is_ok());
-    let rule = json!({"query": {"funnel": "begun,done", "window": "1h", "over": "1h"}, "when": "< 50%", "to": "ops"});
+    let rule = json!({
+        "query": {"funnel": "begun,done", "window": "1h", "over": "1h"},
+        "when": "< 50%",
+        "to": "ops"
+    });
     let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
     assert_eq!(
         (&tried.body["messages"], tried.body["incidents"].as_array().map(Vec::len)),

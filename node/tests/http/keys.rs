@@ -187,7 +187,11 @@ async fn a_key_that_is_revoked_opens_nothing_and_ends_what_is_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_does_what_it_is_narrowed_to() {
     let (node, admin) = keyed().await;
-    let events = json!([{"event": "buy", "country": "GB"}, {"event": "buy", "country": "US"}, {"event": "sell", "country": "GB"}]);
+    let events = json!([
+        {"event": "buy", "country": "GB"},
+        {"event": "buy", "country": "US"},
+        {"event": "sell", "country": "GB"}
+    ]);
     assert_eq!(
         with(&admin, node.request(Method::POST, "/v1/events").json(&events)).await.counts().1,
         3

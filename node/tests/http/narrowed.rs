@@ -177,7 +177,11 @@ async fn made(node: &TestNode, admin: Option<&str>, body: Value) -> String {
 async fn filled(node: &TestNode, at_ms: i64) -> String {
     let admin = made(node, None, json!({"scopes": ["admin"], "name": NAME})).await;
     let view = json!({"event": "open", "source": "web", "country": "GB", "timestamp": at_ms});
-    let other = |name: &str| json!({"event": name, "source": SOURCE, "weight": WEIGHT, "zebra_tint": "x", "timestamp": at_ms});
+    let other = |name: &str| {
+        json!({
+            "event": name, "source": SOURCE, "weight": WEIGHT, "zebra_tint": "x", "timestamp": at_ms
+        })
+    };
     let of_web = |rest: Value| {
         let mut query = json!({"metric": "open", "filter": ["source:web"]});
         query.as_object_mut().expect("fields").extend(rest.as_object().expect("fields").clone());

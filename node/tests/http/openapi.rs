@@ -80,11 +80,21 @@ async fn answers_are_as_the_document_says() {
         (Method::POST, "/events".into(), Some("{\"event\":\"page_view\"}".into()), 200),
         (Method::POST, "/v1/events".into(), Some("nonsense".into()), 400),
         (Method::POST, "/v1/events".into(), Some(String::new()), 400),
-        (Method::POST, "/v1/events".into(), Some(json!(vec![json!({"event": "a"}); 10_001]).to_string()), 413),
+        (
+            Method::POST,
+            "/v1/events".into(),
+            Some(json!(vec![json!({"event": "a"}); 10_001]).to_string()),
+            413
+        ),
         (Method::GET, "/v1/events?metric=page_view&range=1h&limit=1".into(), None, 200),
         (Method::GET, "/v1/events?metric=nothing".into(), None, 404),
         (Method::GET, "/v1/events?limit=0".into(), None, 422),
-        (Method::GET, "/v1/funnel?steps=page_view,page_view&step=1h&range=1h&group_by=source".into(), None, 200),
+        (
+            Method::GET,
+            "/v1/funnel?steps=page_view,page_view&step=1h&range=1h&group_by=source".into(),
+            None,
+            200
+        ),
         (Method::GET, "/v1/funnel?steps=page_view,nothing".into(), None, 404),
         (Method::GET, "/v1/funnel?steps=page_view".into(), None, 422),
         (Method::GET, "/v1/sessions?range=1d&step=1h&group_by=source".into(), None, 200),
@@ -95,7 +105,12 @@ async fn answers_are_as_the_document_says() {
         (Method::GET, "/v1/paths?start=nothing".into(), None, 404),
         (Method::GET, "/v1/funnel/explain?steps=page_view,page_view&user=u1".into(), None, 200),
         (Method::GET, "/v1/funnel/explain?steps=page_view,page_view&at=9".into(), None, 422),
-        (Method::POST, "/v1/events/delete".into(), Some("{\"event\":\"page_view\",\"from\":\"2026-01-01\",\"dry_run\":true}".into()), 200),
+        (
+            Method::POST,
+            "/v1/events/delete".into(),
+            Some("{\"event\":\"page_view\",\"from\":\"2026-01-01\",\"dry_run\":true}".into()),
+            200
+        ),
         (Method::POST, "/v1/events/delete".into(), Some("{\"event\":\"page_view\"}".into()), 422),
         (Method::GET, "/v1/events/deletions".into(), None, 200),
         (Method::POST, "/v1/events/forget".into(), Some("{\"users\":[\"nobody\"]}".into()), 200),
@@ -104,7 +119,9 @@ async fn answers_are_as_the_document_says() {
         (
             Method::POST,
             "/v1/profiles".into(),
-            Some(json!([{"user_id": "ada", "properties": {"plan": "pro", "bio": "x".repeat(2_000)}}, 7]).to_string()),
+            Some(
+                json!([{"user_id": "ada", "properties": {"plan": "pro", "bio": "x".repeat(2_000)}}, 7]).to_string()
+            ),
             200,
         ),
         (Method::POST, "/v1/profiles".into(), Some("{\"plan\":\"pro\"}".into()), 422),
@@ -120,7 +137,12 @@ async fn answers_are_as_the_document_says() {
         (Method::GET, "/v1/query?metric=nothing&range=1h".into(), None, 404),
         (Method::GET, "/v1/query?metric=page_view&range=365d&step=1m".into(), None, 422),
         (Method::GET, "/v1/dead-letters?colour=red".into(), None, 422),
-        (Method::POST, "/v1/query".into(), Some(json!({"metric": "page_view", "range": "1h", "agg": ["count"]}).to_string()), 200),
+        (
+            Method::POST,
+            "/v1/query".into(),
+            Some(json!({"metric": "page_view", "range": "1h", "agg": ["count"]}).to_string()),
+            200
+        ),
         (Method::POST, "/v1/query".into(), Some(several.to_string()), 200),
         (Method::POST, "/v1/query".into(), Some("[".into()), 400),
         (Method::GET, "/v1/named/active_users".into(), None, 200),
@@ -129,7 +151,12 @@ async fn answers_are_as_the_document_says() {
         (Method::GET, "/v1/named/error_rate".into(), None, 200),
         (Method::GET, "/v1/named/none".into(), None, 404),
         (Method::GET, "/v1/named".into(), None, 200),
-        (Method::PUT, "/v1/named/mine".into(), Some(json!({"sql": "-- parameter n: integer\nselect $n"}).to_string()), 200),
+        (
+            Method::PUT,
+            "/v1/named/mine".into(),
+            Some(json!({"sql": "-- parameter n: integer\nselect $n"}).to_string()),
+            200
+        ),
         (Method::PUT, "/v1/named/mine".into(), Some("select 1".into()), 412),
         (Method::PUT, "/v1/named/mine".into(), Some("select $n".into()), 422),
         (Method::GET, "/v1/named/mine?n=x".into(), None, 422),
@@ -144,37 +171,102 @@ async fn answers_are_as_the_document_says() {
         (Method::POST, "/v1/audit?days=7".into(), None, 422),
         (Method::GET, "/v1/audit".into(), None, 200),
         (Method::DELETE, "/v1/audit".into(), None, 200),
-        (Method::POST, "/v1/backups".into(), Some(json!({"url": node.dir().join("backups"), "dry_run": true}).to_string()), 200),
+        (
+            Method::POST,
+            "/v1/backups".into(),
+            Some(json!({"url": node.dir().join("backups"), "dry_run": true}).to_string()),
+            200
+        ),
         (Method::POST, "/v1/backups".into(), Some(json!({"url": "backups"}).to_string()), 422),
         (Method::GET, "/v1/backups".into(), None, 200),
         (Method::DELETE, "/v1/backups".into(), None, 200),
         (Method::GET, "/v1/cluster".into(), None, 200),
         (Method::GET, "/v1/cluster/actors".into(), None, 200),
         (Method::POST, "/v1/cluster/drain".into(), Some("{\"node\":\"n1\"}".into()), 400),
-        (Method::POST, "/v1/cluster/move".into(), Some("{\"shard\":0,\"node\":\"n1\"}".into()), 400),
+        (
+            Method::POST,
+            "/v1/cluster/move".into(),
+            Some("{\"shard\":0,\"node\":\"n1\"}".into()),
+            400
+        ),
         (Method::POST, "/v1/cluster/rebalance".into(), Some("{}".into()), 400),
         (Method::POST, "/v1/cluster/remove".into(), Some("{\"node\":\"n1\"}".into()), 400),
         (Method::POST, "/v1/cluster/recover".into(), Some("{}".into()), 400),
         (Method::GET, "/v1/settings".into(), None, 200),
         (Method::PUT, "/v1/settings".into(), Some("{\"set\":{\"replication\":3}}".into()), 422),
-        (Method::PUT, "/v1/settings".into(), Some("{\"set\":{\"retention.minute\":\"30d\"}}".into()), 200),
+        (
+            Method::PUT,
+            "/v1/settings".into(),
+            Some("{\"set\":{\"retention.minute\":\"30d\"}}".into()),
+            200
+        ),
         (Method::GET, "/v1/definitions".into(), None, 200),
-        (Method::POST, "/v1/definitions".into(), Some("{\"name\":\"m\",\"event\":[\"page_view\"]}".into()), 200),
-        (Method::PUT, "/v1/definitions".into(), Some("{\"version\":1,\"definitions\":[]}".into()), 422),
+        (
+            Method::POST,
+            "/v1/definitions".into(),
+            Some("{\"name\":\"m\",\"event\":[\"page_view\"]}".into()),
+            200
+        ),
+        (
+            Method::PUT,
+            "/v1/definitions".into(),
+            Some("{\"version\":1,\"definitions\":[]}".into()),
+            422
+        ),
         (Method::DELETE, "/v1/definitions/m".into(), None, 200),
-        (Method::PUT, "/v1/definitions".into(), Some("{\"version\":3,\"definitions\":[]}".into()), 200),
-        (Method::POST, "/v1/query/keep?metric=page_view&range=1h&group_by=plan&as=views".into(), None, 200),
+        (
+            Method::PUT,
+            "/v1/definitions".into(),
+            Some("{\"version\":3,\"definitions\":[]}".into()),
+            200
+        ),
+        (
+            Method::POST,
+            "/v1/query/keep?metric=page_view&range=1h&group_by=plan&as=views".into(),
+            None,
+            200
+        ),
         (Method::POST, "/v1/query/keep?metric=page_view&range=1h".into(), None, 422),
-        (Method::POST, "/v1/replays".into(), Some("{\"metric\":\"views\",\"from\":\"2026-01-01\",\"dry_run\":true}".into()), 200),
+        (
+            Method::POST,
+            "/v1/replays".into(),
+            Some("{\"metric\":\"views\",\"from\":\"2026-01-01\",\"dry_run\":true}".into()),
+            200
+        ),
         (Method::POST, "/v1/replays".into(), Some("{\"metric\":\"none\"}".into()), 422),
         (Method::GET, "/v1/replays".into(), None, 200),
         (Method::DELETE, "/v1/replays/views".into(), None, 200),
         (Method::DELETE, "/v1/replays/views".into(), None, 404),
-        (Method::POST, "/v1/schemas?dry_run=true".into(), Some("{\"event\":\"page_view\",\"required\":[\"page\"]}".into()), 200),
-        (Method::POST, "/v1/schemas".into(), Some("{\"event\":\"page_view\",\"properties\":{\"a\":{\"type\":\"number\"}}}".into()), 200),
-        (Method::POST, "/v1/schemas".into(), Some("{\"event\":\"page_view\",\"colour\":1}".into()), 400),
-        (Method::PUT, "/v1/definitions?dry_run=true".into(), Some("{\"version\":4,\"definitions\":[]}".into()), 200),
-        (Method::PUT, "/v1/catalogue/page_view".into(), Some("{\"owner\":\"web\",\"unit\":\"views\"}".into()), 200),
+        (
+            Method::POST,
+            "/v1/schemas?dry_run=true".into(),
+            Some("{\"event\":\"page_view\",\"required\":[\"page\"]}".into()),
+            200
+        ),
+        (
+            Method::POST,
+            "/v1/schemas".into(),
+            Some("{\"event\":\"page_view\",\"properties\":{\"a\":{\"type\":\"number\"}}}".into()),
+            200
+        ),
+        (
+            Method::POST,
+            "/v1/schemas".into(),
+            Some("{\"event\":\"page_view\",\"colour\":1}".into()),
+            400
+        ),
+        (
+            Method::PUT,
+            "/v1/definitions?dry_run=true".into(),
+            Some("{\"version\":4,\"definitions\":[]}".into()),
+            200
+        ),
+        (
+            Method::PUT,
+            "/v1/catalogue/page_view".into(),
+            Some("{\"owner\":\"web\",\"unit\":\"views\"}".into()),
+            200
+        ),
         (Method::PUT, "/v1/catalogue/page_view".into(), Some("{\"colour\":1}".into()), 400),
         (Method::GET, "/v1/catalogue".into(), None, 200),
         (Method::GET, "/v1/schemas".into(), None, 200),
@@ -185,11 +277,23 @@ async fn answers_are_as_the_document_says() {
         (
             Method::PUT,
             "/v1/dashboards/a".into(),
-            Some(json!({"title": "A", "panels": [{"id": "a", "kind": "query", "query": {"metric": "page_view"}}]}).to_string()),
+            Some(
+                json!({"title": "A", "panels": [{"id": "a", "kind": "query", "query": {"metric": "page_view"}}]}).to_string()
+            ),
             200,
         ),
-        (Method::PUT, "/v1/dashboards/a".into(), Some("{\"title\":\"B\",\"panels\":[]}".into()), 412),
-        (Method::PUT, "/v1/dashboards/a".into(), Some("{\"title\":\"B\",\"panels\":[{\"id\":\"a\",\"kind\":\"text\"}]}".into()), 422),
+        (
+            Method::PUT,
+            "/v1/dashboards/a".into(),
+            Some("{\"title\":\"B\",\"panels\":[]}".into()),
+            412
+        ),
+        (
+            Method::PUT,
+            "/v1/dashboards/a".into(),
+            Some("{\"title\":\"B\",\"panels\":[{\"id\":\"a\",\"kind\":\"text\"}]}".into()),
+            422
+        ),
         (Method::GET, "/v1/dashboards".into(), None, 200),
         (Method::GET, "/v1/dashboards/a?version=1".into(), None, 200),
         (Method::GET, "/v1/dashboards/a?version=x".into(), None, 422),
@@ -198,32 +302,70 @@ async fn answers_are_as_the_document_says() {
         (Method::POST, "/v1/dashboards/a/restore".into(), Some("{\"version\":7}".into()), 404),
         (Method::DELETE, "/v1/dashboards/a".into(), None, 200),
         (Method::GET, "/v1/dashboards/a".into(), None, 404),
-        (Method::POST, "/v1/annotations".into(), Some("{\"text\":\"release 4.2\",\"id\":\"a\"}".into()), 200),
+        (
+            Method::POST,
+            "/v1/annotations".into(),
+            Some("{\"text\":\"release 4.2\",\"id\":\"a\"}".into()),
+            200
+        ),
         (Method::POST, "/v1/annotations".into(), Some("{\"text\":\"\"}".into()), 422),
         (Method::GET, "/v1/annotations?from=2026-01-01".into(), None, 200),
         (Method::DELETE, "/v1/annotations/a".into(), None, 200),
         (Method::DELETE, "/v1/annotations/a".into(), None, 404),
-        (Method::PUT, "/v1/channels/ops".into(), Some("{\"kind\":\"webhook\",\"url\":\"http://127.0.0.1:9/x\"}".into()), 200),
+        (
+            Method::PUT,
+            "/v1/channels/ops".into(),
+            Some("{\"kind\":\"webhook\",\"url\":\"http://127.0.0.1:9/x\"}".into()),
+            200
+        ),
         (Method::PUT, "/v1/channels/ops".into(), Some("{\"kind\":\"slack\"}".into()), 422),
         (Method::GET, "/v1/channels".into(), None, 200),
         (Method::POST, "/v1/channels/ops/test".into(), None, 200),
         (Method::POST, "/v1/channels/none/test".into(), None, 404),
-        (Method::PUT, "/v1/alerts/a".into(), Some(json!({"query": {"metric": "page_view"}, "when": "> 5", "to": "ops"}).to_string()), 200),
-        (Method::PUT, "/v1/alerts/a".into(), Some(json!({"query": {"metric": "page_view"}, "when": "> 5", "to": "opps"}).to_string()), 422),
-        (Method::PUT, "/v1/alerts/a?version=7".into(), Some(json!({"query": {"metric": "page_view"}, "when": "> 6"}).to_string()), 412),
+        (
+            Method::PUT,
+            "/v1/alerts/a".into(),
+            Some(json!({"query": {"metric": "page_view"}, "when": "> 5", "to": "ops"}).to_string()),
+            200
+        ),
+        (
+            Method::PUT,
+            "/v1/alerts/a".into(),
+            Some(
+                json!({"query": {"metric": "page_view"}, "when": "> 5", "to": "opps"}).to_string()
+            ),
+            422
+        ),
+        (
+            Method::PUT,
+            "/v1/alerts/a?version=7".into(),
+            Some(json!({"query": {"metric": "page_view"}, "when": "> 6"}).to_string()),
+            412
+        ),
         (Method::GET, "/v1/alerts".into(), None, 200),
         (Method::GET, "/v1/alerts/templates".into(), None, 200),
         (
             Method::POST,
             "/v1/alerts/test".into(),
-            Some(json!({"rule": {"query": {"metric": "page_view"}, "when": "> 5"}, "range": "1d"}).to_string()),
+            Some(
+                json!({"rule": {"query": {"metric": "page_view"}, "when": "> 5"}, "range": "1d"})
+                    .to_string()
+            ),
             200,
         ),
-        (Method::POST, "/v1/alerts/test".into(), Some(json!({"rule": {"query": {"metric": "page_view"}, "when": "5"}}).to_string()), 422),
+        (
+            Method::POST,
+            "/v1/alerts/test".into(),
+            Some(json!({"rule": {"query": {"metric": "page_view"}, "when": "5"}}).to_string()),
+            422
+        ),
         (
             Method::POST,
             "/v1/alerts/a/silence".into(),
-            Some(json!({"for": "2h", "weekly": {"days": ["sat"], "from": "22:00", "to": "06:00"}}).to_string()),
+            Some(
+                json!({"for": "2h", "weekly": {"days": ["sat"], "from": "22:00", "to": "06:00"}})
+                    .to_string()
+            ),
             200,
         ),
         (Method::GET, "/v1/silences".into(), None, 200),
@@ -236,7 +378,12 @@ async fn answers_are_as_the_document_says() {
         (Method::DELETE, "/v1/channels/ops".into(), None, 200),
         (Method::GET, "/v1/whoami".into(), None, 200),
         (Method::GET, "/v1/keys".into(), None, 200),
-        (Method::POST, "/v1/keys".into(), Some("{\"scopes\":[\"query\"],\"metrics\":[\"page_view\"]}".into()), 200),
+        (
+            Method::POST,
+            "/v1/keys".into(),
+            Some("{\"scopes\":[\"query\"],\"metrics\":[\"page_view\"]}".into()),
+            200
+        ),
         (Method::GET, "/v1/keys".into(), None, 200),
         (Method::POST, "/v1/keys".into(), Some("{\"scopes\":[]}".into()), 422),
         (Method::DELETE, "/v1/keys/none".into(), None, 404),
@@ -257,7 +404,12 @@ async fn answers_are_as_the_document_says() {
         (Method::POST, "/v1/dead-letters/retry".into(), Some(String::new()), 200),
         (Method::POST, "/v1/dead-letters/retry".into(), Some("{\"ids\":[\"x\"]}".into()), 422),
         (Method::GET, "/metrics".into(), None, 200),
-        (Method::GET, "/metrics?name=page_views&range=1d&group_by=source,country".into(), None, 200),
+        (
+            Method::GET,
+            "/metrics?name=page_views&range=1d&group_by=source,country".into(),
+            None,
+            200
+        ),
         (Method::GET, "/api/metrics/daily".into(), None, 200),
         (Method::GET, "/api/metrics/daily?start=x".into(), None, 422),
         (Method::GET, "/iceberg/v1/config?warehouse=x".into(), None, 200),
@@ -273,8 +425,18 @@ async fn answers_are_as_the_document_says() {
         (Method::GET, "/prometheus/api/v1/query?query=sum(".into(), None, 400),
         (Method::GET, "/prometheus/api/v1/query?query=limitk(2,page_view)".into(), None, 422),
         (Method::POST, "/prometheus/api/v1/query?query=page_view".into(), None, 200),
-        (Method::GET, "/prometheus/api/v1/query_range?query=page_view&start=1767268800&end=1767272400&step=3600".into(), None, 200),
-        (Method::POST, "/prometheus/api/v1/query_range?query=1&start=1&end=3600&step=60".into(), None, 200),
+        (
+            Method::GET,
+            "/prometheus/api/v1/query_range?query=page_view&start=1767268800&end=1767272400&step=3600".into(),
+            None,
+            200
+        ),
+        (
+            Method::POST,
+            "/prometheus/api/v1/query_range?query=1&start=1&end=3600&step=60".into(),
+            None,
+            200
+        ),
         (Method::GET, "/prometheus/api/v1/labels".into(), None, 200),
         (Method::POST, "/prometheus/api/v1/labels".into(), None, 200),
         (Method::GET, "/prometheus/api/v1/label/source/values".into(), None, 200),
@@ -326,7 +488,15 @@ fn what_the_schema_forbids_is_noticed() {
         )
         .len()
     };
-    let good = json!({"status": "accepted", "count": 1, "duplicates": 0, "generated_ids": 0, "without_time": 0, "rejected": [], "token": "x"});
+    let good = json!({
+        "status": "accepted",
+        "count": 1,
+        "duplicates": 0,
+        "generated_ids": 0,
+        "without_time": 0,
+        "rejected": [],
+        "token": "x"
+    });
     assert_eq!(problems(good.clone()), 0);
     for (field, value) in [
         ("status", json!("maybe")),

@@ -140,11 +140,26 @@ async fn no_route_tells_a_tenant_of_another_one() {
     let a = made(Some(&root), json!({"scopes": ["admin"], "tenant": "a", "name": MARK})).await;
     let b = made(Some(&root), json!({"scopes": ["admin"], "tenant": "b"})).await;
 
-    let defined = json!({"name": "zebra_metric", "event": ["zebra_view"], "dimensions": ["zebra_dimension"], "description": MARK});
+    let defined = json!({
+        "name": "zebra_metric",
+        "event": ["zebra_view"],
+        "dimensions": ["zebra_dimension"],
+        "description": MARK
+    });
     assert!(post(&node, &a, "/v1/definitions", defined).await.is_ok());
-    let schema = json!({"event": "zebra_view", "owner": MARK, "properties": {"zebra_dimension": {"type": "string"}}});
+    let schema = json!({
+        "event": "zebra_view", "owner": MARK, "properties": {"zebra_dimension": {"type": "string"}}
+    });
     assert!(post(&node, &a, "/v1/schemas", schema).await.is_ok());
-    let event = |i: u32| json!({"event": "zebra_view", "event_id": format!("zebra{i}"), "user_id": "zebra", "source": "zebra", "zebra_dimension": "zebra"});
+    let event = |i: u32| {
+        json!({
+            "event": "zebra_view",
+            "event_id": format!("zebra{i}"),
+            "user_id": "zebra",
+            "source": "zebra",
+            "zebra_dimension": "zebra"
+        })
+    };
     let events: Vec<Value> =
         (0..7).map(event).chain([json!({"source": "zebra, and no event"})]).collect();
     assert_eq!(post(&node, &a, "/v1/events", events.into()).await.counts(), (200, 7, 0, 1));

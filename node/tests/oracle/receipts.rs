@@ -28,8 +28,15 @@ fn count(answer: &Answer) -> &Value {
 async fn a_shard_that_does_not_answer_fails_the_query_or_is_flagged_and_is_never_zero() {
     let mut node = TestNode::start_with(|config| config.cluster.shards = 16).await;
     // Each source is one home key, so all its events are in one shard.
-    let events: Vec<Value> =
-        (0..SOURCES * 3).map(|i| json!({"event": "view", "event_id": i.to_string(), "source": format!("s{}", i % SOURCES)})).collect();
+    let events: Vec<Value> = (0..SOURCES * 3)
+        .map(|i| {
+            json!({
+                "event": "view",
+                "event_id": i.to_string(),
+                "source": format!("s{}", i % SOURCES)
+            })
+        })
+        .collect();
     send(&node, &events).await;
     let whole = node.get("/v1/query?metric=view&range=1h&group_by=source").await;
     assert_eq!(whole.body["receipt"]["shards"], json!({"asked": 16, "answered": 16}));
@@ -98,7 +105,11 @@ async fn a_late_event_changes_a_closed_window_and_does_not_take_the_watermark_ba
     // Most shards never receive an event; their time must advance nevertheless.
     let node = turned_node(&clock, |_| {}).await;
     let at = |minutes: i64| NOW - HOUR + minutes * MINUTE;
-    let event = |id: &str, time: i64| json!({"event": "view", "event_id": id, "timestamp": time, "user_id": id});
+    let event = |id: &str, time: i64| {
+        json!({
+            "event": "view", "event_id": id, "timestamp": time, "user_id": id
+        })
+    };
     let ask = async || {
         node.get(&format!("/v1/query?metric=view&agg=count,users&from={}&to={}", at(10), at(11)))
             .await
@@ -156,7 +167,15 @@ async fn an_error_is_stated_when_and_only_when_something_was_estimated() {
     let clock = TestClock::at(NOW);
     let node = turned_node(&clock, |_| {}).await;
     let users = |event: &str, count: usize| -> Vec<Value> {
-        let one = |i: usize| json!({"event": event, "event_id": i.to_string(), "timestamp": NOW - 10 * MINUTE, "user_id": format!("u{i}"), "session_id": "one"});
+        let one = |i: usize| {
+            json!({
+                "event": event,
+                "event_id": i.to_string(),
+                "timestamp": NOW - 10 * MINUTE,
+                "user_id": format!("u{i}"),
+                "session_id": "one"
+            })
+        };
         (0..count).map(one).collect()
     };
     send(&node, &users("few", EXACT_MAX)).await;

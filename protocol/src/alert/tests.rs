@@ -73,8 +73,22 @@ fn mistakes_in_rules_are_refused_with_a_correction() {
 
 #[test]
 fn a_rule_is_written_as_it_was_parsed() {
-    let all = json!({"query": {"metric": "error", "agg": "users", "over": "10m", "per": "view", "group_by": ["country_code"], "filter": ["source:web"]},
-        "when": "> 2%", "for": "5m", "clear": "1%", "keep": "10m", "min_events": 200, "severity": "critical", "to": ["ops"], "repeat": "4h",
+    let all = json!({"query": {
+        "metric": "error",
+        "agg": "users",
+        "over": "10m",
+        "per": "view",
+        "group_by": ["country_code"],
+        "filter": ["source:web"]
+    },
+        "when": "> 2%",
+        "for": "5m",
+        "clear": "1%",
+        "keep": "10m",
+        "min_events": 200,
+        "severity": "critical",
+        "to": ["ops"],
+        "repeat": "4h",
         "description": "d", "runbook": "https://a.example"});
     let read: Rule = serde_json::from_value(all.clone()).expect("a rule");
     assert_eq!(serde_json::to_value(&read).expect("JSON"), all);
@@ -448,14 +462,24 @@ fn messages_say_what_is_wrong() {
 proptest! {
     /// The oracle looks back from every minute.
     #[test]
-    fn an_incident_begins_after_for_and_ends_after_keep(numbers in proptest::collection::vec(0u8..3, 1..80), lasts in 0u32..5, keep in 0u32..5) {
-        let terms = terms(json!({"when": "> 10", "clear": "5", "for": format!("{lasts}m"), "keep": format!("{keep}m")}));
+    fn an_incident_begins_after_for_and_ends_after_keep(
+        numbers in proptest::collection::vec(0u8..3, 1..80), lasts in 0u32..5, keep in 0u32..5
+    ) {
+        let terms = terms(
+            json!({
+                "when": "> 10", "clear": "5", "for": format!("{lasts}m"), "keep": format!("{keep}m")
+            })
+        );
         // Well, between, holds.
-        let values: Vec<f64> = numbers.iter().map(|number| [0.0, 7.0, 20.0][usize::from(*number)]).collect();
+        let values: Vec<f64> =
+            numbers.iter().map(|number| [0.0, 7.0, 20.0][usize::from(*number)]).collect();
         let mut states = Vec::new();
         let mut watch = Watch::resume(&terms, Standing::new("t/r"));
         watch.pass(&batch(0, &values), 0, |standing, _, _| states.push(standing.open.is_some()));
-        let run = |until: usize, of: u8| numbers[..=until].iter().rev().take_while(|number| **number == of).count() as u32;
+        let run = |until: usize, of: u8| numbers[..=until]
+            .iter()
+            .rev()
+            .take_while(|number| **number == of).count() as u32;
         let mut was = false;
         for (minute, is) in states.into_iter().enumerate() {
             was = if was { run(minute, 0) < keep.max(1) } else { run(minute, 2) >= lasts.max(1) };
@@ -466,32 +490,53 @@ proptest! {
     /// One node judges everything, or another one every minute, which only knows the stored state.
     #[test]
     fn another_node_that_takes_over_a_rule_finds_and_reports_the_same(
-        numbers in proptest::collection::vec((0u8..20, 0u8..20), 1..60), lasts in 0u32..4, keep in 0u32..4, silent in 0usize..60
+        numbers in proptest::collection::vec((0u8..20, 0u8..20), 1..60),
+        lasts in 0u32..4,
+        keep in 0u32..4,
+        silent in 0usize..60
     ) {
-        let more = json!({"query": {"metric": "error", "group_by": "g"}, "for": format!("{lasts}m"), "keep": format!("{keep}m"), "repeat": "10m"});
+        let more = json!({
+            "query": {"metric": "error", "group_by": "g"},
+            "for": format!("{lasts}m"),
+            "keep": format!("{keep}m"),
+            "repeat": "10m"
+        });
         let (rule, terms) = (rule(more.clone()), terms(more));
         let of = |name: &str, numbers: Vec<u8>| Series {
             group: Group::from([("g".to_owned(), Some(name.to_owned()))]),
-            seen: numbers.into_iter().flat_map(|number| [seen(f64::from(number)), seen(1.0)]).collect(),
+            seen: numbers.into_iter()
+                .flat_map(|number| [seen(f64::from(number)), seen(1.0)])
+                .collect(),
         };
         let part = |from: usize, to: usize| Batch {
             from_ms: from as i64 * MINUTE_MS,
             minutes: to - from,
             open_minutes: 0,
-            series: vec![of("a", numbers[from..to].iter().map(|n| n.0).collect()), of("b", numbers[from..to].iter().map(|n| n.1).collect())],
+            series: vec![
+                of("a", numbers[from..to].iter().map(|n| n.0).collect()),
+                of("b", numbers[from..to].iter().map(|n| n.1).collect())
+            ],
         };
         let is_silent = |at_ms: i64| at_ms / MINUTE_MS == silent as i64;
         let (mut at_once, mut in_turns) = (Vec::new(), Vec::new());
         let mut watch = Watch::resume(&terms, Standing::new("t/r"));
         watch.pass(&part(0, numbers.len()), 0, |standing, at_ms, _| {
-            at_once.extend(standing.tell(&rule, at_ms, |_| is_silent(at_ms)).into_iter().map(|(kind, incident)| (at_ms, kind, incident.id)));
+            at_once.extend(
+                standing.tell(&rule, at_ms, |_| is_silent(at_ms))
+                    .into_iter()
+                    .map(|(kind, incident)| (at_ms, kind, incident.id))
+            );
         });
         let mut kept = serde_json::to_string(&Standing::new("t/r")).expect("JSON");
         for minute in 0..numbers.len() {
             let mut watch = Watch::resume(&terms, serde_json::from_str(&kept).expect("own JSON"));
             let from = minute.saturating_sub(terms.warm_up_minutes() as usize);
             watch.pass(&part(from, minute + 1), minute as i64 * MINUTE_MS, |standing, at_ms, _| {
-                in_turns.extend(standing.tell(&rule, at_ms, |_| is_silent(at_ms)).into_iter().map(|(kind, incident)| (at_ms, kind, incident.id)));
+                in_turns.extend(
+                    standing.tell(&rule, at_ms, |_| is_silent(at_ms))
+                        .into_iter()
+                        .map(|(kind, incident)| (at_ms, kind, incident.id))
+                );
             });
             kept = serde_json::to_string(&watch.standing).expect("JSON");
         }

@@ -137,7 +137,14 @@ impl Watched {
             return self.expression(condition);
         }
         let question = |what: &str, text: &str, agg: Option<&str>| {
-            let asked = json!({what: text, "agg": agg, "group_by": group_by, "filter": filter, "tz": tz, "range": "1h"});
+            let asked = json!({
+                what: text,
+                "agg": agg,
+                "group_by": group_by,
+                "filter": filter,
+                "tz": tz,
+                "range": "1h"
+            });
             MetricQuery::parse(&QueryParams::from_json(&asked)?)
         };
         if formula.is_empty() {

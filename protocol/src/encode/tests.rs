@@ -357,14 +357,26 @@ proptest! {
     /// Compares with maps that are filled event by event, and checks that the shard depends only on
     /// the key.
     #[test]
-    fn batches_contain_the_events_that_were_pushed(events in proptest::collection::vec(("[ab]", proptest::option::of("[xy]?"), proptest::option::of(-3i32..3), "[pq]"), 0..60), shards in 0u16..5) {
+    fn batches_contain_the_events_that_were_pushed(
+        events in proptest::collection::vec(
+            ("[ab]", proptest::option::of("[xy]?"), proptest::option::of(-3i32..3), "[pq]"), 0..60
+        ),
+        shards in 0u16..5
+    ) {
         let list = vec![metric("m", &["a"], &["p", "source"], "properties.n", &["!p:q"])];
-        let mut encoder = BatchEncoder::new(1u16 << shards, Tenant::default(), definitions(list), keys(), ACCEPTED_TIMES, GeneratedIds::Random(3));
+        let mut encoder = BatchEncoder::new(
+            1u16 << shards, Tenant::default(), definitions(list), keys(), ACCEPTED_TIMES, GeneratedIds::Random(3)
+        );
         let (mut expected, mut derived) = (Vec::<Row>::new(), Vec::<Row>::new());
         for (i, (name, source, value, p)) in events.iter().enumerate() {
-            let json = |o: &Option<String>| o.as_ref().map_or("null".to_owned(), |s| format!("{s:?}"));
+            let json =
+                |o: &Option<String>| o.as_ref().map_or("null".to_owned(), |s| format!("{s:?}"));
             let number = value.map_or("null".to_owned(), |v| v.to_string());
-            let raw = format!("{{\"event\":{name:?},\"timestamp\":{},\"source\":{},\"value\":{number},\"properties\":{{\"n\":{i},\"p\":{p:?}}}}}", NOW_MS + i as i64, json(source));
+            let raw = format!(
+                "{{\"event\":{name:?},\"timestamp\":{},\"source\":{},\"value\":{number},\"properties\":{{\"n\":{i},\"p\":{p:?}}}}}",
+                NOW_MS + i as i64,
+                json(source)
+            );
             encoder.push(i as u32, &parse_event(&raw).expect("valid")).expect("valid");
             let source = source.as_deref().unwrap_or("-");
             expected.push((format!("{name}|{source}|-|-"), value.map(f64::from)));

@@ -172,7 +172,9 @@ mod tests {
 
         /// Characters with a meaning in regular expressions stand for themselves in a text.
         #[test]
-        fn patterns_match_like_plain_code(text in "[ab.*(A\\\\ß]{0,6}", wanted in "[ab.*(A\\\\ß]{1,3}", other in "[abé]{1,2}") {
+        fn patterns_match_like_plain_code(
+            text in "[ab.*(A\\\\ß]{0,6}", wanted in "[ab.*(A\\\\ß]{1,3}", other in "[abé]{1,2}"
+        ) {
             for how in Likeness::ALL.into_iter().filter(|how| *how != Likeness::Matches) {
                 let plain = |text: &str, wanted: &str| match how {
                     Likeness::Is | Likeness::Matches => text == wanted,
@@ -181,9 +183,14 @@ mod tests {
                     Likeness::EndsWith => text.ends_with(wanted),
                 };
                 let exact = pattern(how, false, &[wanted.as_str(), other.as_str()]).expect("small");
-                prop_assert_eq!(exact.is_in(&text), plain(&text, &wanted) || plain(&text, &other), "{:?}", exact);
+                prop_assert_eq!(
+                    exact.is_in(&text), plain(&text, &wanted) || plain(&text, &other), "{:?}", exact
+                );
                 let (lower, wanted_lower) = (text.to_lowercase(), wanted.to_lowercase());
-                prop_assert_eq!(pattern(how, true, &[wanted.as_str()]).expect("small").is_in(&text), plain(&lower, &wanted_lower));
+                prop_assert_eq!(
+                    pattern(how, true, &[wanted.as_str()]).expect("small").is_in(&text),
+                    plain(&lower, &wanted_lower)
+                );
             }
         }
     }

@@ -41,7 +41,9 @@ pub const DEFAULT_URL: &str = "http://127.0.0.1:7070";
 impl MetricDefinition {
     /// A shell command that defines the metric at the node with [`DEFAULT_URL`].
     pub fn curl(&self) -> String {
-        let mut body = serde_json::json!({ "name": self.name, "event": self.event, "dimensions": self.dimensions });
+        let mut body = serde_json::json!({
+            "name": self.name, "event": self.event, "dimensions": self.dimensions
+        });
         if self.value != default_value() {
             body["value"] = self.value.as_str().into();
         }

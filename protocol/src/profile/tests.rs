@@ -36,7 +36,9 @@ fn step() -> impl Strategy<Value = Step> {
     let said =
         (0..3usize, proptest::option::of(0..3usize), proptest::option::of(0..60i64), any::<bool>());
     prop_oneof![
-        8 => said.prop_map(|(name, value, said_ms, is_of_page)| Step::Say { name, value, said_ms, is_of_page }),
+        8 => said.prop_map(
+            |(name, value, said_ms, is_of_page)| Step::Say { name, value, said_ms, is_of_page }
+        ),
         1 => Just(Step::Forget),
     ]
 }
@@ -53,11 +55,22 @@ proptest! {
                 Step::Say { name, value, said_ms, is_of_page } => {
                     let at_ms = said_ms.unwrap_or(now_ms).min(now_ms);
                     let was_there = all.iter().any(|(other, ..)| *other == name);
-                    if at_ms >= forgotten_ms && (was_there || value.is_some() || said_ms.is_some()) {
+                    if at_ms >= forgotten_ms && (
+                        was_there || value.is_some() || said_ms.is_some()
+                    ) {
                         all.push((name, value, at_ms, is_of_page));
                     }
                     let value = value.map_or(Value::Removed, |value| Value::Text(VALUES[value]));
-                    Profile::of(&[Property { name: NAMES[name], value, said_ms: said_ms.unwrap_or(WHEN_APPLIED), is_of_page }])
+                    Profile::of(
+                        &[
+                            Property {
+                                name: NAMES[name],
+                                value,
+                                said_ms: said_ms.unwrap_or(WHEN_APPLIED),
+                                is_of_page
+                            }
+                        ]
+                    )
                 }
                 Step::Forget => {
                     all.clear();
@@ -65,15 +78,20 @@ proptest! {
                     Profile::forgetting()
                 }
             };
-            let merged = Profile::merge(profile.as_ref(), change.bytes(), now_ms).expect("it has room");
+            let merged =
+                Profile::merge(profile.as_ref(), change.bytes(), now_ms).expect("it has room");
             if let Some(merged) = merged {
                 prop_assert_eq!(Profile::parse(merged.bytes()), Some(merged.clone()));
                 profile = Some(merged);
             }
-            prop_assert_eq!(Profile::merge(profile.as_ref(), change.bytes(), now_ms), Ok(None), "twice is once");
+            prop_assert_eq!(
+                Profile::merge(profile.as_ref(), change.bytes(), now_ms), Ok(None), "twice is once"
+            );
             let newest = (0..3).filter_map(|name| {
                 let of_name = all.iter().enumerate().filter(|(_, said)| said.0 == name);
-                let (_, said) = of_name.max_by_key(|(at, (_, _, at_ms, is_of_page))| (!is_of_page, *at_ms, *at))?;
+                let (_, said) = of_name.max_by_key(
+                    |(at, (_, _, at_ms, is_of_page))| (!is_of_page, *at_ms, *at)
+                )?;
                 Some((NAMES[name], Value::Text(VALUES[said.1?])))
             });
             prop_assert_eq!(told(profile.as_ref()), newest.collect::<Vec<_>>());
@@ -81,9 +99,12 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_never_read_as_a_profile(bytes in vec(any::<u8>(), 0..200), at in 0..60usize, bit in 0..8u8) {
+    fn arbitrary_bytes_are_never_read_as_a_profile(
+        bytes in vec(any::<u8>(), 0..200), at in 0..60usize, bit in 0..8u8
+    ) {
         let _ = (Profile::parse(&bytes), ProfileChanges::parse(&bytes));
-        let profile = Profile::of(&[text("city", "London", 5), removed("plan", 2), text("seats", "3", 9)]);
+        let profile =
+            Profile::of(&[text("city", "London", 5), removed("plan", 2), text("seats", "3", 9)]);
         let mut changed = profile.bytes().to_vec();
         let at = at % changed.len();
         changed[at] ^= 1 << bit;

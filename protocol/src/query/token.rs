@@ -206,8 +206,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_write_is_decoded_as_encoded(cluster: u64, positions in proptest::collection::vec((0..1_024u16, any::<u64>()), 0..40)) {
-            let made = WriteToken::new(cluster, positions.into_iter().map(|(shard, index)| (ShardId(shard), index)).collect());
+        fn every_write_is_decoded_as_encoded(
+            cluster: u64, positions in proptest::collection::vec((0..1_024u16, any::<u64>()), 0..40)
+        ) {
+            let made = WriteToken::new(
+                cluster,
+                positions.into_iter().map(|(shard, index)| (ShardId(shard), index)).collect()
+            );
             prop_assert_eq!(WriteToken::decode(&made.encode()), Ok(made));
         }
 

@@ -285,7 +285,9 @@ impl Table {
     }
 
     fn partition_fields(&self) -> Value {
-        json!([{"source-id": TIME_ID, "field-id": MONTH_ID, "name": "time_month", "transform": "month"}])
+        json!([{
+            "source-id": TIME_ID, "field-id": MONTH_ID, "name": "time_month", "transform": "month"
+        }])
     }
 
     fn metadata(&self, now_ms: i64) -> Value {
@@ -297,11 +299,17 @@ impl Table {
             snapshot
         };
         let snapshots: Vec<Value> = self.snapshots.iter().map(with_schema).collect();
-        let log = |snapshot: &Value| json!({"snapshot-id": snapshot["snapshot-id"], "timestamp-ms": snapshot["timestamp-ms"]});
+        let log = |snapshot: &Value| {
+            json!({
+                "snapshot-id": snapshot["snapshot-id"], "timestamp-ms": snapshot["timestamp-ms"]
+            })
+        };
         json!({
             "format-version": 2,
             // Derived from the location, so that it is the same for every publisher.
-            "table-uuid": format!("{}-{}-8{}-8{}-{}", &id[..8], &id[8..12], &id[13..16], &id[17..20], &id[20..32]),
+            "table-uuid": format!(
+                "{}-{}-8{}-8{}-{}", &id[..8], &id[8..12], &id[13..16], &id[17..20], &id[20..32]
+            ),
             "location": self.location,
             "last-sequence-number": self.version,
             "last-updated-ms": now_ms,
@@ -350,7 +358,10 @@ fn summary(parts: &[ShardPart], rows: u64, files: u64, bytes: u64) -> Map<String
     ];
     let of_shard = |part: &ShardPart| {
         let facts = json!({
-            "applied_index": part.applied_index, "watermark": rfc3339(part.watermark_ms), "events": part.events, "id_sum": format!("{:016x}", part.id_sum),
+            "applied_index": part.applied_index,
+            "watermark": rfc3339(part.watermark_ms),
+            "events": part.events,
+            "id_sum": format!("{:016x}", part.id_sum),
         });
         (format!("tallymesh.shard.{}", part.shard), Value::String(facts.to_string()))
     };

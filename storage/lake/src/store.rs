@@ -354,7 +354,11 @@ impl Lake {
         if self.is_bucket() {
             // The next reader is probably on this machine. A full local disk must not prevent the
             // upload.
-            self.keep(file, &read).unwrap_or_else(|error| tracing::warn!(%error, "a history file could not be cached on this machine"));
+            self.keep(file, &read).unwrap_or_else(|error| {
+                tracing::warn!(
+                    %error, "a history file could not be cached on this machine"
+                )
+            });
         }
         Ok(())
     }
@@ -404,7 +408,11 @@ impl Lake {
         let bytes = self.get(file).await?;
         if self.is_bucket() {
             // A full local disk must not prevent reading.
-            self.keep(file, &bytes).unwrap_or_else(|error| tracing::warn!(%error, "a history file could not be cached on this machine"));
+            self.keep(file, &bytes).unwrap_or_else(|error| {
+                tracing::warn!(
+                    %error, "a history file could not be cached on this machine"
+                )
+            });
         }
         // If the file was cached, use its mapping, which takes no memory of its own.
         Ok(self.kept(file).filter(|kept| *kept == bytes).unwrap_or(bytes))

@@ -92,7 +92,10 @@ proptest! {
                         let hashes: Vec<u128> = chunk.iter().map(|&n| hash(n)).collect();
                         let new = insert(&mut dedup, &hashes);
                         for (i, &n) in chunk.iter().enumerate() {
-                            let seen = oracle.get(&n).is_some_and(|arrived| now_ms / 1_000 - arrived / 1_000 <= HORIZON_MS as i64 / 1_000);
+                            let seen = oracle.get(&n)
+                                .is_some_and(
+                                    |arrived| now_ms / 1_000 - arrived / 1_000 <= HORIZON_MS as i64 / 1_000
+                                );
                             prop_assert_eq!(new >> i & 1 == 1, !seen, "number {} at {}", n, now_ms);
                             if !seen {
                                 oracle.insert(n, now_ms);
@@ -122,7 +125,8 @@ proptest! {
 
     #[test]
     fn damaged_runs_and_filters_are_refused_and_never_panic(at in 0usize..3_000, to in any::<u8>(), cut in 0usize..3_000) {
-        let mut entries: Vec<Entry> = (0..100).map(|n| Entry { hash: hash(n), second: 7 }).collect();
+        let mut entries: Vec<Entry> =
+            (0..100).map(|n| Entry { hash: hash(n), second: 7 }).collect();
         entries.sort_by_key(Entry::key);
         let file = FileRef { name: "dedup-1".into(), bytes: 0, crc32: 0 };
         let filter = build_filter(&filter_keys(entries.iter().copied())).expect("distinct");
@@ -138,7 +142,8 @@ proptest! {
                     (0..200).for_each(|n| { cold.find(hash(n)).expect("all of it is there"); });
                 } else if let Some(filter) = filter {
                     use xorf::Filter;
-                    (0..200u64).for_each(|n| { filter.contains(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15)); });
+                    (0..200u64)
+                        .for_each(|n| { filter.contains(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15)); });
                 }
             }
         }

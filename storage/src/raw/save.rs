@@ -207,7 +207,11 @@ fn map(file: &FileRef, files: &dyn ImmutableFiles) -> Option<Bytes> {
     match files.map(file, &[(0, file.bytes)]) {
         Ok(mut parts) => parts.pop(),
         Err(error) => {
-            tracing::error!(file = file.name, %error, "a file of raw events cannot be read: searches in its time range fail on this node");
+            tracing::error!(
+                file = file.name,
+                %error,
+                "a file of raw events cannot be read: searches in its time range fail on this node"
+            );
             None
         }
     }

@@ -401,7 +401,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn answers_equal_those_of_a_plain_list_of_events(steps in model::steps(), queries in prop::collection::vec(model::query(), 6)) {
+    fn answers_equal_those_of_a_plain_list_of_events(
+        steps in model::steps(), queries in prop::collection::vec(model::query(), 6)
+    ) {
         let (_, files) = simulated();
         let mut state = ShardState::new(OPTIONS);
         let mut model = Model::default();
@@ -415,7 +417,8 @@ proptest! {
         // The same queries after a restart.
         let saved = state.save_plan().write(&files, b"meta").expect("saves");
         state.mark_saved(&saved);
-        let (reopened, meta) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
+        let (reopened, meta) =
+            ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
         prop_assert_eq!(meta.as_slice(), b"meta");
         prop_assert_eq!(reopened.checksum(), state.checksum());
         for query in &queries {

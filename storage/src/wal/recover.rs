@@ -325,16 +325,32 @@ fn torn_at(items: &[Item<'_>]) -> Option<(usize, usize)> {
 
 /// Whether the last record says that everything before it is synced.
 fn is_marked(items: &[Item<'_>]) -> bool {
-    matches!(items.last(), Some(Item::Record(place, record)) if record.head.kind == Kind::Checkpoint && record.head.synced == place.offset)
+    matches!(
+        items.last(),
+        Some(Item::Record(place, record)) if record.head.kind == Kind::Checkpoint
+            && record.head.synced == place.offset
+    )
 }
 
 fn report(recovered: &Recovered) {
     if let Some(torn) = &recovered.torn {
-        tracing::warn!(path = %torn.path.display(), offset = torn.offset, bytes = torn.bytes, "removed an unfinished write from the end of the log");
+        tracing::warn!(
+            path = %torn.path.display(),
+            offset = torn.offset,
+            bytes = torn.bytes,
+            "removed an unfinished write from the end of the log"
+        );
     }
     for damage in &recovered.damage {
         let (path, offset, detail, groups) =
             (damage.path.display(), damage.offset, &damage.detail, &damage.groups);
-        tracing::error!(%path, offset, detail, ?groups, unknown_groups = damage.stops_unknown_groups, "the log is damaged; these groups are stopped");
+        tracing::error!(
+            %path,
+            offset,
+            detail,
+            ?groups,
+            unknown_groups = damage.stops_unknown_groups,
+            "the log is damaged; these groups are stopped"
+        );
     }
 }

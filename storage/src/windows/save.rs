@@ -365,7 +365,11 @@ fn map_history(file: &FileRef, files: &dyn ImmutableFiles) -> Option<Bytes> {
     match files.map(file, &[(0, file.bytes)]) {
         Ok(mut parts) => parts.pop(),
         Err(error) => {
-            tracing::error!(file = file.name, %error, "a history file cannot be read: queries of its time range fail on this node");
+            tracing::error!(
+                file = file.name,
+                %error,
+                "a history file cannot be read: queries of its time range fail on this node"
+            );
             None
         }
     }
@@ -629,7 +633,9 @@ impl WindowsSave {
 fn map_again(files: &dyn ImmutableFiles, file: &FileRef, parts: &[(u64, u64)]) -> Vec<Bytes> {
     let mapped = files.map(file, parts);
     mapped.unwrap_or_else(|error| {
-        tracing::warn!(file = file.name, %error, "a file of windows could not be memory-mapped again");
+        tracing::warn!(
+            file = file.name, %error, "a file of windows could not be memory-mapped again"
+        );
         Vec::new()
     })
 }

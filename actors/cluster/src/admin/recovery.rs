@@ -185,7 +185,11 @@ impl Cluster {
         // Blocks opening and closing of replicas meanwhile.
         let _changing = self.local().lock_replicas().await;
         let address = self.inner.options.advertise.clone();
-        tracing::warn!(lost = ?recovery.lost, metadata = recovery.metadata, "recovering: this node continues without the lost nodes");
+        tracing::warn!(
+            lost = ?recovery.lost,
+            metadata = recovery.metadata,
+            "recovering: this node continues without the lost nodes"
+        );
         match self.meta() {
             Some(meta) if recovery.metadata => {
                 *self.inner.meta_server.write() = None;

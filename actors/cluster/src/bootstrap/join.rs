@@ -58,9 +58,10 @@ mod tests {
         let new = NodeId::from_member(3, 0);
         assert_eq!(decide(&members, new, "n3"), JoinDecision::Add);
         assert_eq!(decide(&members, new, "n2"), JoinDecision::Replace(members[1].node));
-        assert!(
-            matches!(decide(&members, new, "n1"), JoinDecision::Refuse(reason) if reason.contains("another running node"))
-        );
+        assert!(matches!(
+            decide(&members, new, "n1"),
+            JoinDecision::Refuse(reason) if reason.contains("another running node")
+        ));
     }
 
     #[test]

@@ -387,13 +387,16 @@ fn differences_between_initial_nodes_are_named() {
     );
     let last = |reports: &[Report]| said(&mut fresh(), reports).pop();
     let other_founders = report(2, |config| drop(config.initial_members.pop()));
-    assert!(
-        matches!(last(&[report(1, |_| {}), other_founders]), Some(WaitReason::InitialMembersDiffer { at, .. }) if at == "a2")
-    );
+    assert!(matches!(
+        last(&[report(1, |_| {}), other_founders]),
+        Some(WaitReason::InitialMembersDiffer { at, .. }) if at == "a2"
+    ));
     let other_shape = report(2, |config| config.shared_settings = "shards = 32".to_owned());
-    assert!(
-        matches!(last(&[report(1, |_| {}), other_shape]), Some(WaitReason::SettingsDiffer { at, theirs }) if at == "a2" && theirs == "shards is 32 there and 16 here")
-    );
+    assert!(matches!(
+        last(&[report(1, |_| {}), other_shape]),
+        Some(WaitReason::SettingsDiffer { at, theirs }) if at == "a2"
+            && theirs == "shards is 32 there and 16 here"
+    ));
     let same_name = report(2, |config| config.me.name = "n1".to_owned());
     assert!(matches!(last(&[report(1, |_| {}), same_name]), Some(WaitReason::NotDistinct { .. })));
     let of = |id: &str, mut report: Report| {

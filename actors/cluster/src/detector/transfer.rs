@@ -141,7 +141,11 @@ impl Cluster {
             }
         }
         if !transferred {
-            tracing::info!(%group, to = %NodeName(target), "a leadership transfer failed; it is retried if still needed");
+            tracing::info!(
+                %group,
+                to = %NodeName(target),
+                "a leadership transfer failed; it is retried if still needed"
+            );
         }
     }
 
@@ -159,7 +163,12 @@ impl Cluster {
         if let Err(error) =
             self.ask(member, Ask::TimeoutNow { shard: shard.0 }, REQUEST_TIMEOUT).await
         {
-            tracing::info!(%shard, target = %NodeName(member), error, "the target of a leadership transfer did not answer");
+            tracing::info!(
+                %shard,
+                target = %NodeName(member),
+                error,
+                "the target of a leadership transfer did not answer"
+            );
         }
     }
 
@@ -196,7 +205,13 @@ impl Cluster {
             needed -= usize::from(is_released);
         }
         if needed > 0 {
-            tracing::info!(%shard, to = %NodeName(target), needed, "too few voters released the leader lease: the transfer target has to win an election");
+            tracing::info!(
+                %shard,
+                to = %NodeName(target),
+                needed,
+                "too few voters released the leader lease: the transfer target has to win an \
+                 election"
+            );
         }
     }
 }

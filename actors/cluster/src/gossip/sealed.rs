@@ -195,7 +195,8 @@ impl SealedSocket {
                 %from,
                 bytes,
                 count,
-                "dropped gossip that was not sealed with this cluster's cookie: it comes from a stranger, or from a node with another cookie or build"
+                "dropped gossip that was not sealed with this cluster's cookie: it comes from a \
+                 stranger, or from a node with another cookie or build"
             );
         }
     }
@@ -228,7 +229,9 @@ impl Socket for SealedSocket {
     ) -> anyhow::Result<SendOutcome> {
         let Some(bytes) = self.encode(envelope).await? else {
             if let Some(count) = self.too_large_log.note(self.clock.monotonic()) {
-                tracing::warn!(%to, count, "did not send a gossip datagram that is too large with its seal");
+                tracing::warn!(
+                    %to, count, "did not send a gossip datagram that is too large with its seal"
+                );
             }
             return Ok(SendOutcome { num_bytes_sent: 0 });
         };

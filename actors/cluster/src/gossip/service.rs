@@ -238,7 +238,8 @@ impl Shared {
                     _ = &mut ended => Event::Ended,
                     alive = seen.next() => alive.map_or(Event::Ended, Event::Seen),
                     () = &mut rediscovery, if !before.is_empty() => Event::RediscoveryOver,
-                    () = tokio::time::sleep(SUSPECT_CHECK_INTERVAL), if !suspects.is_empty() => Event::CheckSuspects,
+                    () = tokio::time::sleep(SUSPECT_CHECK_INTERVAL),
+                    if !suspects.is_empty() => Event::CheckSuspects,
                 }
             };
             match context.wait(next).await {
@@ -311,10 +312,22 @@ pub fn connect(peers: Peers, seeds: Vec<String>) -> impl Fn(&Effect) + Send + Sy
             tracing::warn!(name = %NodeName(node.member()), %node, "a node is down")
         }
         Effect::DuplicateName { name, nodes: [a, b] } => {
-            tracing::error!(name, %a, %b, "two running nodes have the same name: if one replaces the other, stop the old one; else give one of them another --node");
+            tracing::error!(
+                name,
+                %a,
+                %b,
+                "two running nodes have the same name: if one replaces the other, stop the old \
+                 one; else give one of them another --node"
+            );
         }
         Effect::DuplicateNodeId { node, at: [a, b] } => {
-            tracing::error!(%node, a, b, "two running nodes have the same id: a data directory was copied; start one of them with an empty directory");
+            tracing::error!(
+                %node,
+                a,
+                b,
+                "two running nodes have the same id: a data directory was copied; start one of \
+                 them with an empty directory"
+            );
         }
     }
 }

@@ -338,7 +338,9 @@ impl Subject {
                     }
                     shards
                 });
-                json!({ "replication": state.asked_copies, "shards": shards, "intake": state.intake })
+                json!({
+                    "replication": state.asked_copies, "shards": shards, "intake": state.intake
+                })
             }
             Of::Node(member) => {
                 state.members.get(member).map_or(Value::Null, |member| json!(member.state))
@@ -363,7 +365,11 @@ impl Subject {
 
 fn of_key(key: &KeyRecord) -> Value {
     json!({
-        "name": key.name, "tenant": key.tenant, "scopes": key.scopes, "narrowing": key.narrowing, "expires": key.expires_ms.map(rfc3339),
+        "name": key.name,
+        "tenant": key.tenant,
+        "scopes": key.scopes,
+        "narrowing": key.narrowing,
+        "expires": key.expires_ms.map(rfc3339),
         "public_key": key.public_key,
     })
 }

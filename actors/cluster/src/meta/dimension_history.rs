@@ -22,7 +22,8 @@ pub struct DimensionHistory(BTreeMap<Tenant, BTreeMap<String, Vec<String>>>);
 /// A definition that is incompatible with what was counted under its name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "metric `{name}`: it has counted by {}, and existing dimensions keep their position. Keep these in place and append new ones, or choose another name",
+    "metric `{name}`: it has counted by {}, and existing dimensions keep their position. Keep \
+     these in place and append new ones, or choose another name",
     listed(.counted_by)
 )]
 pub struct IncompatibleDefinition {

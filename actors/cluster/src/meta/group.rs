@@ -450,7 +450,9 @@ impl MetaGroup {
         {
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "could not change the members of the metadata group; retrying");
+                tracing::warn!(
+                    %error, "could not change the members of the metadata group; retrying"
+                );
                 false
             }
             Err(_) => false,

@@ -30,7 +30,15 @@ impl MetaState {
         // These belong to databases with the rows of the old cluster.
         self.clickhouse.clear();
         self.alerts.forget_messages();
-        let entry = json!({"time": rfc3339(at_ms), "key": null, "address": null, "action": "cluster.restore", "object": backup, "before": before, "after": cluster_id});
+        let entry = json!({
+            "time": rfc3339(at_ms),
+            "key": null,
+            "address": null,
+            "action": "cluster.restore",
+            "object": backup,
+            "before": before,
+            "after": cluster_id
+        });
         self.audit.push(&entry.to_string());
         self.replication = self.copies();
         self

@@ -364,11 +364,15 @@ async fn step(
     {
         return;
     }
-    tracing::info!(%shard, change = describe(&change), "changing the members of a shard's Raft group");
+    tracing::info!(
+        %shard, change = describe(&change), "changing the members of a shard's Raft group"
+    );
     match tokio::time::timeout(CHANGE_TIME_MAX, replica.change(change, retain)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::warn!(%shard, error, "could not change the members of a shard's Raft group; retrying")
+            tracing::warn!(
+                %shard, error, "could not change the members of a shard's Raft group; retrying"
+            )
         }
         Err(_) => tracing::warn!(%shard, "changing the members of a shard's Raft group takes long"),
     }

@@ -69,7 +69,9 @@ async fn open_orphaned(cluster: &Cluster, state: &MetaState, orphaned: &mut Orph
             me,
             now,
         ) {
-            tracing::info!(%shard, "opening a replica that is placed elsewhere: its group may still need it");
+            tracing::info!(
+                %shard, "opening a replica that is placed elsewhere: its group may still need it"
+            );
             cluster.open_replica(shard).await;
         }
     }
@@ -173,7 +175,9 @@ async fn delete_removed(cluster: &Cluster, state: &MetaState, gc: &mut ReplicaGc
         match cluster.local().remove_remains(shard).await {
             Ok(()) => gc.mark_deleted(shard),
             Err(error) => {
-                tracing::warn!(%shard, error, "could not delete the data of a removed replica; retrying");
+                tracing::warn!(
+                    %shard, error, "could not delete the data of a removed replica; retrying"
+                );
             }
         }
     }

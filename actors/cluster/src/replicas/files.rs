@@ -134,7 +134,9 @@ impl PeerFiles {
         let total_bytes: u64 = missing.iter().map(|file| file.bytes).sum();
         let mut done_bytes = 0;
         if total_bytes > 0 {
-            tracing::info!(%shard, %from, files = missing.len(), bytes = total_bytes, "fetching a snapshot");
+            tracing::info!(
+                %shard, %from, files = missing.len(), bytes = total_bytes, "fetching a snapshot"
+            );
         }
         for file in missing {
             let bytes = file.bytes;
@@ -186,7 +188,9 @@ impl PeerFiles {
         };
         tokio::task::spawn_blocking(finish).await.map_err(|e| e.to_string())?.map_err(|error| match error {
             StorageError::Damaged { .. } => {
-                tracing::error!(%shard, from = %node, %error, "the sender's copy of a snapshot file is damaged");
+                tracing::error!(
+                    %shard, from = %node, %error, "the sender's copy of a snapshot file is damaged"
+                );
                 NotFetched::Damaged(error.to_string())
             }
             error => error.to_string().into(),

@@ -101,7 +101,11 @@ async fn repair_replica(
     let next = difference.odd.intersection(&connected).next();
     let is_next = next == Some(&cluster.inner.me) && attempts.may_begin(shard, cluster.now());
     let Some(from) = from.filter(|_| is_next) else { return };
-    tracing::warn!(%shard, from = node_names([from]), "this node's copy of a shard is wrong: rebuilding it from another one");
+    tracing::warn!(
+        %shard,
+        from = node_names([from]),
+        "this node's copy of a shard is wrong: rebuilding it from another one"
+    );
     // Fetch while the replica is still open: the group may need its vote.
     let Some(fetched) = context.wait(cluster.fetch_snapshot(shard, from)).await else { return };
     let repaired = match fetched {
@@ -127,7 +131,9 @@ async fn repair_replica(
             tracing::info!(%shard, "rebuilt this node's copy of a shard");
         }
         Err(error) => {
-            tracing::error!(%shard, error, "could not rebuild this node's wrong copy of a shard; retrying")
+            tracing::error!(
+                %shard, error, "could not rebuild this node's wrong copy of a shard; retrying"
+            )
         }
     }
     attempts.ended(shard, cluster.now());

@@ -94,11 +94,18 @@ impl Tls {
         {
             match self.files.load(&self.clock) {
                 Ok(loaded) => {
-                    tracing::info!(certificate = %self.files.cert.display(), "the certificate files changed: new connections use them");
+                    tracing::info!(
+                        certificate = %self.files.cert.display(),
+                        "the certificate files changed: new connections use them"
+                    );
                     *state = State { loaded, refused: None, said_expiry: None };
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the certificate files changed and cannot be used: the ones before stay in use");
+                    tracing::error!(
+                        %error,
+                        "the certificate files changed and cannot be used: the ones before stay in \
+                         use"
+                    );
                     state.refused = Some(fingerprints);
                 }
             }
@@ -108,7 +115,12 @@ impl Tls {
         if is_due && let Some(ends) = state.loaded.ends_within(EXPIRY_WARNING_TIME, &self.clock) {
             state.said_expiry = Some(now);
             let hours = ends.as_secs() / 3_600;
-            tracing::warn!(hours, certificate = %self.files.cert.display(), "the certificate, or one that it is signed by, expires soon: renew it; a restart is not needed");
+            tracing::warn!(
+                hours,
+                certificate = %self.files.cert.display(),
+                "the certificate, or one that it is signed by, expires soon: renew it; a restart \
+                 is not needed"
+            );
         }
         state.loaded.endpoints.clone()
     }

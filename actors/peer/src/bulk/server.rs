@@ -60,7 +60,12 @@ impl BulkServer {
     /// Answers the request of an authenticated connection.
     pub async fn serve(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin, peer: &Hello) {
         if let Err(error) = self.answer(&mut stream, peer.node.member()).await {
-            tracing::info!(node = %peer.node, name = peer.name, %error, "a bulk transfer to a peer was interrupted");
+            tracing::info!(
+                node = %peer.node,
+                name = peer.name,
+                %error,
+                "a bulk transfer to a peer was interrupted"
+            );
         }
     }
 
@@ -88,7 +93,12 @@ impl BulkServer {
             }
             Ok(_) => return only(stream, STATUS_NOT_FOUND).await,
             Err(error) => {
-                tracing::error!(shard = shard.0, name = &*name, %error, "cannot read a file that a peer has asked for");
+                tracing::error!(
+                    shard = shard.0,
+                    name = &*name,
+                    %error,
+                    "cannot read a file that a peer has asked for"
+                );
                 return only(stream, STATUS_FAILED).await;
             }
         };

@@ -183,7 +183,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_are_refused(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), keep in 0..12_usize) {
+        fn arbitrary_bytes_are_refused(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..200), keep in 0..12_usize
+        ) {
             let whole = encode(head(), b"body");
             for (at, byte) in bytes.iter_mut().enumerate().take(keep) {
                 *byte = whole[at];

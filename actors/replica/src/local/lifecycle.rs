@@ -67,7 +67,12 @@ impl LocalShards {
         if self.remains(shard).is_some_and(|remains| remains.is_being_removed())
             && let Err(error) = self.remove_remains(shard).await
         {
-            tracing::warn!(%shard, error, "an earlier replica is not completely removed yet: the shard will be opened after that");
+            tracing::warn!(
+                %shard,
+                error,
+                "an earlier replica is not completely removed yet: the shard will be opened after \
+                 that"
+            );
             return;
         }
         let before = match self.slot(shard) {
@@ -205,7 +210,9 @@ impl LocalShards {
         match removed {
             Ok(Some(bytes)) => {
                 (so_far.replicas, so_far.bytes) = (so_far.replicas + 1, so_far.bytes + bytes);
-                tracing::info!(%shard, bytes, "deleted the remaining data of a replica that was moved away");
+                tracing::info!(
+                    %shard, bytes, "deleted the remaining data of a replica that was moved away"
+                );
                 Ok(())
             }
             Ok(None) => Ok(()),
@@ -268,7 +275,9 @@ impl LocalShards {
         {
             Ok(Ok(())) => None,
             Ok(Err(error)) => {
-                tracing::info!(%shard, error, "could not update the shard's settings: trying again");
+                tracing::info!(
+                    %shard, error, "could not update the shard's settings: trying again"
+                );
                 None
             }
             Err(_) => {

@@ -116,7 +116,8 @@ impl Maintenance {
                 Some(time) => tracing::error!(
                     seconds = time.as_secs(),
                     dir = %self.dir.display(),
-                    "the disk hangs: a write of the log does not complete. Until it does, other nodes lead this node's shards"
+                    "the disk hangs: a write of the log does not complete. Until it does, other \
+                     nodes lead this node's shards"
                 ),
                 None => tracing::info!("the disk works again: this node can lead shards"),
             }

@@ -135,8 +135,9 @@ pub struct GaveDamaged(Arc<AtomicBool>);
 
 impl GaveDamaged {
     fn note(&self, error: &PeerError) {
-        if matches!(error, PeerError::Refused { refusal, .. } if refusal.code == RefusalCode::Damaged)
-        {
+        if matches!(
+            error, PeerError::Refused { refusal, .. } if refusal.code == RefusalCode::Damaged
+        ) {
             self.0.store(true, Ordering::Relaxed);
         }
     }
@@ -348,11 +349,19 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            answer = answer => answer.inspect_err(|e| self.gave_damaged.note(e)).map_err(|e| StreamingError::from(Unreachable::new(&e)))?,
+            answer = answer => answer.inspect_err(|e| self.gave_damaged.note(e))
+                .map_err(|e| StreamingError::from(Unreachable::new(&e)))?,
             () = self.wait_until_stalled() => {
                 let seconds = SNAPSHOT_STALL_MAX.as_secs();
-                tracing::warn!(shard = %self.shard, member = %NodeName(self.target), seconds, "follower makes no progress with a snapshot: sending it again");
-                let stalled = io::Error::new(io::ErrorKind::TimedOut, format!("no progress with a snapshot for {seconds} s"));
+                tracing::warn!(
+                    shard = %self.shard,
+                    member = %NodeName(self.target),
+                    seconds,
+                    "follower makes no progress with a snapshot: sending it again"
+                );
+                let stalled = io::Error::new(
+                    io::ErrorKind::TimedOut, format!("no progress with a snapshot for {seconds} s")
+                );
                 return Err(Unreachable::new(&stalled).into());
             }
         };

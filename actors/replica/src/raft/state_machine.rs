@@ -131,7 +131,13 @@ impl Snapshots {
             .is_none()
         {
             let shard = self.stop.shard();
-            tracing::error!(%shard, %error, free_bytes, "no disk space for a snapshot: the shard keeps its log, and retries when there is more space");
+            tracing::error!(
+                %shard,
+                %error,
+                free_bytes,
+                "no disk space for a snapshot: the shard keeps its log, and retries when there is \
+                 more space"
+            );
         }
         self.current
             .lock()

@@ -257,8 +257,8 @@ mod tests {
         let stop = StopReason::new(ShardId(3));
         stop.set_by_storage(&StorageError::Poisoned("sync".to_owned()));
         assert!(stop.is_set() && !stop.may_restart() && !stop.is_poisoned());
-        assert!(
-            matches!(stop.error_for_callers(""), ReplicatorError::Stopped(why) if why.contains("sync"))
-        );
+        assert!(matches!(
+            stop.error_for_callers(""), ReplicatorError::Stopped(why) if why.contains("sync")
+        ));
     }
 }

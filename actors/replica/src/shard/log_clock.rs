@@ -99,7 +99,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn log_time_never_goes_back_or_runs_ahead(steps in prop::collection::vec((0i64..10_000_000, 0u64..5_000, prop::bool::weighted(0.1)), 1..60)) {
+        fn log_time_never_goes_back_or_runs_ahead(
+            steps in prop::collection::vec(
+                (0i64..10_000_000, 0u64..5_000, prop::bool::weighted(0.1)), 1..60
+            )
+        ) {
             let mut clock = LogClock::new(0);
             let (mut mono, mut last, mut fresh) = (0u64, i64::MIN, true);
             for (wall, elapsed, new_term) in steps {

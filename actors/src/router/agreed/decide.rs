@@ -60,7 +60,11 @@ impl ShardRouter {
         let Some(wanted) = &state.settings else { return Ok(()) };
         for shard in self.local().running() {
             if let Err(error) = shard.parts.apply_settings(wanted).await {
-                tracing::warn!(shard = %shard.parts.id, error, "shard could not apply the new settings: it will when the node restarts");
+                tracing::warn!(
+                    shard = %shard.parts.id,
+                    error,
+                    "shard could not apply the new settings: it will when the node restarts"
+                );
             }
         }
         Ok(())

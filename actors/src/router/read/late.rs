@@ -132,7 +132,11 @@ impl ShardRouter {
         match self.changes_since(shard, since, POLL_TIMEOUT).await {
             Ok(changes) => elsewhere.take(shard, since, &changes),
             Err(problem) => {
-                tracing::debug!(%shard, detail = problem.detail, "could not get the changes of a shard on another node")
+                tracing::debug!(
+                    %shard,
+                    detail = problem.detail,
+                    "could not get the changes of a shard on another node"
+                )
             }
         }
     }

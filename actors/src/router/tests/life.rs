@@ -357,7 +357,9 @@ async fn damaged_shard_stops_with_file_and_offset_and_the_others_continue() {
         Ok(outcome) => shard != 2 && (outcome.counted, outcome.duplicates) == (5, 5),
         Err(error) => {
             shard == 2
-                && matches!(error, AppendError::Stopped { shard: ShardId(2), detail } if detail == stopped)
+                && matches!(
+                    error, AppendError::Stopped { shard: ShardId(2), detail } if detail == stopped
+                )
         }
     };
     assert!(outcomes.iter().enumerate().all(as_expected), "{outcomes:?}");

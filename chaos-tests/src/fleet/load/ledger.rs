@@ -201,7 +201,14 @@ mod tests {
     use super::*;
 
     fn ack(count: u64, duplicates: u64) -> Value {
-        json!({"status": "accepted", "count": count, "duplicates": duplicates, "generated_ids": 0, "rejected": [], "token": ""})
+        json!({
+            "status": "accepted",
+            "count": count,
+            "duplicates": duplicates,
+            "generated_ids": 0,
+            "rejected": [],
+            "token": ""
+        })
     }
 
     fn probe() -> (Ledger, Findings, Place, Request) {

@@ -219,7 +219,10 @@ mod tests {
     use super::*;
 
     fn answer(count: u64, complete: bool, answered: u64) -> Value {
-        json!({"data": [{"values": {"events": count}}], "receipt": {"complete": complete, "shards": {"asked": 16, "answered": answered}}})
+        json!({
+            "data": [{"values": {"events": count}}],
+            "receipt": {"complete": complete, "shards": {"asked": 16, "answered": answered}}
+        })
     }
 
     #[test]

@@ -217,9 +217,14 @@ fn event_id(batch: &Batch, index: usize) -> String {
 
 fn json_of(event: &Event, batch: &Batch, index: usize) -> Value {
     let mut json = json!({
-        "event_id": event_id(batch, index), "event": NAMES[usize::from(event.name)].0, "timestamp": rfc3339(event.at_ms),
-        "source": event.source_name(), "device_type": event.device_name(), "country_code": event.country_name(),
-        "session_id": format!("s{}", event.session), "user_id": event.user.map(|user| format!("u{user}")),
+        "event_id": event_id(batch, index),
+        "event": NAMES[usize::from(event.name)].0,
+        "timestamp": rfc3339(event.at_ms),
+        "source": event.source_name(),
+        "device_type": event.device_name(),
+        "country_code": event.country_name(),
+        "session_id": format!("s{}", event.session),
+        "user_id": event.user.map(|user| format!("u{user}")),
         "properties": {"plan": event.plan_name()},
     });
     if event.weight != 1 {
@@ -239,7 +244,11 @@ fn bad_event(random: &mut StdRng, batch: &Batch) -> (Value, &'static str) {
         1 => (json!({"event_id": id, "event": "click", "session_id": ["one"]}), "wrong_type"),
         2 => (json!({"event_id": id, "event": "click", "timestamp": "yesterday"}), "bad_timestamp"),
         3 => (
-            json!({"event_id": id, "event": "click", "timestamp": rfc3339(batch.made_ms + 48 * 60 * MINUTE_MS)}),
+            json!({
+                "event_id": id,
+                "event": "click",
+                "timestamp": rfc3339(batch.made_ms + 48 * 60 * MINUTE_MS)
+            }),
             "future",
         ),
         _ => (json!(17), "not_an_object"),

@@ -51,7 +51,12 @@ pub async fn carry(
     tokio::select! {
         // The other direction ends by itself when both processes have closed the stream; a
         // half-closed stream is still forwarded.
-        _ = async { tokio::join!(pump(inner_read, outer_write, way, links, |first| counts.opened_with(first)), pump(outer_read, inner_write, back, links, |_| {})) } => {}
+        _ = async {
+            tokio::join!(
+                pump(inner_read, outer_write, way, links, |first| counts.opened_with(first)),
+                pump(outer_read, inner_write, back, links, |_| {})
+            )
+        } => {}
         () = links.broken_off(generation) => {}
     }
     Ok(())

@@ -134,7 +134,9 @@ async fn serve(stream: TcpStream, inner: Arc<Inner>) {
     tokio::select! {
         // A connection that closes early is an injected fault.
         _ = http1::Builder::new().serve_connection(TokioIo::new(stream), pass) => {}
-        _ = trouble.wait_for(|now| now.is_some_and(|(what, until)| what == Trouble::Away && Instant::now() < until)) => {
+        _ = trouble.wait_for(
+            |now| now.is_some_and(|(what, until)| what == Trouble::Away && Instant::now() < until)
+        ) => {
             inner.harm(Trouble::Away);
         }
     }

@@ -212,7 +212,10 @@ mod tests {
     fn every_value_is_held_to_its_own_bound() {
         let truth = Truth { events: (0..100).map(|i| event(i, f64::from(i) + 1.0)).collect() };
         let want = truth.tally(|_| Some(Vec::new()));
-        let good = json!({"count": 100, "events": 100, "sum": 5050.0, "min": 1, "max": 100, "users": 104, "p50": 50.4, "avg": 50.5});
+        let good = json!({
+            "count": 100, "events": 100, "sum": 5050.0, "min": 1, "max": 100, "users": 104,
+            "p50": 50.4, "avg": 50.5
+        });
         let compared = compare(&answer(good.clone()), &[], &want).expect("an answer");
         assert!(compared.differences.is_empty() && compared.values == 8, "{compared:?}");
         for (label, bad) in [
@@ -237,7 +240,13 @@ mod tests {
     fn groups_that_are_missing_or_too_many_are_found() {
         let truth = Truth { events: vec![event(1, 1.0), event(1, 2.0)] };
         let want = truth.tally(|event| Some(vec![event.value.map(|value| value.to_string())]));
-        let answer = json!({"data": [{"group": {"v": "1"}, "values": {"events": 2}}, {"group": {"v": "3"}, "values": {"events": 5}}], "receipt": {}});
+        let answer = json!({
+            "data": [
+                {"group": {"v": "1"}, "values": {"events": 2}},
+                {"group": {"v": "3"}, "values": {"events": 5}}
+            ],
+            "receipt": {}
+        });
         let compared = compare(&answer, &["v"], &want).expect("an answer");
         assert_eq!(
             (compared.lost, compared.twice, compared.differences.len()),

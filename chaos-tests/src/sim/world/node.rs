@@ -256,7 +256,9 @@ async fn drive(mut writer: WalWriter, work: Arc<Notify>, node: Arc<Node>, world:
             () = work.notified() => loop {
                 let (from, to) = world.plan.sync_us;
                 let usual = world.random(node.id, |random| random.micros(from, to));
-                tokio::time::sleep(usual + Duration::from_micros(node.slower_us.load(Ordering::Relaxed))).await;
+                tokio::time::sleep(
+                    usual + Duration::from_micros(node.slower_us.load(Ordering::Relaxed))
+                ).await;
                 // The sender lives as long as this task, so this cannot fail.
                 let _ = node.hangs.subscribe().wait_for(|hangs| !hangs).await;
                 if writer.step() == 0 {

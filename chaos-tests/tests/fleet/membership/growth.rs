@@ -111,7 +111,11 @@ async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
     options.replication = "1".to_owned();
     let mut test = TestCluster::start(options).await?;
     test.write_some(&[0, 1, 2], 5).await?;
-    let settings = |copies: &str, dry_run: bool| json!({ "set": { "replication": copies }, "dry_run": dry_run });
+    let settings = |copies: &str, dry_run: bool| {
+        json!({
+            "set": { "replication": copies }, "dry_run": dry_run
+        })
+    };
     let change = async |test: &TestCluster, node: usize, body: Value| match test
         .fleet
         .http

@@ -191,7 +191,10 @@ async fn shown(app: &App) -> Json<Audit> {
 /// write-ahead log, memory, snapshots, replicas on other nodes, history files, open tables and
 /// ClickHouse, by metric and hour. It names the first layer that differs.
 #[utoipa::path(get, path = "/v1/audit", operation_id = "get_audit", tag = "operations",
-    responses((status = 200, description = "Results by layer, and the differences.", body = Audit), PageProblems))]
+    responses(
+        (status = 200, description = "Results by layer, and the differences.", body = Audit),
+        PageProblems
+    ))]
 async fn get_audit(State(app): State<AppState>) -> Json<Audit> {
     shown(&app).await
 }
@@ -200,8 +203,20 @@ async fn get_audit(State(app): State<AppState>) -> Json<Audit> {
 ///
 /// Compares the given time range, by default the last 30 days, on all nodes. This replaces a
 /// running audit. Replicas are compared one after another, without blocking writes or queries.
-#[utoipa::path(post, path = "/v1/audit", operation_id = "begin_audit", tag = "operations", params(AuditParameters),
-    responses((status = 200, description = "The audit has started; `running.run` identifies it.", body = Audit), NamedProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/audit",
+    operation_id = "begin_audit",
+    tag = "operations",
+    params(AuditParameters),
+    responses(
+        (
+            status = 200,
+            description = "The audit has started; `running.run` identifies it.",
+            body = Audit
+        ),
+        NamedProblems
+    ))]
 async fn begin_audit(State(app): State<AppState>, uri: Uri) -> Result<Json<Audit>, HttpProblem> {
     let pairs = query_pairs(&uri)?;
     check_names(&pairs, AUDIT_PARAMETERS)?;
@@ -211,7 +226,10 @@ async fn begin_audit(State(app): State<AppState>, uri: Uri) -> Result<Json<Audit
 
 /// Cancel the running audit
 #[utoipa::path(delete, path = "/v1/audit", operation_id = "cancel_audit", tag = "operations",
-    responses((status = 200, description = "The result of the previous audit.", body = Audit), PageProblems))]
+    responses(
+        (status = 200, description = "The result of the previous audit.", body = Audit),
+        PageProblems
+    ))]
 async fn cancel_audit(State(app): State<AppState>) -> Json<Audit> {
     if let Some(running) = shown(&app).await.0.running {
         app.router.cancel_audit(running.run).await;

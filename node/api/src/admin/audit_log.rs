@@ -55,8 +55,20 @@ struct AuditLog {
 ///
 /// Changes of keys, tenants, metrics, settings and shard placement, and who made them. With
 /// `format=ndjson` there is one entry per line, to store them elsewhere.
-#[utoipa::path(get, path = "/v1/audit-log", operation_id = "get_audit_log", tag = "operations", params(AuditLogParameters),
-    responses((status = 200, description = "The newest 2,000 changes, or 1 MiB of them.", content((AuditLog = "application/json"), (String = "application/x-ndjson"))), StoredProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/audit-log",
+    operation_id = "get_audit_log",
+    tag = "operations",
+    params(AuditLogParameters),
+    responses(
+        (
+            status = 200,
+            description = "The newest 2,000 changes, or 1 MiB of them.",
+            content((AuditLog = "application/json"), (String = "application/x-ndjson"))
+        ),
+        StoredProblems
+    ))]
 async fn get_log(State(app): State<AppState>, uri: Uri) -> Result<Response, HttpProblem> {
     let pairs = query_pairs(&uri)?;
     check_names(&pairs, PARAMETERS)?;

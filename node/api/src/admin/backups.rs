@@ -215,8 +215,20 @@ async fn get_backups(State(app): State<AppState>) -> Json<Backups> {
 ///
 /// This node makes a backup with every write that was acknowledged before. Only what no earlier
 /// backup has is copied. A backup that was not completed cannot be restored.
-#[utoipa::path(post, path = "/v1/backups", operation_id = "begin_backup", tag = "operations", request_body = Asked,
-    responses((status = 200, description = "The backup has started; `running.number` identifies it.", body = Backups), ReplaceProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/backups",
+    operation_id = "begin_backup",
+    tag = "operations",
+    request_body = Asked,
+    responses(
+        (
+            status = 200,
+            description = "The backup has started; `running.number` identifies it.",
+            body = Backups
+        ),
+        ReplaceProblems
+    ))]
 async fn begin_backup(
     State(app): State<AppState>,
     body: Body,
@@ -239,7 +251,10 @@ async fn begin_backup(
 ///
 /// Only cancels a backup that this node is making. The next one reuses what was copied already.
 #[utoipa::path(delete, path = "/v1/backups", operation_id = "cancel_backup", tag = "operations",
-    responses((status = 200, description = "The backup will end in a moment.", body = Backups), PageProblems))]
+    responses(
+        (status = 200, description = "The backup will end in a moment.", body = Backups),
+        PageProblems
+    ))]
 async fn cancel_backup(State(app): State<AppState>) -> Json<Backups> {
     app.backups.cancel();
     shown(&app)

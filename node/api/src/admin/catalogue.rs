@@ -170,8 +170,10 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 ///
 /// Replaces the description. An empty one deletes it. Events can be described before the first one
 /// arrives.
-#[utoipa::path(put, path = "/v1/catalogue/{name}", operation_id = "describe_metric", tag = "catalogue",
-    params(("name" = String, Path, description = "Name of a defined metric or an event.")), request_body = Words,
+#[utoipa::path(
+    put, path = "/v1/catalogue/{name}", operation_id = "describe_metric", tag = "catalogue",
+    params(("name" = String, Path, description = "Name of a defined metric or an event.")),
+    request_body = Words,
     responses((status = 200, description = "The new description.", body = Words), ChangeProblems))]
 async fn describe(
     State(app): State<AppState>,

@@ -63,8 +63,17 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<Definitions> 
 }
 
 /// Replace all defined metrics
-#[utoipa::path(put, path = "/v1/definitions", operation_id = "replace_definitions", tag = "catalogue", params(SchemaParameters), request_body = Definitions,
-    responses((status = 200, description = "All definitions, after the change.", body = Definitions), ChangeProblems))]
+#[utoipa::path(
+    put,
+    path = "/v1/definitions",
+    operation_id = "replace_definitions",
+    tag = "catalogue",
+    params(SchemaParameters),
+    request_body = Definitions,
+    responses(
+        (status = 200, description = "All definitions, after the change.", body = Definitions),
+        ChangeProblems
+    ))]
 async fn replace(
     State(app): State<AppState>,
     caller: Caller,
@@ -96,8 +105,16 @@ async fn replace(
 /// Define a metric
 ///
 /// Adds a definition, or replaces the one with the same name.
-#[utoipa::path(post, path = "/v1/definitions", operation_id = "add_definition", tag = "catalogue", request_body = Object,
-    responses((status = 200, description = "All definitions, after the change.", body = Definitions), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/definitions",
+    operation_id = "add_definition",
+    tag = "catalogue",
+    request_body = Object,
+    responses(
+        (status = 200, description = "All definitions, after the change.", body = Definitions),
+        ChangeProblems
+    ))]
 async fn add(
     State(app): State<AppState>,
     caller: Caller,
@@ -113,8 +130,16 @@ async fn add(
 }
 
 /// Delete a defined metric
-#[utoipa::path(delete, path = "/v1/definitions/{name}", operation_id = "remove_definition", tag = "catalogue", params(("name" = String, Path, description = "Name of a defined metric.")),
-    responses((status = 200, description = "The remaining definitions.", body = Definitions), RemoveProblems))]
+#[utoipa::path(
+    delete,
+    path = "/v1/definitions/{name}",
+    operation_id = "remove_definition",
+    tag = "catalogue",
+    params(("name" = String, Path, description = "Name of a defined metric.")),
+    responses(
+        (status = 200, description = "The remaining definitions.", body = Definitions),
+        RemoveProblems
+    ))]
 async fn remove(
     State(app): State<AppState>,
     caller: Caller,

@@ -345,8 +345,16 @@ fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
 /// numbers are recomputed without them, and change together when everything is ready. Their ids are
 /// forgotten, so that corrected events can be sent. This is only possible if all raw events of
 /// those days are still stored. Events that arrive in the meantime are kept.
-#[utoipa::path(post, path = "/v1/events/delete", operation_id = "delete_events", tag = "ingest", request_body = Asked,
-    responses((status = 200, description = "What is deleted, or would be.", body = Deletion), TakeBackProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/events/delete",
+    operation_id = "delete_events",
+    tag = "ingest",
+    request_body = Asked,
+    responses(
+        (status = 200, description = "What is deleted, or would be.", body = Deletion),
+        TakeBackProblems
+    ))]
 async fn delete(
     State(app): State<AppState>,
     caller: Caller,
@@ -382,7 +390,10 @@ async fn delete(
 
 /// List deletions
 #[utoipa::path(get, path = "/v1/events/deletions", operation_id = "list_deletions", tag = "ingest",
-    responses((status = 200, description = "Deletions and their progress, newest first.", body = List), PageProblems))]
+    responses(
+        (status = 200, description = "Deletions and their progress, newest first.", body = List),
+        PageProblems
+    ))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let mut orders = order::all(app.router.agreed().state(), &caller.tenant);
     orders.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
@@ -396,8 +407,20 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 /// Deletes the raw events and the profile of a person, who then no longer appears in funnels,
 /// sessions, retention and paths. What was counted stays. If the deleted events are sent again,
 /// they do not come back; new events count and are stored.
-#[utoipa::path(delete, path = "/v1/users/{user}", operation_id = "forget_user", tag = "ingest", params(("user" = String, Path, description = "Id of the person, as in `user_id` or `anonymous_id` of the events.")),
-    responses((status = 200, description = "What is deleted, and what stays.", body = Deletion), TakeBackProblems))]
+#[utoipa::path(
+    delete,
+    path = "/v1/users/{user}",
+    operation_id = "forget_user",
+    tag = "ingest",
+    params((
+        "user" = String,
+        Path,
+        description = "Id of the person, as in `user_id` or `anonymous_id` of the events."
+    )),
+    responses(
+        (status = 200, description = "What is deleted, and what stays.", body = Deletion),
+        TakeBackProblems
+    ))]
 async fn forget_one(
     State(app): State<AppState>,
     caller: Caller,
@@ -409,8 +432,16 @@ async fn forget_one(
 /// Forget several people
 ///
 /// The same as `DELETE /v1/users/{user}`, but all events are read only once.
-#[utoipa::path(post, path = "/v1/events/forget", operation_id = "forget_users", tag = "ingest", request_body = People,
-    responses((status = 200, description = "What is deleted, and what stays.", body = Deletion), TakeBackProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/events/forget",
+    operation_id = "forget_users",
+    tag = "ingest",
+    request_body = People,
+    responses(
+        (status = 200, description = "What is deleted, and what stays.", body = Deletion),
+        TakeBackProblems
+    ))]
 async fn forget(
     State(app): State<AppState>,
     caller: Caller,
@@ -424,8 +455,20 @@ async fn forget(
 ///
 /// For a file that is lost or damaged for good, and that a deletion or a replay is waiting for. The
 /// events in it are lost for searches, funnels and later replays. What was counted stays.
-#[utoipa::path(post, path = "/v1/events/give-up", operation_id = "give_up_file", tag = "operations", request_body = LostFile,
-    responses((status = 200, description = "Everything that was waiting for the file continues.", body = LostFileGivenUp), ChangeOneProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/events/give-up",
+    operation_id = "give_up_file",
+    tag = "operations",
+    request_body = LostFile,
+    responses(
+        (
+            status = 200,
+            description = "Everything that was waiting for the file continues.",
+            body = LostFileGivenUp
+        ),
+        ChangeOneProblems
+    ))]
 async fn give_up(
     State(app): State<AppState>,
     caller: Caller,

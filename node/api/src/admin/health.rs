@@ -94,7 +94,11 @@ struct ShardCounts {
 /// Needs no key. Without one, the response has no messages and no number of events.
 #[utoipa::path(
     get, path = "/health", operation_id = "get_health", tag = "operations",
-    responses((status = 200, description = "The node is `ok` or `degraded`.", body = Health), (status = 503, description = "The node is `failing`.", body = Health), PageProblems),
+    responses(
+        (status = 200, description = "The node is `ok` or `degraded`.", body = Health),
+        (status = 503, description = "The node is `failing`.", body = Health),
+        PageProblems
+    ),
 )]
 async fn health(State(app): State<AppState>, caller: Caller) -> (StatusCode, Json<Health>) {
     let mut health = Health::of(&app);
@@ -328,8 +332,17 @@ fn over_budget(app: &App) -> Vec<String> {
 ///
 /// For load balancers. Returns 200 if this node can take writes: its log works, and it can reach a
 /// majority of the nodes. `/health` reports single shards without a majority.
-#[utoipa::path(get, path = "/ready", operation_id = "get_ready", tag = "operations", params(ReadyParameters),
-    responses((status = 200, description = "The node is ready.", body = String, content_type = "text/plain"), ReadyProblems))]
+#[utoipa::path(
+    get, path = "/ready", operation_id = "get_ready", tag = "operations", params(ReadyParameters),
+    responses(
+        (
+            status = 200,
+            description = "The node is ready.",
+            body = String,
+            content_type = "text/plain"
+        ),
+        ReadyProblems
+    ))]
 async fn ready(State(app): State<AppState>, uri: Uri) -> Result<&'static str, HttpProblem> {
     // Other parameters are ignored, because load balancers may add their own.
     let with_copies = match once(&query_pairs(&uri)?, "copies")? {
@@ -361,7 +374,21 @@ async fn ready(State(app): State<AppState>, uri: Uri) -> Result<&'static str, Ht
 ///
 /// For supervisors that restart a process that hangs. Returns 200 as long as the process responds,
 /// even if something else is wrong, because a restart would not bring back a majority or a disk.
-#[utoipa::path(get, path = "/live", operation_id = "get_live", tag = "operations", responses((status = 200, description = "The process responds.", body = String, content_type = "text/plain"), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/live",
+    operation_id = "get_live",
+    tag = "operations",
+    responses(
+        (
+            status = 200,
+            description = "The process responds.",
+            body = String,
+            content_type = "text/plain"
+        ),
+        PageProblems
+    )
+)]
 async fn live() -> &'static str {
     "live\n"
 }

@@ -59,7 +59,13 @@ struct WhoAmI {
 /// Get the permissions of this request
 ///
 /// Returns what the key of this request may do.
-#[utoipa::path(get, path = "/v1/whoami", operation_id = "who_am_i", tag = "keys", responses((status = 200, description = "The permissions.", body = WhoAmI), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/whoami",
+    operation_id = "who_am_i",
+    tag = "keys",
+    responses((status = 200, description = "The permissions.", body = WhoAmI), PageProblems)
+)]
 async fn whoami(State(app): State<AppState>, caller: Caller) -> Json<WhoAmI> {
     Json(WhoAmI {
         tenant: caller.tenant.to_string(),
@@ -131,7 +137,13 @@ struct List {
 /// List keys
 ///
 /// Returns the keys of the tenant, or of all tenants for keys that may administer the cluster.
-#[utoipa::path(get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", responses((status = 200, description = "The keys.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/keys",
+    operation_id = "list_keys",
+    tag = "keys",
+    responses((status = 200, description = "The keys.", body = List), PageProblems)
+)]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let agreed = app.router.agreed();
     let mut keys: Vec<(&String, &KeyRecord)> =
@@ -201,7 +213,8 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
 ///
 /// The response is the only place where the key is ever shown. As soon as there is a key, every
 /// request needs one. So the first one has to be an admin key.
-#[utoipa::path(post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = KeyRequest,
+#[utoipa::path(
+    post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = KeyRequest,
     responses((status = 200, description = "The new key.", body = KeyMade), ChangeProblems))]
 async fn create(
     State(app): State<AppState>,
@@ -392,7 +405,12 @@ fn find(app: &App, caller: &Caller, id: &str) -> Result<KeyRecord, Problem> {
 /// Revoke a key
 ///
 /// Within a second, every node refuses it and closes its open streams.
-#[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revoke_key", tag = "keys", params(("id" = String, Path, description = "Id of the key, as in `GET /v1/keys`.")),
+#[utoipa::path(
+    delete,
+    path = "/v1/keys/{id}",
+    operation_id = "revoke_key",
+    tag = "keys",
+    params(("id" = String, Path, description = "Id of the key, as in `GET /v1/keys`.")),
     responses((status = 200, description = "The revoked key.", body = Shown), RemoveProblems))]
 async fn revoke(
     State(app): State<AppState>,
@@ -433,8 +451,14 @@ struct RotateRequest {
 ///
 /// Creates a new key with the same permissions. The old one works until the overlap is over;
 /// `last_used` shows whether somebody still uses it.
-#[utoipa::path(post, path = "/v1/keys/{id}/rotate", operation_id = "rotate_key", tag = "keys", params(("id" = String, Path, description = "Id of the key, as in `GET /v1/keys`.")),
-    request_body = RotateRequest, responses((status = 200, description = "The new key.", body = KeyMade), ChangeOneProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/keys/{id}/rotate",
+    operation_id = "rotate_key",
+    tag = "keys",
+    params(("id" = String, Path, description = "Id of the key, as in `GET /v1/keys`.")),
+    request_body = RotateRequest,
+    responses((status = 200, description = "The new key.", body = KeyMade), ChangeOneProblems))]
 async fn rotate(
     State(app): State<AppState>,
     caller: Caller,

@@ -187,7 +187,14 @@ impl Replay {
 
 /// List replays
 #[utoipa::path(get, path = "/v1/replays", operation_id = "list_replays", tag = "catalogue",
-    responses((status = 200, description = "The last replay of each metric, with its progress.", body = List), PageProblems))]
+    responses(
+        (
+            status = 200,
+            description = "The last replay of each metric, with its progress.",
+            body = List
+        ),
+        PageProblems
+    ))]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let orders = order::all(app.router.agreed().state(), &caller.tenant);
     let orders = orders.iter().filter(|order| order.back.is_none());
@@ -199,8 +206,16 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 /// Recomputes the windows of a metric from the stored raw events, while everything else continues.
 /// Only days of which all events are still stored can be recomputed; the others are listed and stay
 /// as they are. Queries use the old numbers until all new ones are ready.
-#[utoipa::path(post, path = "/v1/replays", operation_id = "begin_replay", tag = "catalogue", request_body = Asked,
-    responses((status = 200, description = "The replay, or what it would do.", body = Replay), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/replays",
+    operation_id = "begin_replay",
+    tag = "catalogue",
+    request_body = Asked,
+    responses(
+        (status = 200, description = "The replay, or what it would do.", body = Replay),
+        ChangeProblems
+    ))]
 async fn begin(
     State(app): State<AppState>,
     caller: Caller,
@@ -231,7 +246,12 @@ async fn begin(
 }
 
 /// Cancel or delete a replay
-#[utoipa::path(delete, path = "/v1/replays/{metric}", operation_id = "remove_replay", tag = "catalogue", params(("metric" = String, Path, description = "Name of the metric.")),
+#[utoipa::path(
+    delete,
+    path = "/v1/replays/{metric}",
+    operation_id = "remove_replay",
+    tag = "catalogue",
+    params(("metric" = String, Path, description = "Name of the metric.")),
     responses((status = 200, description = "The remaining replays.", body = List), RemoveProblems))]
 async fn remove(
     State(app): State<AppState>,
@@ -254,8 +274,22 @@ async fn remove(
 /// Defines a metric that can answer the query, if there is none, and counts its past from the
 /// stored raw events. Until that is done, the query is answered from the events.
 #[utoipa::path(post, path = "/v1/query/keep", operation_id = "keep_query", tag = "catalogue",
-    params(QueryParameters, ("as" = Option<String>, Query, description = "Name of the metric. By default it is derived from the query.")),
-    responses((status = 200, description = "The metric, and the progress of counting its past.", body = Kept), KeepProblems))]
+    params(
+        QueryParameters,
+        (
+            "as" = Option<String>,
+            Query,
+            description = "Name of the metric. By default it is derived from the query."
+        )
+    ),
+    responses(
+        (
+            status = 200,
+            description = "The metric, and the progress of counting its past.",
+            body = Kept
+        ),
+        KeepProblems
+    ))]
 async fn keep(
     State(app): State<AppState>,
     caller: Caller,

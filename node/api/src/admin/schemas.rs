@@ -106,7 +106,16 @@ struct Suggested {
 ///
 /// Returns the schemas of all event names and how events differ from them, including names without
 /// a schema.
-#[utoipa::path(get, path = "/v1/schemas", operation_id = "list_schemas", tag = "catalogue", responses((status = 200, description = "All event names, with their schemas.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/schemas",
+    operation_id = "list_schemas",
+    tag = "catalogue",
+    responses(
+        (status = 200, description = "All event names, with their schemas.", body = List),
+        PageProblems
+    )
+)]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let (agreed, tenant) = (app.router.agreed(), &caller.tenant);
     let mut events: BTreeMap<String, OfEvent> = BTreeMap::new();
@@ -162,8 +171,21 @@ async fn change(
 /// number in `version`, unless the previous one was in mode `observe`. Without a `version` it gets
 /// the next one. The schema is also tried on the samples of the last day; with `dry_run=true`, that
 /// is all.
-#[utoipa::path(post, path = "/v1/schemas", operation_id = "register_schema", tag = "catalogue", params(SchemaParameters), request_body = EventSchema,
-    responses((status = 200, description = "The schema, and how the samples differ from it.", body = Registered), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/schemas",
+    operation_id = "register_schema",
+    tag = "catalogue",
+    params(SchemaParameters),
+    request_body = EventSchema,
+    responses(
+        (
+            status = 200,
+            description = "The schema, and how the samples differ from it.",
+            body = Registered
+        ),
+        ChangeProblems
+    ))]
 async fn register(
     State(app): State<AppState>,
     caller: Caller,
@@ -202,7 +224,12 @@ async fn register(
 /// Delete an event's schemas
 ///
 /// Its events are no longer checked.
-#[utoipa::path(delete, path = "/v1/schemas/{event}", operation_id = "remove_schema", tag = "catalogue", params(("event" = String, Path, description = "Name of the event.")),
+#[utoipa::path(
+    delete,
+    path = "/v1/schemas/{event}",
+    operation_id = "remove_schema",
+    tag = "catalogue",
+    params(("event" = String, Path, description = "Name of the event.")),
     responses((status = 200, description = "The remaining schemas.", body = List), RemoveProblems))]
 async fn remove(
     State(app): State<AppState>,
@@ -226,8 +253,16 @@ async fn remove(
 ///
 /// Derives a schema from the samples of the last day on this node. Samples do not contain the ids
 /// of people.
-#[utoipa::path(get, path = "/v1/schemas/{event}/suggest", operation_id = "suggest_schema", tag = "catalogue", params(("event" = String, Path, description = "Name of the event.")),
-    responses((status = 200, description = "A schema that nearly all samples match.", body = Suggested), FoundProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/schemas/{event}/suggest",
+    operation_id = "suggest_schema",
+    tag = "catalogue",
+    params(("event" = String, Path, description = "Name of the event.")),
+    responses(
+        (status = 200, description = "A schema that nearly all samples match.", body = Suggested),
+        FoundProblems
+    ))]
 async fn suggest(
     State(app): State<AppState>,
     caller: Caller,

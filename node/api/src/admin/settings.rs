@@ -146,7 +146,9 @@ fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, Str
 /// Returns the settings that all nodes share and that can be changed while they are running. All
 /// others are in the configuration of each node.
 #[utoipa::path(get, path = "/v1/settings", operation_id = "get_settings", tag = "operations",
-    responses((status = 200, description = "The current settings.", body = Settings), PageProblems))]
+    responses(
+        (status = 200, description = "The current settings.", body = Settings), PageProblems
+    ))]
 async fn get_settings(State(app): State<AppState>) -> Json<Settings> {
     Json(current(&app))
 }
@@ -156,8 +158,20 @@ async fn get_settings(State(app): State<AppState>) -> Json<Settings> {
 /// All nodes apply the change within a moment, without a restart. A longer retention or
 /// deduplication horizon only applies from now on. Data that was already deleted stays unknown, and
 /// is never reported as zero.
-#[utoipa::path(put, path = "/v1/settings", operation_id = "change_settings", tag = "operations", request_body = SettingsRequest,
-    responses((status = 200, description = "The settings, and the steps that follow.", body = SettingsChanged), ChangeProblems))]
+#[utoipa::path(
+    put,
+    path = "/v1/settings",
+    operation_id = "change_settings",
+    tag = "operations",
+    request_body = SettingsRequest,
+    responses(
+        (
+            status = 200,
+            description = "The settings, and the steps that follow.",
+            body = SettingsChanged
+        ),
+        ChangeProblems
+    ))]
 async fn change_settings(
     State(app): State<AppState>,
     caller: Caller,

@@ -93,7 +93,13 @@ fn shown(app: &AppState, name: &Tenant, record: &TenantRecord) -> Shown {
 }
 
 /// List tenants
-#[utoipa::path(get, path = "/v1/tenants", operation_id = "list_tenants", tag = "keys", responses((status = 200, description = "All tenants.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/tenants",
+    operation_id = "list_tenants",
+    tag = "keys",
+    responses((status = 200, description = "All tenants.", body = List), PageProblems)
+)]
 async fn list(State(app): State<AppState>) -> Json<List> {
     let agreed = app.router.agreed();
     Json(List {
@@ -111,7 +117,12 @@ async fn list(State(app): State<AppState>) -> Json<List> {
 /// A tenant has its own events, metrics and keys. Its user ids are hashed with its own secret, so
 /// that they cannot be matched with those of other tenants. If the tenant exists already, nothing
 /// changes.
-#[utoipa::path(post, path = "/v1/tenants", operation_id = "create_tenant", tag = "keys", request_body = TenantRequest,
+#[utoipa::path(
+    post,
+    path = "/v1/tenants",
+    operation_id = "create_tenant",
+    tag = "keys",
+    request_body = TenantRequest,
     responses((status = 200, description = "The tenant.", body = Shown), ChangeProblems))]
 async fn create(
     State(app): State<AppState>,
@@ -160,8 +171,14 @@ fn unknown(tenant: &Tenant) -> Problem {
 /// Set the limits of a tenant
 ///
 /// Replaces all its limits, from the next request on.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/limits", operation_id = "limit_tenant", tag = "keys", params(("tenant" = String, Path, description = "Name of the tenant.")),
-    request_body = Limits, responses((status = 200, description = "The tenant.", body = Shown), ChangeOneProblems))]
+#[utoipa::path(
+    put,
+    path = "/v1/tenants/{tenant}/limits",
+    operation_id = "limit_tenant",
+    tag = "keys",
+    params(("tenant" = String, Path, description = "Name of the tenant.")),
+    request_body = Limits,
+    responses((status = 200, description = "The tenant.", body = Shown), ChangeOneProblems))]
 async fn limit(
     State(app): State<AppState>,
     caller: Caller,
@@ -206,7 +223,12 @@ struct Usage {
 ///
 /// Number of counted events for each of the last 30 days, unless the request has another range.
 /// Only keys that may see the cluster can read the usage of other tenants.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/usage", operation_id = "get_usage", tag = "keys", params(("tenant" = String, Path, description = "Name of the tenant."), UsageParameters),
+#[utoipa::path(
+    get,
+    path = "/v1/tenants/{tenant}/usage",
+    operation_id = "get_usage",
+    tag = "keys",
+    params(("tenant" = String, Path, description = "Name of the tenant."), UsageParameters),
     responses((status = 200, description = "Usage by day.", body = Usage), NamedProblems))]
 async fn usage(
     State(app): State<AppState>,

@@ -28,8 +28,20 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// Compares every value of every property with all others, and finds the moment when one of them
 /// began to differ, even if the alert noticed it much later. The result is stored with the
 /// incident. The first search may take some seconds.
-#[utoipa::path(get, path = "/v1/incidents/{id}/cause", operation_id = "find_cause", tag = "alerts", params(("id" = String, Path, description = "Id of the incident, as in `GET /v1/incidents`.")),
-    responses((status = 200, description = "The values that changed in another way than all others.", body = ShownCause), NamedProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/incidents/{id}/cause",
+    operation_id = "find_cause",
+    tag = "alerts",
+    params(("id" = String, Path, description = "Id of the incident, as in `GET /v1/incidents`.")),
+    responses(
+        (
+            status = 200,
+            description = "The values that changed in another way than all others.",
+            body = ShownCause
+        ),
+        NamedProblems
+    ))]
 async fn find(
     State(app): State<AppState>,
     caller: Caller,

@@ -90,7 +90,16 @@ fn all(app: &App, caller: &Caller) -> List {
 }
 
 /// List channels
-#[utoipa::path(get, path = "/v1/channels", operation_id = "list_channels", tag = "alerts", responses((status = 200, description = "All channels, without their secrets.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/channels",
+    operation_id = "list_channels",
+    tag = "alerts",
+    responses(
+        (status = 200, description = "All channels, without their secrets.", body = List),
+        PageProblems
+    )
+)]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     Json(all(&app, &caller))
 }
@@ -99,7 +108,12 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 ///
 /// Secrets that are left out keep their values.
 #[utoipa::path(put, path = "/v1/channels/{name}", operation_id = "put_channel", tag = "alerts",
-    params(("name" = String, Path, description = "Name of the channel: letters, digits, `-`, `_` and `.`.")), request_body = Channel,
+    params((
+        "name" = String,
+        Path,
+        description = "Name of the channel: letters, digits, `-`, `_` and `.`."
+    )),
+    request_body = Channel,
     responses((status = 200, description = "All channels.", body = List), ReplaceProblems))]
 async fn put(
     State(app): State<AppState>,
@@ -119,8 +133,15 @@ async fn put(
 /// Delete a channel
 ///
 /// Alert rules that use it keep working, and report that the channel is missing.
-#[utoipa::path(delete, path = "/v1/channels/{name}", operation_id = "remove_channel", tag = "alerts", params(("name" = String, Path, description = "Name of the channel.")),
-    responses((status = 200, description = "The remaining channels.", body = List), ReplaceProblems))]
+#[utoipa::path(
+    delete,
+    path = "/v1/channels/{name}",
+    operation_id = "remove_channel",
+    tag = "alerts",
+    params(("name" = String, Path, description = "Name of the channel.")),
+    responses(
+        (status = 200, description = "The remaining channels.", body = List), ReplaceProblems
+    ))]
 async fn remove(
     State(app): State<AppState>,
     caller: Caller,
@@ -135,8 +156,16 @@ async fn remove(
 /// Send a test message
 ///
 /// Sends one message immediately. For PagerDuty, the incident is resolved right afterwards.
-#[utoipa::path(post, path = "/v1/channels/{name}/test", operation_id = "test_channel", tag = "alerts", params(("name" = String, Path, description = "Name of the channel.")),
-    responses((status = 200, description = "Whether the channel accepted the message.", body = Tested), ReplaceProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/channels/{name}/test",
+    operation_id = "test_channel",
+    tag = "alerts",
+    params(("name" = String, Path, description = "Name of the channel.")),
+    responses(
+        (status = 200, description = "Whether the channel accepted the message.", body = Tested),
+        ReplaceProblems
+    ))]
 async fn test(
     State(app): State<AppState>,
     caller: Caller,

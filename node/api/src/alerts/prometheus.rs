@@ -33,7 +33,9 @@ fn annotations(rule: &Rule) -> Value {
 fn firing(alert: &Alert) -> Vec<Value> {
     let one = |group: &ShownGroup| {
         json!({
-            "labels": labels(&alert.name, &alert.rule, &group.group), "annotations": annotations(&alert.rule), "state": "firing",
+            "labels": labels(&alert.name, &alert.rule, &group.group),
+            "annotations": annotations(&alert.rule),
+            "state": "firing",
             "activeAt": group.from, "value": group.value.unwrap_or_default().to_string(),
         })
     };
@@ -56,9 +58,16 @@ pub fn rules(app: &App, caller: &Caller) -> Value {
             State::Ok | State::Unknown => "inactive",
         };
         json!({
-            "name": alert.name, "type": "alerting", "state": state, "health": if alert.state == State::Unknown { "err" } else { "ok" },
-            "query": query(&alert.rule), "duration": alert.rule.lasts.ms() / 1_000, "keepFiringFor": alert.rule.keep.ms() / 1_000,
-            "labels": {"severity": alert.rule.severity.as_str()}, "annotations": annotations(&alert.rule), "alerts": firing(alert),
+            "name": alert.name,
+            "type": "alerting",
+            "state": state,
+            "health": if alert.state == State::Unknown { "err" } else { "ok" },
+            "query": query(&alert.rule),
+            "duration": alert.rule.lasts.ms() / 1_000,
+            "keepFiringFor": alert.rule.keep.ms() / 1_000,
+            "labels": {"severity": alert.rule.severity.as_str()},
+            "annotations": annotations(&alert.rule),
+            "alerts": firing(alert),
             "lastError": alert.troubles.join("; "), "evaluationTime": 0, "lastEvaluation": now,
         })
     };
@@ -66,7 +75,17 @@ pub fn rules(app: &App, caller: &Caller) -> Value {
     if rules.is_empty() {
         return json!({"groups": []});
     }
-    json!({"groups": [{"name": "tallymesh", "file": "tallymesh", "interval": 60, "limit": 0, "evaluationTime": 0, "lastEvaluation": now, "rules": rules}]})
+    json!({
+        "groups": [{
+            "name": "tallymesh",
+            "file": "tallymesh",
+            "interval": 60,
+            "limit": 0,
+            "evaluationTime": 0,
+            "lastEvaluation": now,
+            "rules": rules
+        }]
+    })
 }
 
 /// `/prometheus/api/v1/alerts`

@@ -67,7 +67,15 @@ struct Saved {
 /// List alerts
 ///
 /// Returns all rules with their state: `ok`, `pending`, `firing`, `silenced` or `unknown`.
-#[utoipa::path(get, path = "/v1/alerts", operation_id = "list_alerts", tag = "alerts", responses((status = 200, description = "All rules with their states.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/alerts",
+    operation_id = "list_alerts",
+    tag = "alerts",
+    responses(
+        (status = 200, description = "All rules with their states.", body = List), PageProblems
+    )
+)]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     Json(List { data: all(&app, &caller) })
 }
@@ -77,8 +85,21 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 /// A new rule is immediately applied to the last day, so that incidents from that time are listed.
 /// Nobody is notified about those that are already over.
 #[utoipa::path(put, path = "/v1/alerts/{name}", operation_id = "put_alert", tag = "alerts",
-    params(("name" = String, Path, description = "Name of the rule: letters, digits, `-`, `_` and `.`."), ("version" = Option<u64>, Query, description = "Version that the change is based on. It is refused if that is not the current one. By default any version is replaced.")),
-    request_body = Rule, responses((status = 200, description = "The saved rule.", body = Saved), RuleProblems))]
+    params(
+        (
+            "name" = String,
+            Path,
+            description = "Name of the rule: letters, digits, `-`, `_` and `.`."
+        ),
+        (
+            "version" = Option<u64>,
+            Query,
+            description = "Version that the change is based on. It is refused if that is not the \
+                current one. By default any version is replaced."
+        )
+    ),
+    request_body = Rule,
+    responses((status = 200, description = "The saved rule.", body = Saved), RuleProblems))]
 async fn put(
     State(app): State<AppState>,
     caller: Caller,
@@ -140,7 +161,12 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
 /// Delete an alert rule
 ///
 /// If an incident is still open, the channels that were notified are told that it is over.
-#[utoipa::path(delete, path = "/v1/alerts/{name}", operation_id = "remove_alert", tag = "alerts", params(("name" = String, Path, description = "Name of the rule.")),
+#[utoipa::path(
+    delete,
+    path = "/v1/alerts/{name}",
+    operation_id = "remove_alert",
+    tag = "alerts",
+    params(("name" = String, Path, description = "Name of the rule.")),
     responses((status = 200, description = "The remaining rules.", body = List), ReplaceProblems))]
 async fn remove(
     State(app): State<AppState>,
@@ -158,7 +184,16 @@ async fn remove(
 /// List incidents
 ///
 /// Returns the open incidents of all rules, and the last ones that are over.
-#[utoipa::path(get, path = "/v1/incidents", operation_id = "list_incidents", tag = "alerts", responses((status = 200, description = "The incidents, newest first.", body = IncidentList), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/incidents",
+    operation_id = "list_incidents",
+    tag = "alerts",
+    responses(
+        (status = 200, description = "The incidents, newest first.", body = IncidentList),
+        PageProblems
+    )
+)]
 async fn incidents(State(app): State<AppState>, caller: Caller) -> Json<IncidentList> {
     let agreed = app.router.agreed();
     let (state, tenant, now_ms) = (agreed.state(), caller.tenant.as_str(), app.now_ms());
@@ -188,7 +223,13 @@ async fn incidents(State(app): State<AppState>, caller: Caller) -> Json<Incident
 /// List templates for alert rules
 ///
 /// Rules for typical kinds of products, which can be saved as they are.
-#[utoipa::path(get, path = "/v1/alerts/templates", operation_id = "list_alert_templates", tag = "alerts", responses((status = 200, description = "All templates.", body = Templates), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/alerts/templates",
+    operation_id = "list_alert_templates",
+    tag = "alerts",
+    responses((status = 200, description = "All templates.", body = Templates), PageProblems)
+)]
 async fn list_templates() -> Json<Templates> {
     Json(Templates { data: templates() })
 }

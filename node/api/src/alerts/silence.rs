@@ -94,7 +94,15 @@ fn all(app: &App, caller: &Caller) -> List {
 }
 
 /// List silences
-#[utoipa::path(get, path = "/v1/silences", operation_id = "list_silences", tag = "alerts", responses((status = 200, description = "All silences that have not ended.", body = List), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/silences",
+    operation_id = "list_silences",
+    tag = "alerts",
+    responses(
+        (status = 200, description = "All silences that have not ended.", body = List), PageProblems
+    )
+)]
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     Json(all(&app, &caller))
 }
@@ -111,8 +119,10 @@ fn check(app: &App, caller: &Caller, name: &str) -> Result<(), Problem> {
 ///
 /// Incidents are still listed, but nobody is notified. If one is still open when the silence ends,
 /// its channels are notified then. A second silence for the same groups replaces the first one.
-#[utoipa::path(post, path = "/v1/alerts/{name}/silence", operation_id = "silence_alert", tag = "alerts",
-    params(("name" = String, Path, description = "Name of the rule, or `*` for all rules.")), request_body = Request,
+#[utoipa::path(
+    post, path = "/v1/alerts/{name}/silence", operation_id = "silence_alert", tag = "alerts",
+    params(("name" = String, Path, description = "Name of the rule, or `*` for all rules.")),
+    request_body = Request,
     responses((status = 200, description = "All silences.", body = List), ReplaceProblems))]
 async fn silence(
     State(app): State<AppState>,
@@ -154,8 +164,17 @@ async fn silence(
 }
 
 /// Lift the silences of an alert
-#[utoipa::path(delete, path = "/v1/alerts/{name}/silence", operation_id = "lift_silence", tag = "alerts", params(("name" = String, Path, description = "Name of the rule, or `*` for silences of all rules.")),
-    responses((status = 200, description = "The remaining silences.", body = List), ReplaceProblems))]
+#[utoipa::path(
+    delete,
+    path = "/v1/alerts/{name}/silence",
+    operation_id = "lift_silence",
+    tag = "alerts",
+    params((
+        "name" = String, Path, description = "Name of the rule, or `*` for silences of all rules."
+    )),
+    responses(
+        (status = 200, description = "The remaining silences.", body = List), ReplaceProblems
+    ))]
 async fn lift(
     State(app): State<AppState>,
     caller: Caller,

@@ -92,8 +92,16 @@ struct Line {
 ///
 /// Applies the rule to the past, with the data that was known at each moment. Nothing is saved, and
 /// nobody is notified.
-#[utoipa::path(post, path = "/v1/alerts/test", operation_id = "test_alert", tag = "alerts", request_body = Request,
-    responses((status = 200, description = "The incidents that there would have been.", body = Tested), QueryBodyProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/alerts/test",
+    operation_id = "test_alert",
+    tag = "alerts",
+    request_body = Request,
+    responses(
+        (status = 200, description = "The incidents that there would have been.", body = Tested),
+        QueryBodyProblems
+    ))]
 async fn test(
     State(app): State<AppState>,
     caller: Caller,

@@ -163,8 +163,16 @@ fn all(app: &App, caller: &Caller) -> Vec<(Kept, Annotation)> {
 }
 
 /// List annotations
-#[utoipa::path(get, path = "/v1/annotations", operation_id = "list_annotations", tag = "dashboards", params(AnnotationParameters),
-    responses((status = 200, description = "The annotations in the time range.", body = Annotations), LookupProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/annotations",
+    operation_id = "list_annotations",
+    tag = "dashboards",
+    params(AnnotationParameters),
+    responses(
+        (status = 200, description = "The annotations in the time range.", body = Annotations),
+        LookupProblems
+    ))]
 async fn list(
     State(app): State<AppState>,
     caller: Caller,
@@ -192,7 +200,12 @@ async fn list(
 ///
 /// Every chart shows it. Deployment scripts can use this, for example. The newest 5,000 annotations
 /// are kept.
-#[utoipa::path(post, path = "/v1/annotations", operation_id = "add_annotation", tag = "dashboards", request_body = AnnotationRequest,
+#[utoipa::path(
+    post,
+    path = "/v1/annotations",
+    operation_id = "add_annotation",
+    tag = "dashboards",
+    request_body = AnnotationRequest,
     responses((status = 200, description = "The annotation.", body = Annotation), ReplaceProblems))]
 async fn add(
     State(app): State<AppState>,
@@ -232,9 +245,12 @@ fn gone(id: &str) -> Problem {
 }
 
 /// Delete an annotation
-#[utoipa::path(delete, path = "/v1/annotations/{id}", operation_id = "remove_annotation", tag = "dashboards",
+#[utoipa::path(
+    delete, path = "/v1/annotations/{id}", operation_id = "remove_annotation", tag = "dashboards",
     params(("id" = String, Path, description = "Id of the annotation.")),
-    responses((status = 200, description = "The deleted annotation.", body = Annotation), ReplaceProblems))]
+    responses(
+        (status = 200, description = "The deleted annotation.", body = Annotation), ReplaceProblems
+    ))]
 async fn remove(
     State(app): State<AppState>,
     caller: Caller,

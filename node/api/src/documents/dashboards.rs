@@ -149,7 +149,11 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 ///
 /// The `ETag` is the version. Send it as `If-Match` with a change. The page at `/` shows the
 /// dashboard `overview`, or builds itself from the events if there is none.
-#[utoipa::path(get, path = "/v1/dashboards/{name}", operation_id = "get_dashboard_document", tag = "dashboards",
+#[utoipa::path(
+    get,
+    path = "/v1/dashboards/{name}",
+    operation_id = "get_dashboard_document",
+    tag = "dashboards",
     params(("name" = String, Path, description = "Name of the dashboard."), VersionParameters),
     responses((status = 200, description = "The dashboard.", body = Held), LookupProblems))]
 async fn get(
@@ -184,9 +188,21 @@ async fn get(
 ///
 /// Creates a dashboard, or replaces the version in `If-Match`. If somebody else has changed it in
 /// the meantime, nothing is saved and the status is 412.
-#[utoipa::path(put, path = "/v1/dashboards/{name}", operation_id = "put_dashboard", tag = "dashboards",
-    params(("name" = String, Path, description = "Name of the dashboard, for its URL."), SchemaParameters), request_body = Dashboard,
-    responses((status = 200, description = "The saved dashboard. With `dry_run`, the one that exists already.", body = Held), ReplaceProblems))]
+#[utoipa::path(
+    put, path = "/v1/dashboards/{name}", operation_id = "put_dashboard", tag = "dashboards",
+    params(
+        ("name" = String, Path, description = "Name of the dashboard, for its URL."),
+        SchemaParameters
+    ),
+    request_body = Dashboard,
+    responses(
+        (
+            status = 200,
+            description = "The saved dashboard. With `dry_run`, the one that exists already.",
+            body = Held
+        ),
+        ReplaceProblems
+    ))]
 async fn put(
     State(app): State<AppState>,
     caller: Caller,
@@ -227,9 +243,12 @@ async fn put(
 ///
 /// This deletes all its versions, too. Links to it end for good, even if there is a dashboard with
 /// the same name later.
-#[utoipa::path(delete, path = "/v1/dashboards/{name}", operation_id = "remove_dashboard", tag = "dashboards",
+#[utoipa::path(
+    delete, path = "/v1/dashboards/{name}", operation_id = "remove_dashboard", tag = "dashboards",
     params(("name" = String, Path, description = "Name of the dashboard.")),
-    responses((status = 200, description = "The deleted dashboard.", body = Held), ReplaceProblems))]
+    responses(
+        (status = 200, description = "The deleted dashboard.", body = Held), ReplaceProblems
+    ))]
 async fn remove(
     State(app): State<AppState>,
     caller: Caller,
@@ -241,9 +260,20 @@ async fn remove(
 }
 
 /// List versions of a dashboard
-#[utoipa::path(get, path = "/v1/dashboards/{name}/versions", operation_id = "list_dashboard_versions", tag = "dashboards",
+#[utoipa::path(
+    get,
+    path = "/v1/dashboards/{name}/versions",
+    operation_id = "list_dashboard_versions",
+    tag = "dashboards",
     params(("name" = String, Path, description = "Name of the dashboard.")),
-    responses((status = 200, description = "The versions, newest first. Up to 50 earlier ones are kept.", body = List), FoundProblems))]
+    responses(
+        (
+            status = 200,
+            description = "The versions, newest first. Up to 50 earlier ones are kept.",
+            body = List
+        ),
+        FoundProblems
+    ))]
 async fn versions(
     State(app): State<AppState>,
     caller: Caller,
@@ -265,9 +295,16 @@ struct RestoreRequest {
 /// Restore an earlier version
 ///
 /// It becomes the newest version. No version is lost.
-#[utoipa::path(post, path = "/v1/dashboards/{name}/restore", operation_id = "restore_dashboard", tag = "dashboards",
-    params(("name" = String, Path, description = "Name of the dashboard.")), request_body = RestoreRequest,
-    responses((status = 200, description = "The restored dashboard.", body = Held), ReplaceProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/dashboards/{name}/restore",
+    operation_id = "restore_dashboard",
+    tag = "dashboards",
+    params(("name" = String, Path, description = "Name of the dashboard.")),
+    request_body = RestoreRequest,
+    responses(
+        (status = 200, description = "The restored dashboard.", body = Held), ReplaceProblems
+    ))]
 async fn restore(
     State(app): State<AppState>,
     caller: Caller,

@@ -103,10 +103,14 @@ impl Connection {
             match ended {
                 Ended::Gone(error) => tracing::debug!(%peer, %error, "a Kafka client disconnected"),
                 ended if self.shared.protocol_errors.allows(now) => {
-                    tracing::warn!(%peer, "a connection to the port for Kafka clients was closed: {ended}")
+                    tracing::warn!(
+                        %peer, "a connection to the port for Kafka clients was closed: {ended}"
+                    )
                 }
                 ended => {
-                    tracing::debug!(%peer, "a connection to the port for Kafka clients was closed: {ended}")
+                    tracing::debug!(
+                        %peer, "a connection to the port for Kafka clients was closed: {ended}"
+                    )
                 }
             }
         }
@@ -417,7 +421,13 @@ impl Connection {
         );
         if let Some(outcome) = first_failed {
             let why = outcome.message.as_deref().unwrap_or_default();
-            tracing::debug!(peer = %self.peer, client = head.client, code = ?outcome.code, why, "a batch of a Kafka client failed");
+            tracing::debug!(
+                peer = %self.peer,
+                client = head.client,
+                code = ?outcome.code,
+                why,
+                "a batch of a Kafka client failed"
+            );
         }
         if request.acks == 0 {
             // Closing the connection is the only way to report the error.

@@ -60,7 +60,12 @@ pub fn described(name: &str) -> (&'static str, Value) {
              /`, numbers and parentheses. Names with characters other than letters, digits, `_` \
              and `.` need quotation marks. Rows also contain the values that the formula uses. \
              The result is null if the divisor is 0 or a value is unknown.",
-            json!({"type": "string", "minLength": 1, "maxLength": FORMULA_BYTES_MAX, "examples": ["signup_completed / signup_started"]}),
+            json!({
+                "type": "string",
+                "minLength": 1,
+                "maxLength": FORMULA_BYTES_MAX,
+                "examples": ["signup_completed / signup_started"]
+            }),
         ),
         "name" => (
             "Name of the value of the `formula` in rows.",
@@ -76,7 +81,9 @@ pub fn described(name: &str) -> (&'static str, Value) {
              who come again count once. A number n: moving average over n steps, up to and \
              including that of the row. Both need a `step`. In a formula, they apply to the \
              metrics that it uses.",
-            json!({"type": "string", "pattern": "^(total|[0-9]{1,3})$", "examples": ["total", "7"]}),
+            json!({
+                "type": "string", "pattern": "^(total|[0-9]{1,3})$", "examples": ["total", "7"]
+            }),
         ),
         "range" => (
             "Time range that ends now, including the current minute: a whole number of `s`, `m`, \
@@ -99,13 +106,22 @@ pub fn described(name: &str) -> (&'static str, Value) {
              whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks \
              that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct \
              users.",
-            json!({"type": "string", "enum": ["none", "auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"], "default": "none"}),
+            json!({
+                "type": "string",
+                "enum": ["none", "auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"],
+                "default": "none"
+            }),
         ),
         "group_by" => (
             "Dimensions to group by. `event` is one, and so is every property of the events. If \
              no metric counts by it, the events themselves are read, for as long as they are \
              stored (`retention.raw`). Write a comma in a name as `\\,`.",
-            json!({"type": "array", "items": {"type": "string", "minLength": 1}, "maxItems": GROUP_BY_MAX, "examples": [["country_code"]]}),
+            json!({
+                "type": "array",
+                "items": {"type": "string", "minLength": 1},
+                "maxItems": GROUP_BY_MAX,
+                "examples": [["country_code"]]
+            }),
         ),
         "top" => (
             "Number of groups in the answer: those with the highest value of the first aggregate \
@@ -122,12 +138,19 @@ pub fn described(name: &str) -> (&'static str, Value) {
              `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: \
              `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special \
              characters as `\\|`, `\\:`, `\\,` and `\\\"`. Repeatable; all filters must match.",
-            json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTERS_MAX, "examples": [["device_type:mobile"]]}),
+            json!({
+                "type": "array",
+                "items": {"type": "string"},
+                "maxItems": FILTERS_MAX,
+                "examples": [["device_type:mobile"]]
+            }),
         ),
         "order" => (
             "Order of the rows; `-` is descending. `value` means the first aggregate. Rows with \
              the same value are in order of time, then of group.",
-            json!({"type": "string", "enum": ["time", "-time", "value", "-value"], "default": "time"}),
+            json!({
+                "type": "string", "enum": ["time", "-time", "value", "-value"], "default": "time"
+            }),
         ),
         "limit" => (
             "Maximum number of rows. If there are more, the answer has a `cursor`. In tables \
@@ -145,7 +168,13 @@ pub fn described(name: &str) -> (&'static str, Value) {
         ),
         "week_start" => (
             "First day of the week, for `step=1w` and ranges such as `this_week`.",
-            json!({"type": "string", "enum": ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"], "default": "monday"}),
+            json!({
+                "type": "string",
+                "enum": [
+                    "monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"
+                ],
+                "default": "monday"
+            }),
         ),
         "compare" => (
             "Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: \
@@ -153,7 +182,11 @@ pub fn described(name: &str) -> (&'static str, Value) {
              as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of \
              the earlier range. A period that is not over is compared with the same part of the \
              earlier one.",
-            json!({"type": "string", "pattern": COMPARE_PATTERN, "examples": ["previous", "year", "2025-11-28"]}),
+            json!({
+                "type": "string",
+                "pattern": COMPARE_PATTERN,
+                "examples": ["previous", "year", "2025-11-28"]
+            }),
         ),
         "partial" => (
             "What to do if a shard does not answer: `fail`, or `allow` an answer from the other \
@@ -333,7 +366,8 @@ parameters! {
     SqlParameters: vec![parameter(
         ParameterIn::Query,
         "format",
-        "Format of the answer; the `Accept` header can say it, too. For CSV and Arrow, the receipt is in a header.",
+        "Format of the answer; the `Accept` header can say it, too. For CSV and Arrow, the receipt \
+         is in a header.",
         false,
         json!({"type": "string", "enum": ["json", "csv", "arrow"], "default": "json"}),
     )];
@@ -357,12 +391,19 @@ parameters! {
         "Only events that match; written as in a query. Possible dimensions are `event`, `source`, \
          `device_type`, `country_code`, `user_id`, `anonymous_id` and `session_id`.",
         false,
-        json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTERS_MAX, "examples": [["event:purchase"]]}),
+        json!({
+            "type": "array",
+            "items": {"type": "string"},
+            "maxItems": FILTERS_MAX,
+            "examples": [["event:purchase"]]
+        }),
     )];
     LiveParameters: live();
     IngestHeaders: ingest_headers();
     PrometheusInstant: prometheus(&["query", "time", "timeout"], &["query"]);
-    PrometheusRange: prometheus(&["query", "start", "end", "step", "timeout"], &["query", "start", "end", "step"]);
+    PrometheusRange: prometheus(
+        &["query", "start", "end", "step", "timeout"], &["query", "start", "end", "step"]
+    );
     PrometheusLabels: prometheus(&["match[]", "start", "end", "limit"], &[]);
     PrometheusSeries: prometheus(&["match[]", "start", "end", "limit"], &["match[]"]);
     PrometheusMetadata: prometheus(&["metric", "limit"], &[]);
@@ -372,7 +413,11 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
     let described = |name: &str| match name {
         "query" => (
             "A PromQL expression.",
-            json!({"type": "string", "minLength": 1, "examples": ["sum by (country_code) (rate(page_view[5m]))"]}),
+            json!({
+                "type": "string",
+                "minLength": 1,
+                "examples": ["sum by (country_code) (rate(page_view[5m]))"]
+            }),
         ),
         "time" => (
             "The time of the evaluation: unix seconds or RFC 3339; now by default.",
@@ -396,7 +441,12 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
         ),
         "match[]" => (
             "A series selector. Repeatable; series that match any of them are included.",
-            json!({"type": "array", "items": {"type": "string", "minLength": 1}, "maxItems": PROMQL_LOOKUPS_MAX, "examples": [["page_view"]]}),
+            json!({
+                "type": "array",
+                "items": {"type": "string", "minLength": 1},
+                "maxItems": PROMQL_LOOKUPS_MAX,
+                "examples": [["page_view"]]
+            }),
         ),
         "metric" => ("Name of a metric; all by default.", json!({"type": "string"})),
         _ => ("Maximum number of results; 0 means all.", json!({"type": "integer", "minimum": 0})),
@@ -413,7 +463,8 @@ fn live() -> Vec<Parameter> {
                  messages name a query by its position, from 0.";
     let queries = json!({
         "type": "array", "maxItems": LIVE_QUERIES_MAX,
-        "items": {"type": "string", "minLength": 1}, "examples": [["metric=page_view&range=1h&step=1m"]],
+        "items": {"type": "string", "minLength": 1},
+        "examples": [["metric=page_view&range=1h&step=1m"]],
     });
     let id = "The `id` of the last message that the client received, if it cannot send the header \
               `Last-Event-ID`.";
@@ -496,11 +547,18 @@ fn events() -> Vec<Parameter> {
                 "Only events with this `user_id` or `anonymous_id`."
             }
             "search" => {
-                schema = json!({"type": "string", "maxLength": SEARCH_BYTES_MAX, "examples": ["timeout"]});
+                schema = json!({
+                    "type": "string", "maxLength": SEARCH_BYTES_MAX, "examples": ["timeout"]
+                });
                 "Only events that contain this text anywhere, in upper or lower case."
             }
             "limit" => {
-                schema = json!({"type": "integer", "minimum": 1, "maximum": EVENTS_MAX, "default": EVENTS_DEFAULT});
+                schema = json!({
+                    "type": "integer",
+                    "minimum": 1,
+                    "maximum": EVENTS_MAX,
+                    "default": EVENTS_DEFAULT
+                });
                 "Maximum number of events on a page."
             }
             "tz" => "IANA time zone for dates in `from` and `to`.",
@@ -539,7 +597,12 @@ fn daily() -> Vec<Parameter> {
 }
 
 fn list() -> Vec<Parameter> {
-    let limit = json!({"type": "integer", "minimum": 1, "maximum": DEAD_LETTERS_PAGE_MAX, "default": DEAD_LETTERS_PAGE_DEFAULT});
+    let limit = json!({
+        "type": "integer",
+        "minimum": 1,
+        "maximum": DEAD_LETTERS_PAGE_MAX,
+        "default": DEAD_LETTERS_PAGE_DEFAULT
+    });
     vec![
         parameter(
             ParameterIn::Query,
@@ -578,7 +641,9 @@ fn ingest_headers() -> Vec<Parameter> {
         header(
             "Content-Encoding",
             "Compression of the body.",
-            json!({"type": "string", "enum": ["gzip", "zstd", "lz4", "identity"], "default": "identity"}),
+            json!({
+                "type": "string", "enum": ["gzip", "zstd", "lz4", "identity"], "default": "identity"
+            }),
         ),
         header(
             "Idempotency-Key",
@@ -590,7 +655,12 @@ fn ingest_headers() -> Vec<Parameter> {
             "Import-Label",
             "A label for an import. The events get it as their property `import_label`, and the \
              whole import can be deleted by it.",
-            json!({"type": "string", "minLength": 1, "maxLength": DIMENSION_BYTES_MAX, "examples": ["march"]}),
+            json!({
+                "type": "string",
+                "minLength": 1,
+                "maxLength": DIMENSION_BYTES_MAX,
+                "examples": ["march"]
+            }),
         ),
         header(
             "Schema-Version",

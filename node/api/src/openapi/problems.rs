@@ -66,13 +66,25 @@ problems! {
     NamedProblems: QUERY, [NotFound];
     CancelProblems: [NotFound];
     QueryBodyProblems: QUERY, BODY, [EmptyBody, BadJson];
-    IngestProblems: BODY, WRITE, [EmptyBody, BadJson, BadEncoding, TooManyEvents, UnsupportedMediaType, UnsupportedEncoding];
+    IngestProblems: BODY,
+    WRITE,
+    [EmptyBody, BadJson, BadEncoding, TooManyEvents, UnsupportedMediaType, UnsupportedEncoding];
     /// Errors of listing dead letters.
     StoredProblems: [BadParameter, StorageFailed];
     /// Errors of reading or deleting a profile.
     ProfileProblems: WRITE, [NotFound, QueryTimeout];
     /// Errors of sending profiles.
-    SetProfileProblems: BODY, WRITE, [NotFound, EmptyBody, BadJson, BadEncoding, TooManyEvents, UnsupportedMediaType, UnsupportedEncoding];
+    SetProfileProblems: BODY,
+    WRITE,
+    [
+        NotFound,
+        EmptyBody,
+        BadJson,
+        BadEncoding,
+        TooManyEvents,
+        UnsupportedMediaType,
+        UnsupportedEncoding
+    ];
     RetryProblems: BODY, WRITE, [BadJson, BadParameter];
     /// Errors of requests that change the cluster.
     ChangeProblems: BODY, WRITE, [EmptyBody, BadJson, BadParameter];

@@ -140,7 +140,12 @@ fn framed_policy(origins: &[String]) -> HeaderValue {
 #[utoipa::path(
     get, path = "/", operation_id = "get_dashboard", tag = "pages",
     responses(
-        (status = 200, description = "The dashboard, in HTML.", body = String, content_type = "text/html"),
+        (
+            status = 200,
+            description = "The dashboard, in HTML.",
+            body = String,
+            content_type = "text/html"
+        ),
         (status = 304, description = "Not changed since the version in `If-None-Match`."),
         PageProblems,
     ),
@@ -163,12 +168,17 @@ fn pages<S: Clone + Send + Sync + 'static>(origins: &[String]) -> Router<S> {
     );
     let router = router.route(
         "/assets/{*name}",
-        get(|axum::extract::Path(name): axum::extract::Path<String>, headers: HeaderMap| async move { file(ASSETS, &name, &headers) }),
+        get(
+            |axum::extract::Path(name): axum::extract::Path<String>, headers: HeaderMap| async move { file(ASSETS, &name, &headers) }
+        ),
     );
     router.route(
         "/sdk/{*name}",
         get(|axum::extract::Path(name): axum::extract::Path<String>, headers: HeaderMap| async move {
-            ([(ACCESS_CONTROL_ALLOW_ORIGIN, "*"), (RESOURCE_POLICY, "cross-origin")], file(SDK, &name, &headers))
+            (
+                [(ACCESS_CONTROL_ALLOW_ORIGIN, "*"), (RESOURCE_POLICY, "cross-origin")],
+                file(SDK, &name, &headers)
+            )
         }),
     )
 }

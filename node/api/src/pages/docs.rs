@@ -61,7 +61,20 @@ pub fn page() -> &'static str {
 /// Get the API documentation
 ///
 /// An HTML page. The `type` of an error links to the explanation of its code here.
-#[utoipa::path(get, path = "/docs", tag = "pages", responses((status = 200, description = "The documentation, in HTML.", body = String, content_type = "text/html"), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/docs",
+    tag = "pages",
+    responses(
+        (
+            status = 200,
+            description = "The documentation, in HTML.",
+            body = String,
+            content_type = "text/html"
+        ),
+        PageProblems
+    )
+)]
 async fn get_docs() -> impl IntoResponse {
     file("text/html; charset=utf-8", page())
 }

@@ -30,20 +30,71 @@ use crate::{AppState, access, routes_with};
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     tags(
-        (name = "ingest", description = "Send events. A response with status 2xx means that they are durable and can be queried."),
-        (name = "query", description = "Query metrics, events and the behaviour of people. Every answer has a receipt."),
-        (name = "catalogue", description = "Define and describe metrics, and describe events with schemas."),
-        (name = "dead letters", description = "Rejected events. They are stored, and can be sent again."),
-        (name = "dashboards", description = "Dashboards, which are documents with versions, and annotations that every chart shows."),
-        (name = "alerts", description = "Rules that are checked every minute, their incidents, and the channels that are notified."),
+        (
+            name = "ingest",
+            description = "Send events. A response with status 2xx means that they are durable and \
+                can be queried."
+        ),
+        (
+            name = "query",
+            description =
+                "Query metrics, events and the behaviour of people. Every answer has a receipt."
+        ),
+        (
+            name = "catalogue",
+            description = "Define and describe metrics, and describe events with schemas."
+        ),
+        (
+            name = "dead letters",
+            description = "Rejected events. They are stored, and can be sent again."
+        ),
+        (
+            name = "dashboards",
+            description = "Dashboards, which are documents with versions, and annotations that \
+                every chart shows."
+        ),
+        (
+            name = "alerts",
+            description = "Rules that are checked every minute, their incidents, and the channels \
+                that are notified."
+        ),
         (name = "keys", description = "API keys and tenants."),
-        (name = "tables", description = "A read-only REST catalogue of Apache Iceberg, through which DuckDB, ClickHouse, Spark and Python read all data as tables."),
-        (name = "operations", description = "The state of the node and its cluster, and changes to the cluster."),
-        (name = "legacy", description = "Simple lists of numbers, for dashboards that were built for an older API of this form. Receipt and cursor are in headers."),
-        (name = "prometheus", description = "PromQL for the same data, with answers and errors in the format of Prometheus, for Grafana and promtool."),
-        (name = "pages", description = "The dashboard, this documentation, and the OpenAPI document."),
+        (
+            name = "tables",
+            description = "A read-only REST catalogue of Apache Iceberg, through which DuckDB, \
+                ClickHouse, Spark and Python read all data as tables."
+        ),
+        (
+            name = "operations",
+            description = "The state of the node and its cluster, and changes to the cluster."
+        ),
+        (
+            name = "legacy",
+            description = "Simple lists of numbers, for dashboards that were built for an older \
+                API of this form. Receipt and cursor are in headers."
+        ),
+        (
+            name = "prometheus",
+            description = "PromQL for the same data, with answers and errors in the format of \
+                Prometheus, for Grafana and promtool."
+        ),
+        (
+            name = "pages",
+            description = "The dashboard, this documentation, and the OpenAPI document."
+        ),
     ),
-    components(schemas(Problem, ErrorCode, RejectCode, Answer, crate::read::named::NamedAnswer, crate::read::prometheus::ErrorBody, bodies::Event, bodies::Query))
+    components(
+        schemas(
+            Problem,
+            ErrorCode,
+            RejectCode,
+            Answer,
+            crate::read::named::NamedAnswer,
+            crate::read::prometheus::ErrorBody,
+            bodies::Event,
+            bodies::Query
+        )
+    )
 )]
 // Everything except the operations, which come from the routes.
 struct Frame;
@@ -74,7 +125,13 @@ pub fn document() -> &'static Value {
 ///
 /// The description of this API in OpenAPI 3.1, for programs and code generators. `/docs` shows the
 /// same for people.
-#[utoipa::path(get, path = "/openapi.json", operation_id = "get_openapi", tag = "pages", responses((status = 200, description = "The document.", body = Object), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/openapi.json",
+    operation_id = "get_openapi",
+    tag = "pages",
+    responses((status = 200, description = "The document.", body = Object), PageProblems)
+)]
 async fn get_document() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-cache")], DOCUMENT.json.clone())
 }
@@ -84,22 +141,42 @@ async fn get_document() -> impl IntoResponse {
 fn finished(mut document: Value) -> Value {
     document["components"]["headers"] = json!({
         "RequestId": {
-            "description": "Identifies the request in answers, logs and dead letters. It is the client's own `X-Request-Id`, or a generated one.",
-            "schema": {"type": "string", "minLength": 1, "maxLength": crate::limits::REQUEST_ID_BYTES_MAX},
+            "description": "Identifies the request in answers, logs and dead letters. It is the \
+                client's own `X-Request-Id`, or a generated one.",
+            "schema": {
+                "type": "string", "minLength": 1, "maxLength": crate::limits::REQUEST_ID_BYTES_MAX
+            },
         },
-        "RetryAfter": {"description": "How many seconds to wait before sending the request again.", "schema": {"type": "integer", "minimum": 1}},
+        "RetryAfter": {
+            "description": "How many seconds to wait before sending the request again.",
+            "schema": {"type": "integer", "minimum": 1}
+        },
         "Receipt": {
             "description": "The receipt of the answer as JSON, if the body cannot contain it.",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Receipt"}}},
         },
-        "Cursor": {"description": "Cursor for the next page. Absent on the last one.", "schema": {"type": "string"}},
+        "Cursor": {
+            "description": "Cursor for the next page. Absent on the last one.",
+            "schema": {"type": "string"}
+        },
     });
     for (name, schema) in bodies::written() {
         document["components"]["schemas"][name] = schema;
     }
     document["components"]["securitySchemes"] = json!({
-        "key": {"type": "http", "scheme": "bearer", "description": "An API key, as `tallymesh keys create` prints it. As long as there are no keys, requests from the node's own machine need none."},
-        "key_in_address": {"type": "apiKey", "in": "query", "name": "key", "description": "The same key, for clients that cannot set headers, such as beacons, event sources and WebSockets."},
+        "key": {
+            "type": "http",
+            "scheme": "bearer",
+            "description": "An API key, as `tallymesh keys create` prints it. As long as there are \
+                no keys, requests from the node's own machine need none."
+        },
+        "key_in_address": {
+            "type": "apiKey",
+            "in": "query",
+            "name": "key",
+            "description": "The same key, for clients that cannot set headers, such as beacons, \
+                event sources and WebSockets."
+        },
     });
     let paths = document["paths"].as_object_mut().into_iter().flatten();
     let operations = paths.flat_map(|(path, methods)| {
@@ -141,7 +218,10 @@ fn finished(mut document: Value) -> Value {
         operation["responses"]["414"] =
             json!({"description": "The URL is longer than 64 KiB. The response has no body."});
         operation["responses"]["431"] = json!({
-            "description": format!("The headers are larger than {} KiB. The response has no body.", CONNECTION_BUFFER_BYTES_MAX >> 10),
+            "description": format!(
+                "The headers are larger than {} KiB. The response has no body.",
+                CONNECTION_BUFFER_BYTES_MAX >> 10
+            ),
         });
     }
     document

@@ -143,8 +143,14 @@ impl Connection {
             };
             tokio::select! {
                 biased;
-                () = shared.stop.cancelled() => return Err(Refusal::new(SHUTTING_DOWN, "this node shuts down").hint("Connect again.").into()),
-                () = expired => self.portals.retain(|_, portal| portal.unread_since().is_none_or(|since| since.elapsed() < patience)),
+                () = shared.stop.cancelled() => return Err(
+                    Refusal::new(SHUTTING_DOWN, "this node shuts down")
+                        .hint("Connect again.")
+                        .into()
+                ),
+                () = expired => self.portals.retain(
+                    |_, portal| portal.unread_since().is_none_or(|since| since.elapsed() < patience)
+                ),
                 message = self.session.input.next(&mut self.wire) => return Ok(message?),
             }
         }

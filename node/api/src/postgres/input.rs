@@ -92,9 +92,10 @@ mod tests {
         let query = [&b"Q\0\0\0\x0dselect 1\0S\0\0\0\x04"[..]].concat();
         let (mut first, mut rest) = (&query[..7], &query[7..]);
         assert!(input.next(&mut first).await.expect("no fault").is_none(), "it is not whole");
-        assert!(
-            matches!(input.next(&mut rest).await, Ok(Some(PgWireFrontendMessage::Query(query))) if query.query == "select 1")
-        );
+        assert!(matches!(
+            input.next(&mut rest).await,
+            Ok(Some(PgWireFrontendMessage::Query(query))) if query.query == "select 1"
+        ));
         assert!(matches!(input.next(&mut rest).await, Ok(Some(PgWireFrontendMessage::Sync(_)))));
         assert!(input.is_empty());
         for bytes in

@@ -71,7 +71,9 @@ pub async fn start(
     match met {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "a connection to the port for PostgreSQL clients was closed");
+            tracing::debug!(
+                %peer, %error, "a connection to the port for PostgreSQL clients was closed"
+            );
             None
         }
         Err(_) => None,
@@ -233,7 +235,9 @@ impl Handshake<'_> {
         for (name, value) in startup_settings(&startup.parameters) {
             // An unsupported startup setting should not keep a client out.
             if let Err(why) = settings.set(&name, &value) {
-                tracing::debug!(peer = %self.peer, "ignored a setting of a PostgreSQL client: {why}");
+                tracing::debug!(
+                    peer = %self.peer, "ignored a setting of a PostgreSQL client: {why}"
+                );
             }
         }
         settings.begin();

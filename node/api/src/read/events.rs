@@ -21,8 +21,12 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// Returns single events, newest first. `metric`, the time range and `filter` select exactly the
 /// events that `/v1/query` counts; `filter` also takes properties and ids. If much has to be read,
 /// a page may end before it is full, and its `cursor` continues there.
-#[utoipa::path(get, path = "/v1/events", operation_id = "get_events", tag = "query", params(EventsParameters),
-    responses((status = 200, description = "A page of events, newest first.", body = EventsPage), QueryProblems))]
+#[utoipa::path(
+    get, path = "/v1/events", operation_id = "get_events", tag = "query", params(EventsParameters),
+    responses(
+        (status = 200, description = "A page of events, newest first.", body = EventsPage),
+        QueryProblems
+    ))]
 async fn get_events(
     State(app): State<AppState>,
     caller: Caller,

@@ -40,7 +40,20 @@ const ENDPOINTS: [&str; 6] = [
 ///
 /// The first request of Iceberg clients. They need the URL of the node with the path `/iceberg`;
 /// `tallymesh lake url` prints it.
-#[utoipa::path(get, path = "/iceberg/v1/config", operation_id = "get_catalogue", tag = "tables", responses((status = 200, description = "Access to the files, and the supported endpoints.", body = Object), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/config",
+    operation_id = "get_catalogue",
+    tag = "tables",
+    responses(
+        (
+            status = 200,
+            description = "Access to the files, and the supported endpoints.",
+            body = Object
+        ),
+        PageProblems
+    )
+)]
 async fn get_config(State(app): State<AppState>) -> Json<Value> {
     // DuckDB ignores its own credentials for the bucket if a table has a configuration. So this is
     // only sent here.
@@ -56,7 +69,13 @@ async fn get_config(State(app): State<AppState>) -> Json<Value> {
 /// List namespaces
 ///
 /// There is one namespace, the tenant of the key. It has no others below it.
-#[utoipa::path(get, path = "/iceberg/v1/namespaces", operation_id = "list_namespaces", tag = "tables", responses((status = 200, description = "The namespace.", body = Object), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/namespaces",
+    operation_id = "list_namespaces",
+    tag = "tables",
+    responses((status = 200, description = "The namespace.", body = Object), PageProblems)
+)]
 async fn list_namespaces(caller: Caller, uri: Uri) -> Result<Json<Value>, HttpProblem> {
     let is_below =
         query_pairs(&uri)?.iter().any(|(name, value)| name == "parent" && !value.is_empty());
@@ -77,8 +96,13 @@ fn check(caller: &Caller, namespace: &str) -> Result<(), Problem> {
 }
 
 /// Get a namespace
-#[utoipa::path(get, path = "/iceberg/v1/namespaces/{namespace}", operation_id = "get_namespace", tag = "tables",
-    params(("namespace" = String, Path, description = "Name of the tenant.")), responses((status = 200, description = "The namespace exists.", body = Object), FoundProblems))]
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/namespaces/{namespace}",
+    operation_id = "get_namespace",
+    tag = "tables",
+    params(("namespace" = String, Path, description = "Name of the tenant.")),
+    responses((status = 200, description = "The namespace exists.", body = Object), FoundProblems))]
 async fn get_namespace(
     caller: Caller,
     Path(namespace): Path<String>,
@@ -88,9 +112,20 @@ async fn get_namespace(
 }
 
 /// List tables
-#[utoipa::path(get, path = "/iceberg/v1/namespaces/{namespace}/tables", operation_id = "list_tables", tag = "tables",
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/namespaces/{namespace}/tables",
+    operation_id = "list_tables",
+    tag = "tables",
     params(("namespace" = String, Path, description = "Name of the tenant.")),
-    responses((status = 200, description = "The tables: counts by minute, hour and day, and events.", body = Object), FoundProblems))]
+    responses(
+        (
+            status = 200,
+            description = "The tables: counts by minute, hour and day, and events.",
+            body = Object
+        ),
+        FoundProblems
+    ))]
 async fn list_tables(
     caller: Caller,
     Path(namespace): Path<String>,
@@ -104,8 +139,13 @@ async fn list_tables(
 /// List views
 ///
 /// Always empty, but some clients ask for it.
-#[utoipa::path(get, path = "/iceberg/v1/namespaces/{namespace}/views", operation_id = "list_views", tag = "tables",
-    params(("namespace" = String, Path, description = "Name of the tenant.")), responses((status = 200, description = "An empty list.", body = Object), FoundProblems))]
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/namespaces/{namespace}/views",
+    operation_id = "list_views",
+    tag = "tables",
+    params(("namespace" = String, Path, description = "Name of the tenant.")),
+    responses((status = 200, description = "An empty list.", body = Object), FoundProblems))]
 async fn list_views(
     caller: Caller,
     Path(namespace): Path<String>,
@@ -119,8 +159,19 @@ async fn list_views(
 /// Returns the metadata of a table, with the locations of its files, which clients read themselves.
 /// The table includes everything up to a minute or two ago, each event once. If nobody asked for it
 /// recently, it is written first. That takes some seconds, or fails with 503; then try again.
-#[utoipa::path(get, path = "/iceberg/v1/namespaces/{namespace}/tables/{table}", operation_id = "get_table", tag = "tables",
-    params(("namespace" = String, Path, description = "Name of the tenant."), ("table" = String, Path, description = "`rollups_1m`, `rollups_1h`, `rollups_1d` or `events`.")),
+#[utoipa::path(
+    get,
+    path = "/iceberg/v1/namespaces/{namespace}/tables/{table}",
+    operation_id = "get_table",
+    tag = "tables",
+    params(
+        ("namespace" = String, Path, description = "Name of the tenant."),
+        (
+            "table" = String,
+            Path,
+            description = "`rollups_1m`, `rollups_1h`, `rollups_1d` or `events`."
+        )
+    ),
     responses((status = 200, description = "The table's metadata.", body = Object), TableProblems))]
 async fn get_table(
     State(app): State<AppState>,

@@ -35,8 +35,16 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// user as soon as one event has both ids. People who still have time are `open`, not lost. Funnels
 /// are computed from the events themselves, for as long as these are stored (`retention.raw`), so
 /// nothing has to be defined in advance.
-#[utoipa::path(get, path = "/v1/funnel", operation_id = "get_funnel", tag = "query", params(FunnelParameters),
-    responses((status = 200, description = "Number of people who reached each step.", body = FunnelAnswer), QueryProblems))]
+#[utoipa::path(
+    get, path = "/v1/funnel", operation_id = "get_funnel", tag = "query", params(FunnelParameters),
+    responses(
+        (
+            status = 200,
+            description = "Number of people who reached each step.",
+            body = FunnelAnswer
+        ),
+        QueryProblems
+    ))]
 async fn get_funnel(
     State(app): State<AppState>,
     caller: Caller,
@@ -49,8 +57,20 @@ async fn get_funnel(
 ///
 /// For one person (`user`), or for the last people who left the funnel at a step (`at`, `state`):
 /// their events, how far they came, and a sentence that says why they came no further.
-#[utoipa::path(get, path = "/v1/funnel/explain", operation_id = "explain_funnel", tag = "query", params(ExplainParameters),
-    responses((status = 200, description = "The people, beginning with those who entered last.", body = Explained), QueryProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/funnel/explain",
+    operation_id = "explain_funnel",
+    tag = "query",
+    params(ExplainParameters),
+    responses(
+        (
+            status = 200,
+            description = "The people, beginning with those who entered last.",
+            body = Explained
+        ),
+        QueryProblems
+    ))]
 async fn explain_funnel(
     State(app): State<AppState>,
     caller: Caller,
@@ -64,8 +84,20 @@ async fn explain_funnel(
 /// A session consists of somebody's events without a pause longer than `gap`. Nothing else ends it,
 /// and it counts for the step of time in which it began. With `by=id`, the ids that clients sent
 /// decide instead.
-#[utoipa::path(get, path = "/v1/sessions", operation_id = "get_sessions", tag = "query", params(SessionParameters),
-    responses((status = 200, description = "Sessions in order of time, then by size of the group.", body = SessionsAnswer), QueryProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/sessions",
+    operation_id = "get_sessions",
+    tag = "query",
+    params(SessionParameters),
+    responses(
+        (
+            status = 200,
+            description = "Sessions in order of time, then by size of the group.",
+            body = SessionsAnswer
+        ),
+        QueryProblems
+    ))]
 async fn get_sessions(
     State(app): State<AppState>,
     caller: Caller,
@@ -79,8 +111,16 @@ async fn get_sessions(
 /// Groups people by the period in which they first did `start`, and returns how many of them did
 /// `return` in each following period. Periods that are not over are marked, and do not count for
 /// the mean.
-#[utoipa::path(get, path = "/v1/retention", operation_id = "get_retention", tag = "query", params(RetentionParameters),
-    responses((status = 200, description = "People who came back, by cohort.", body = RetentionAnswer), QueryProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/retention",
+    operation_id = "get_retention",
+    tag = "query",
+    params(RetentionParameters),
+    responses(
+        (status = 200, description = "People who came back, by cohort.", body = RetentionAnswer),
+        QueryProblems
+    ))]
 async fn get_retention(
     State(app): State<AppState>,
     caller: Caller,
@@ -93,8 +133,16 @@ async fn get_retention(
 ///
 /// What people do next, beginning with their first `start`. Repetitions of the same step count as
 /// one. Each column includes everybody, so that the numbers add up.
-#[utoipa::path(get, path = "/v1/paths", operation_id = "get_paths", tag = "query", params(PathParameters),
-    responses((status = 200, description = "The steps, and how many people went from one to the next.", body = PathsAnswer), QueryProblems))]
+#[utoipa::path(
+    get, path = "/v1/paths", operation_id = "get_paths", tag = "query", params(PathParameters),
+    responses(
+        (
+            status = 200,
+            description = "The steps, and how many people went from one to the next.",
+            body = PathsAnswer
+        ),
+        QueryProblems
+    ))]
 async fn get_paths(
     State(app): State<AppState>,
     caller: Caller,

@@ -251,8 +251,19 @@ struct DailyRow {
 ///
 /// Numbers of one source for each day (UTC) and event name. `start` and `end` are inclusive.
 #[utoipa::path(
-    get, path = "/api/metrics/daily", operation_id = "get_daily", tag = "legacy", params(DailyParameters),
-    responses((status = 200, description = "Rows in order of day, then event name.", body = Vec<DailyRow>), QueryProblems),
+    get,
+    path = "/api/metrics/daily",
+    operation_id = "get_daily",
+    tag = "legacy",
+    params(DailyParameters),
+    responses(
+        (
+            status = 200,
+            description = "Rows in order of day, then event name.",
+            body = Vec<DailyRow>
+        ),
+        QueryProblems
+    ),
 )]
 async fn daily(
     State(app): State<AppState>,

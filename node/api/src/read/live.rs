@@ -193,7 +193,15 @@ struct LiveEvent {
 /// if they are no longer known. A slow client gets several changes in one message.
 #[utoipa::path(
     get, path = "/v1/live", operation_id = "watch_answers", tag = "query", params(LiveParameters),
-    responses((status = 200, description = "An endless stream of messages.", body = LiveEvent, content_type = "text/event-stream"), LiveProblems),
+    responses(
+        (
+            status = 200,
+            description = "An endless stream of messages.",
+            body = LiveEvent,
+            content_type = "text/event-stream"
+        ),
+        LiveProblems
+    ),
 )]
 async fn get_live(
     State(app): State<AppState>,
@@ -282,7 +290,10 @@ impl EventStream {
                 self.waiting.pop_front()
             }
             () = tokio::time::sleep(self.heartbeat) => {
-                Some(format!("event: heartbeat\nid: {}\ndata: {{}}\n\n", self.watcher.event_id()).into())
+                Some(
+                    format!("event: heartbeat\nid: {}\ndata: {{}}\n\n", self.watcher.event_id())
+                        .into()
+                )
             }
         }
     }

@@ -151,10 +151,23 @@ struct Now {
 /// Their `ETag` depends only on the numbers, and is the same on every node. With `cache=on`, a CDN
 /// may reuse the answer for as long as `Cache-Control` says.
 #[utoipa::path(
-    get, path = "/v1/named/{query}", tag = "query", params(("query" = String, Path, description = "Name of the query.", example = "error_rate"), NamedParameters),
+    get,
+    path = "/v1/named/{query}",
+    tag = "query",
+    params(
+        ("query" = String, Path, description = "Name of the query.", example = "error_rate"),
+        NamedParameters
+    ),
     responses(
-        (status = 200, description = "The answer.", content((NamedQueryAnswer = "application/json"), (String = "text/csv"))),
-        (status = 304, description = "The numbers have not changed since the version in `If-None-Match`."),
+        (
+            status = 200,
+            description = "The answer.",
+            content((NamedQueryAnswer = "application/json"), (String = "text/csv"))
+        ),
+        (
+            status = 304,
+            description = "The numbers have not changed since the version in `If-None-Match`."
+        ),
         NamedProblems,
     ),
 )]

@@ -112,8 +112,14 @@ impl FromRequest<AppState> for Asked {
 /// last full minute. `increase` and `rate` count exactly, without extrapolation. A plain selector
 /// returns the events of the last 5 minutes.
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/query", operation_id = "prometheus_query", tag = "prometheus", params(PrometheusInstant),
-    responses((status = 200, description = "The result.", body = Success<QueryData>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/query",
+    operation_id = "prometheus_query",
+    tag = "prometheus",
+    params(PrometheusInstant),
+    responses(
+        (status = 200, description = "The result.", body = Success<QueryData>), PrometheusProblems
+    ),
 )]
 async fn get_query(
     State(app): State<AppState>,
@@ -125,9 +131,18 @@ async fn get_query(
 
 /// Evaluate PromQL at one moment (form)
 #[utoipa::path(
-    post, path = "/prometheus/api/v1/query", operation_id = "post_prometheus_query", tag = "prometheus",
-    request_body(content = QueryForm, content_type = "application/x-www-form-urlencoded", description = "The same parameters as for `GET`."),
-    responses((status = 200, description = "The result.", body = Success<QueryData>), PrometheusProblems),
+    post,
+    path = "/prometheus/api/v1/query",
+    operation_id = "post_prometheus_query",
+    tag = "prometheus",
+    request_body(
+        content = QueryForm,
+        content_type = "application/x-www-form-urlencoded",
+        description = "The same parameters as for `GET`."
+    ),
+    responses(
+        (status = 200, description = "The result.", body = Success<QueryData>), PrometheusProblems
+    ),
 )]
 async fn post_query(
     State(app): State<AppState>,
@@ -142,8 +157,15 @@ async fn post_query(
 /// Evaluates the expression at `start`, and at every `step` after it up to `end`. A plain selector
 /// returns the events of the step before each point.
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/query_range", operation_id = "prometheus_query_range", tag = "prometheus", params(PrometheusRange),
-    responses((status = 200, description = "The result, which is a matrix.", body = Success<QueryData>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/query_range",
+    operation_id = "prometheus_query_range",
+    tag = "prometheus",
+    params(PrometheusRange),
+    responses(
+        (status = 200, description = "The result, which is a matrix.", body = Success<QueryData>),
+        PrometheusProblems
+    ),
 )]
 async fn get_query_range(
     State(app): State<AppState>,
@@ -155,9 +177,19 @@ async fn get_query_range(
 
 /// Evaluate PromQL over time (form)
 #[utoipa::path(
-    post, path = "/prometheus/api/v1/query_range", operation_id = "post_prometheus_query_range", tag = "prometheus",
-    request_body(content = QueryForm, content_type = "application/x-www-form-urlencoded", description = "The same parameters as for `GET`."),
-    responses((status = 200, description = "The result, which is a matrix.", body = Success<QueryData>), PrometheusProblems),
+    post,
+    path = "/prometheus/api/v1/query_range",
+    operation_id = "post_prometheus_query_range",
+    tag = "prometheus",
+    request_body(
+        content = QueryForm,
+        content_type = "application/x-www-form-urlencoded",
+        description = "The same parameters as for `GET`."
+    ),
+    responses(
+        (status = 200, description = "The result, which is a matrix.", body = Success<QueryData>),
+        PrometheusProblems
+    ),
 )]
 async fn post_query_range(
     State(app): State<AppState>,
@@ -211,8 +243,15 @@ async fn range(app: &App, caller: &Caller, form: &Form) -> Result<Response, Refu
 
 /// List label names
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/labels", operation_id = "prometheus_labels", tag = "prometheus", params(PrometheusLabels),
-    responses((status = 200, description = "Names of the labels.", body = Success<Vec<String>>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/labels",
+    operation_id = "prometheus_labels",
+    tag = "prometheus",
+    params(PrometheusLabels),
+    responses(
+        (status = 200, description = "Names of the labels.", body = Success<Vec<String>>),
+        PrometheusProblems
+    ),
 )]
 async fn get_labels(
     State(app): State<AppState>,
@@ -224,9 +263,19 @@ async fn get_labels(
 
 /// List label names (form)
 #[utoipa::path(
-    post, path = "/prometheus/api/v1/labels", operation_id = "post_prometheus_labels", tag = "prometheus",
-    request_body(content = LookupForm, content_type = "application/x-www-form-urlencoded", description = "The same parameters as for `GET`."),
-    responses((status = 200, description = "Names of the labels.", body = Success<Vec<String>>), PrometheusProblems),
+    post,
+    path = "/prometheus/api/v1/labels",
+    operation_id = "post_prometheus_labels",
+    tag = "prometheus",
+    request_body(
+        content = LookupForm,
+        content_type = "application/x-www-form-urlencoded",
+        description = "The same parameters as for `GET`."
+    ),
+    responses(
+        (status = 200, description = "Names of the labels.", body = Success<Vec<String>>),
+        PrometheusProblems
+    ),
 )]
 async fn post_labels(
     State(app): State<AppState>,
@@ -247,9 +296,15 @@ async fn labels_of(app: &App, caller: &Caller, form: &Form) -> Result<Response, 
 /// The values that occur in events of the time range, by default the last day. For `__name__`,
 /// these are the metrics.
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/label/{name}/values", operation_id = "prometheus_label_values", tag = "prometheus",
+    get,
+    path = "/prometheus/api/v1/label/{name}/values",
+    operation_id = "prometheus_label_values",
+    tag = "prometheus",
     params(("name" = String, Path, description = "Name of the label."), PrometheusLabels),
-    responses((status = 200, description = "The values, sorted.", body = Success<Vec<String>>), PrometheusProblems),
+    responses(
+        (status = 200, description = "The values, sorted.", body = Success<Vec<String>>),
+        PrometheusProblems
+    ),
 )]
 async fn get_label_values(
     State(app): State<AppState>,
@@ -266,8 +321,19 @@ async fn get_label_values(
 ///
 /// The label sets of all series with events in the time range, by default the last day.
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/series", operation_id = "prometheus_series", tag = "prometheus", params(PrometheusSeries),
-    responses((status = 200, description = "The label sets, sorted.", body = Success<Vec<BTreeMap<String, String>>>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/series",
+    operation_id = "prometheus_series",
+    tag = "prometheus",
+    params(PrometheusSeries),
+    responses(
+        (
+            status = 200,
+            description = "The label sets, sorted.",
+            body = Success<Vec<BTreeMap<String, String>>>
+        ),
+        PrometheusProblems
+    ),
 )]
 async fn get_series(
     State(app): State<AppState>,
@@ -279,9 +345,23 @@ async fn get_series(
 
 /// List series (form)
 #[utoipa::path(
-    post, path = "/prometheus/api/v1/series", operation_id = "post_prometheus_series", tag = "prometheus",
-    request_body(content = LookupForm, content_type = "application/x-www-form-urlencoded", description = "The same parameters as for `GET`."),
-    responses((status = 200, description = "The label sets, sorted.", body = Success<Vec<BTreeMap<String, String>>>), PrometheusProblems),
+    post,
+    path = "/prometheus/api/v1/series",
+    operation_id = "post_prometheus_series",
+    tag = "prometheus",
+    request_body(
+        content = LookupForm,
+        content_type = "application/x-www-form-urlencoded",
+        description = "The same parameters as for `GET`."
+    ),
+    responses(
+        (
+            status = 200,
+            description = "The label sets, sorted.",
+            body = Success<Vec<BTreeMap<String, String>>>
+        ),
+        PrometheusProblems
+    ),
 )]
 async fn post_series(
     State(app): State<AppState>,
@@ -299,8 +379,19 @@ async fn series_of(app: &App, caller: &Caller, form: &Form) -> Result<Response, 
 
 /// List metadata of metrics
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/metadata", operation_id = "prometheus_metadata", tag = "prometheus", params(PrometheusMetadata),
-    responses((status = 200, description = "Metadata by metric.", body = Success<BTreeMap<String, Vec<Metadata>>>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/metadata",
+    operation_id = "prometheus_metadata",
+    tag = "prometheus",
+    params(PrometheusMetadata),
+    responses(
+        (
+            status = 200,
+            description = "Metadata by metric.",
+            body = Success<BTreeMap<String, Vec<Metadata>>>
+        ),
+        PrometheusProblems
+    ),
 )]
 async fn get_metadata(
     State(app): State<AppState>,

@@ -84,7 +84,14 @@ impl RunningQuery {
 /// The queries of all nodes that can be reached. Live queries are listed as long as somebody
 /// watches them.
 #[utoipa::path(get, path = "/v1/queries", operation_id = "list_queries", tag = "query",
-    responses((status = 200, description = "Queries that are running or waiting for their turn.", body = RunningQueries), PageProblems))]
+    responses(
+        (
+            status = 200,
+            description = "Queries that are running or waiting for their turn.",
+            body = RunningQueries
+        ),
+        PageProblems
+    ))]
 async fn list(
     State(app): State<AppState>,
     caller: Caller,
@@ -114,7 +121,10 @@ struct CancelledQuery {
 /// for everybody who watches it.
 #[utoipa::path(delete, path = "/v1/queries/{id}", operation_id = "cancel_query", tag = "query",
     params(("id" = String, Path, description = "Id of the query, as in `GET /v1/queries`.")),
-    responses((status = 200, description = "The query was cancelled.", body = CancelledQuery), CancelProblems))]
+    responses(
+        (status = 200, description = "The query was cancelled.", body = CancelledQuery),
+        CancelProblems
+    ))]
 async fn cancel(
     State(app): State<AppState>,
     caller: Caller,

@@ -56,7 +56,11 @@ pub fn router() -> OpenApiRouter<AppState> {
     get, path = "/v1/query", operation_id = "query", tag = "query", params(QueryParameters),
     responses(
         (status = 200, description = "The rows, in order of time and then group, unless `order` says otherwise. Without `step` and `group_by` there is one row.",
-            content((Answer = "application/json"), (String = "text/csv"), (ArrowStream = "application/vnd.apache.arrow.stream"))),
+            content(
+                (Answer = "application/json"),
+                (String = "text/csv"),
+                (ArrowStream = "application/vnd.apache.arrow.stream")
+            )),
         QueryProblems,
     ),
 )]
@@ -76,10 +80,21 @@ async fn get_query(
 /// `{"query": i, "answer": {…}}` or `{"query": i, "problem": {…}}`, where `i` is the position of
 /// the query.
 #[utoipa::path(
-    post, path = "/v1/query", operation_id = "post_query", tag = "query", request_body(content = QueryBody, description = "One query, or several in a list called `queries`."),
+    post,
+    path = "/v1/query",
+    operation_id = "post_query",
+    tag = "query",
+    request_body(
+        content = QueryBody, description = "One query, or several in a list called `queries`."
+    ),
     responses(
         (status = 200, description = "The answer, or one result for each query.",
-            content((QueryAnswer = "application/json"), (String = "application/x-ndjson"), (String = "text/csv"), (ArrowStream = "application/vnd.apache.arrow.stream"))),
+            content(
+                (QueryAnswer = "application/json"),
+                (String = "application/x-ndjson"),
+                (String = "text/csv"),
+                (ArrowStream = "application/vnd.apache.arrow.stream")
+            )),
         QueryBodyProblems,
     ),
 )]

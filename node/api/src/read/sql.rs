@@ -64,9 +64,20 @@ pub struct SqlBody {
 /// functions. The answer includes every write that was acknowledged before.
 #[utoipa::path(
     post, path = "/v1/sql", operation_id = "post_sql", tag = "query", params(SqlParameters),
-    request_body(content((SqlBody = "application/json"), (String = "text/plain")), description = "The statement as text, or as JSON with parameters."),
+    request_body(
+        content((SqlBody = "application/json"), (String = "text/plain")),
+        description = "The statement as text, or as JSON with parameters."
+    ),
     responses(
-        (status = 200, description = "The rows of the result.", content((SqlAnswer = "application/json"), (String = "text/csv"), (Vec<u8> = "application/vnd.apache.arrow.stream"))),
+        (
+            status = 200,
+            description = "The rows of the result.",
+            content(
+                (SqlAnswer = "application/json"),
+                (String = "text/csv"),
+                (Vec<u8> = "application/vnd.apache.arrow.stream")
+            )
+        ),
         QueryBodyProblems,
     ),
 )]
@@ -175,7 +186,9 @@ pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response 
 ///
 /// Lists tables with their columns, and functions, for completion in editors and for people.
 #[utoipa::path(get, path = "/v1/sql/schema", operation_id = "get_sql_schema", tag = "query",
-    responses((status = 200, description = "Tables and functions.", body = SqlTables), TableProblems))]
+    responses(
+        (status = 200, description = "Tables and functions.", body = SqlTables), TableProblems
+    ))]
 async fn get_schema(State(app): State<AppState>, caller: Caller) -> Result<Response, HttpProblem> {
     let described = app.sql.describe(&caller.tenant).await?;
     Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], described).into_response())

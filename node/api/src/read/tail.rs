@@ -38,7 +38,15 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// slow.
 #[utoipa::path(
     get, path = "/v1/tail", operation_id = "watch_events", tag = "query", params(TailParameters),
-    responses((status = 200, description = "An endless stream.", body = String, content_type = "text/event-stream"), TailProblems),
+    responses(
+        (
+            status = 200,
+            description = "An endless stream.",
+            body = String,
+            content_type = "text/event-stream"
+        ),
+        TailProblems
+    ),
 )]
 async fn tail(
     State(app): State<AppState>,

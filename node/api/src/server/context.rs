@@ -192,7 +192,9 @@ fn log(
     if matches!(code, Some(ErrorCode::Internal | ErrorCode::StorageFailed))
         || status == StatusCode::INTERNAL_SERVER_ERROR
     {
-        tracing::error!(request_id, %method, path, status = status.as_u16(), ?code, ms, "request failed");
+        tracing::error!(
+            request_id, %method, path, status = status.as_u16(), ?code, ms, "request failed"
+        );
     } else {
         tracing::debug!(request_id, %method, path, status = status.as_u16(), ?code, ms, "request");
     }

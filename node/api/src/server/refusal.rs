@@ -8,7 +8,9 @@ use crate::ids::IdGenerator;
 /// Builds a complete HTTP/1.1 response that closes the connection.
 pub fn answer(mut problem: Problem, numbers: &IdGenerator) -> Bytes {
     let id = format!("{:032x}", numbers.next());
-    tracing::debug!(request_id = id, status = problem.status, code = ?problem.code, "connection refused");
+    tracing::debug!(
+        request_id = id, status = problem.status, code = ?problem.code, "connection refused"
+    );
     problem.request_id = Some(id.clone());
     let body = serde_json::to_string(&problem).unwrap_or_default();
     let status = axum::http::StatusCode::from_u16(problem.status)

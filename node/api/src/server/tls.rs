@@ -65,11 +65,17 @@ impl ClientTls {
         }
         match acceptor(&self.cert, &self.key) {
             Ok(acceptor) => {
-                tracing::info!(certificate = %self.cert.display(), "reloaded the certificate for clients; new connections use it");
+                tracing::info!(
+                    certificate = %self.cert.display(),
+                    "reloaded the certificate for clients; new connections use it"
+                );
                 *state = State { acceptor, stamps, refused: None };
             }
             Err(error) => {
-                tracing::error!(%error, "the changed certificate for clients is invalid; the previous one stays in use");
+                tracing::error!(
+                    %error,
+                    "the changed certificate for clients is invalid; the previous one stays in use"
+                );
                 state.refused = Some(stamps);
             }
         }

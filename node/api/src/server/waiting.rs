@@ -44,7 +44,9 @@ pub async fn refuse_while_waiting(
         tokio::select! {
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(refuse(stream, tls.cloned(), why.clone()))),
+                Ok((stream, _)) => drop(
+                    connections.spawn(refuse(stream, tls.cloned(), why.clone()))
+                ),
                 // Probably out of file descriptors, so an immediate retry would fail too.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
@@ -79,7 +81,11 @@ fn answer(path: &str, reason: &str) -> Response<Full<Bytes>> {
     }
     let reason = if reason.is_empty() { "the node is starting" } else { reason };
     let (kind, body) = if path == "/health" {
-        let health = json!({"status": "failing", "reasons": [format!("this node has not joined a cluster yet: {reason}")], "version": env!("CARGO_PKG_VERSION")});
+        let health = json!({
+            "status": "failing",
+            "reasons": [format!("this node has not joined a cluster yet: {reason}")],
+            "version": env!("CARGO_PKG_VERSION")
+        });
         ("application/json", health.to_string())
     } else {
         let detail = format!("this node has not joined a cluster yet: {reason}");

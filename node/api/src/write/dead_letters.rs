@@ -84,7 +84,11 @@ impl From<DeadLetter> for Shown {
 ///
 /// Returns rejected events with the reason, newest first.
 #[utoipa::path(
-    get, path = "/v1/dead-letters", operation_id = "list_dead_letters", tag = "dead letters", params(ListParameters),
+    get,
+    path = "/v1/dead-letters",
+    operation_id = "list_dead_letters",
+    tag = "dead letters",
+    params(ListParameters),
     responses((status = 200, description = "A page of dead letters.", body = Page), StoredProblems),
 )]
 async fn list(
@@ -178,8 +182,18 @@ impl LetterId {
 /// Processes the events again. Those that are accepted now are no longer dead letters. An event
 /// counts only once, even if it is sent again several times.
 #[utoipa::path(
-    post, path = "/v1/dead-letters/retry", operation_id = "retry_dead_letters", tag = "dead letters", request_body(content = Option<RetryRequest>, description = "Which dead letters to send again. An empty body means all of them."),
-    responses((status = 200, description = "How many events were accepted or rejected.", body = Retried), RetryProblems),
+    post,
+    path = "/v1/dead-letters/retry",
+    operation_id = "retry_dead_letters",
+    tag = "dead letters",
+    request_body(
+        content = Option<RetryRequest>,
+        description = "Which dead letters to send again. An empty body means all of them."
+    ),
+    responses(
+        (status = 200, description = "How many events were accepted or rejected.", body = Retried),
+        RetryProblems
+    ),
 )]
 async fn retry(
     State(app): State<AppState>,

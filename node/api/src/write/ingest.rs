@@ -116,7 +116,11 @@ pub async fn answer_directly(
          `text/plain`, or without a content type, the format is detected. A CloudEvent may also be \
          sent in binary mode, with its attributes in `ce-` headers and its data as JSON."),
     responses(
-        (status = 200, description = "Events were counted now or earlier. Rejected events are listed.", body = Ack),
+        (
+            status = 200,
+            description = "Events were counted now or earlier. Rejected events are listed.",
+            body = Ack
+        ),
         (status = 422, description = "Every event was rejected. The body says why.", body = Ack),
         IngestProblems,
     ),
@@ -148,10 +152,25 @@ async fn post_events(
 ///
 /// The same as `/v1/events`.
 #[utoipa::path(
-    post, path = "/events", operation_id = "send_events_old_address", tag = "legacy", params(IngestHeaders),
-    request_body(content((EventBody = "application/json"), (String = "application/x-ndjson"), (String = "text/plain")), description = "Events."),
+    post,
+    path = "/events",
+    operation_id = "send_events_old_address",
+    tag = "legacy",
+    params(IngestHeaders),
+    request_body(
+        content(
+            (EventBody = "application/json"),
+            (String = "application/x-ndjson"),
+            (String = "text/plain")
+        ),
+        description = "Events."
+    ),
     responses(
-        (status = 200, description = "Events were counted now or earlier. Rejected events are listed.", body = Ack),
+        (
+            status = 200,
+            description = "Events were counted now or earlier. Rejected events are listed.",
+            body = Ack
+        ),
         (status = 422, description = "Every event was rejected. The body says why.", body = Ack),
         IngestProblems,
     ),

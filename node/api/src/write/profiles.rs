@@ -59,10 +59,25 @@ struct Forgotten {
 /// afterwards are counted by the new profile.
 #[utoipa::path(
     post, path = "/v1/profiles", operation_id = "set_profiles", tag = "ingest",
-    request_body(content((ProfilesBody = "application/json"), (String = "application/x-ndjson"), (String = "text/plain")), description = "The profiles."),
+    request_body(
+        content(
+            (ProfilesBody = "application/json"),
+            (String = "application/x-ndjson"),
+            (String = "text/plain")
+        ),
+        description = "The profiles."
+    ),
     responses(
-        (status = 200, description = "The profiles were saved. Rejected ones are listed.", body = ProfilesAck),
-        (status = 422, description = "Every profile was rejected. The body says why.", body = ProfilesAck),
+        (
+            status = 200,
+            description = "The profiles were saved. Rejected ones are listed.",
+            body = ProfilesAck
+        ),
+        (
+            status = 422,
+            description = "Every profile was rejected. The body says why.",
+            body = ProfilesAck
+        ),
         IngestProblems,
     ),
 )]
@@ -80,11 +95,19 @@ async fn set_profiles(
 ///
 /// Properties are added to the existing profile; `null` removes one.
 #[utoipa::path(
-    put, path = "/v1/profiles/{user}", operation_id = "set_profile", tag = "ingest", params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+    put,
+    path = "/v1/profiles/{user}",
+    operation_id = "set_profile",
+    tag = "ingest",
+    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
     request_body = ProfileBody,
     responses(
         (status = 200, description = "The profile was saved.", body = ProfilesAck),
-        (status = 422, description = "The profile was rejected. The body says why.", body = ProfilesAck),
+        (
+            status = 422,
+            description = "The profile was rejected. The body says why.",
+            body = ProfilesAck
+        ),
         SetProfileProblems,
     ),
 )]
@@ -136,7 +159,12 @@ async fn take(
 }
 
 /// Get the profile of a user
-#[utoipa::path(get, path = "/v1/profiles/{user}", operation_id = "get_profile", tag = "query", params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+#[utoipa::path(
+    get,
+    path = "/v1/profiles/{user}",
+    operation_id = "get_profile",
+    tag = "query",
+    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
     responses((status = 200, description = "The profile.", body = Profile), ProfileProblems))]
 async fn get_profile(
     State(app): State<AppState>,
@@ -163,8 +191,15 @@ async fn get_profile(
 ///
 /// For 30 days, older values that arrive late cannot bring it back. What was counted stays, and
 /// events keep their values for as long as they are stored (`retention.raw`).
-#[utoipa::path(delete, path = "/v1/profiles/{user}", operation_id = "forget_profile", tag = "ingest", params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
-    responses((status = 200, description = "The profile was deleted.", body = Forgotten), ProfileProblems))]
+#[utoipa::path(
+    delete,
+    path = "/v1/profiles/{user}",
+    operation_id = "forget_profile",
+    tag = "ingest",
+    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+    responses(
+        (status = 200, description = "The profile was deleted.", body = Forgotten), ProfileProblems
+    ))]
 async fn forget_profile(
     State(app): State<AppState>,
     caller: Caller,

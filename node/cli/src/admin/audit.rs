@@ -252,10 +252,34 @@ mod tests {
 
     #[test]
     fn each_layer_says_whether_it_agrees_and_what_was_not_compared() {
-        let layer = |layer: &str, unknown: u64, why: Value| json!({"layer": layer, "compared": 4 - unknown, "unknown": unknown, "why_unknown": why, "items": 1_200, "bytes": 0, "events": 7, "expected": 7});
+        let layer = |layer: &str, unknown: u64, why: Value| {
+            json!({
+                "layer": layer,
+                "compared": 4 - unknown,
+                "unknown": unknown,
+                "why_unknown": why,
+                "items": 1_200,
+                "bytes": 0,
+                "events": 7,
+                "expected": 7
+            })
+        };
         let mut audit = json!({
-            "layers": [layer("log", 0, Value::Null), layer("memory", 0, Value::Null), layer("clickhouse", 1, json!("it is away"))],
-            "differences": [{"layer": "memory", "node": "n1", "shard": 3, "metric": "buy", "window": "2026-01-01T00:00:00Z", "expected": 7, "found": 6, "what": "one is missing"}],
+            "layers": [
+                layer("log", 0, Value::Null),
+                layer("memory", 0, Value::Null),
+                layer("clickhouse", 1, json!("it is away"))
+            ],
+            "differences": [{
+                "layer": "memory",
+                "node": "n1",
+                "shard": 3,
+                "metric": "buy",
+                "window": "2026-01-01T00:00:00Z",
+                "expected": 7,
+                "found": 6,
+                "what": "one is missing"
+            }],
         });
         let csv = layers(&audit).to_csv();
         let rows: Vec<&str> = csv.lines().skip(1).collect();

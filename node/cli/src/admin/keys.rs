@@ -58,7 +58,13 @@ struct CreateArgs {
     #[arg(long, conflicts_with = "scope")]
     admin: bool,
     /// Its permissions
-    #[arg(long, value_name = "SCOPE,...", value_delimiter = ',', required_unless_present = "admin", value_parser = ["ingest", "query", "sql", "admin"])]
+    #[arg(
+        long,
+        value_name = "SCOPE,...",
+        value_delimiter = ',',
+        required_unless_present = "admin",
+        value_parser = ["ingest", "query", "sql", "admin"]
+    )]
     scope: Vec<String>,
     /// Tenant whose data it gives access to [default: that of your own key]
     #[arg(long, value_name = "NAME")]
@@ -185,7 +191,8 @@ async fn create(args: CreateArgs) -> Result<(), CliError> {
     let note = if args.server.has_key() {
         ""
     } else {
-        " Now that there is a key, every client needs one: for these commands, `export TALLYMESH_KEY=...`."
+        " Now that there is a key, every client needs one: for these commands, `export \
+         TALLYMESH_KEY=...`."
     };
     show(&made, args.output.format, note)
 }
@@ -271,11 +278,26 @@ mod tests {
     #[test]
     fn a_list_of_keys_becomes_a_table() {
         let keys = json!({ "data": [{
-            "id": "Xk3bQ9aZ", "name": "shop", "tenant": "default", "scopes": ["ingest"], "events": ["buy", "view"], "origins": ["https://shop.example"],
-            "rate": 50, "created": "2026-01-01T00:00:00Z", "expires": null, "expired": false, "last_used": null,
+            "id": "Xk3bQ9aZ",
+            "name": "shop",
+            "tenant": "default",
+            "scopes": ["ingest"],
+            "events": ["buy", "view"],
+            "origins": ["https://shop.example"],
+            "rate": 50,
+            "created": "2026-01-01T00:00:00Z",
+            "expires": null,
+            "expired": false,
+            "last_used": null,
         }]});
         let csv = as_table(&keys).expect("a list").to_csv();
-        assert!(csv.contains("Xk3bQ9aZ,shop,default,ingest,buy view https://shop.example 50/s,2026-01-01T00:00:00Z,,"), "{csv}");
+        assert!(
+            csv.contains(
+                "Xk3bQ9aZ,shop,default,ingest,buy view https://shop.example \
+                 50/s,2026-01-01T00:00:00Z,,"
+            ),
+            "{csv}"
+        );
         assert!(as_table(&json!({})).is_err());
     }
 }

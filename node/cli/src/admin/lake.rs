@@ -201,7 +201,14 @@ fn summary(cluster: &Value) -> Value {
         [&tiers[1], &events[1]].iter().filter_map(|tier| tier["bytes"].as_u64()).sum()
     };
     let unknown = shards.iter().filter(|shard| shard["tiers"].is_null()).count();
-    json!({"tiers": tiers, "raw": events, "backlog_bytes": backlog, "unknown_shards": unknown, "store": store, "tables": cluster["tables"]})
+    json!({
+        "tiers": tiers,
+        "raw": events,
+        "backlog_bytes": backlog,
+        "unknown_shards": unknown,
+        "store": store,
+        "tables": cluster["tables"]
+    })
 }
 
 fn as_table(status: &Value) -> Table {
@@ -234,9 +241,18 @@ mod tests {
         };
         let shard = |day: u8| {
             let from = json!(format!("2026-01-0{day}T00:00:00Z"));
-            json!({"tiers": {"hot": tier(100, from.clone()), "warm": tier(20, from), "cold": tier(0, Value::Null)}})
+            json!({
+                "tiers": {
+                    "hot": tier(100, from.clone()),
+                    "warm": tier(20, from),
+                    "cold": tier(0, Value::Null)
+                }
+            })
         };
-        let mut cluster = json!({"shards": [shard(3), shard(2), {"tiers": null}], "history_store": {"place": "s3://bucket"}});
+        let mut cluster = json!({
+            "shards": [shard(3), shard(2), {"tiers": null}],
+            "history_store": {"place": "s3://bucket"}
+        });
         let status = summary(&cluster);
         assert_eq!((&status["backlog_bytes"], &status["unknown_shards"]), (&json!(120), &json!(1)));
         let csv = as_table(&status).to_csv();
@@ -260,7 +276,11 @@ mod tests {
             plain[0].ends_with("ENDPOINT 'http://node:7070/iceberg', AUTHORIZATION_TYPE 'none');"),
             "{plain:?}"
         );
-        let places = json!({LOCATION: "s3://analytics/tallymesh/7c", "s3.endpoint": "http://store:9000", "s3.region": "eu-central-1"});
+        let places = json!({
+            LOCATION: "s3://analytics/tallymesh/7c",
+            "s3.endpoint": "http://store:9000",
+            "s3.region": "eu-central-1"
+        });
         let keyed = lines("https://node", &places, true);
         assert!(keyed.iter().all(|line| line.contains("YOUR_KEY")), "{keyed:?}");
         assert!(

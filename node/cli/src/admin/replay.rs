@@ -171,8 +171,18 @@ mod tests {
 
     #[test]
     fn days_that_stay_as_they_are_are_named() {
-        let day = |first: &str, last: &str| json!({"first": first, "last": last, "why": "events are gone"});
-        let mut replay = json!({"metric": "sales", "state": "planned", "events": 12_000, "days": [day("2026-03-02", "2026-03-31")], "left_out": [day("2026-03-01", "2026-03-01")]});
+        let day = |first: &str, last: &str| {
+            json!({
+                "first": first, "last": last, "why": "events are gone"
+            })
+        };
+        let mut replay = json!({
+            "metric": "sales",
+            "state": "planned",
+            "events": 12_000,
+            "days": [day("2026-03-02", "2026-03-31")],
+            "left_out": [day("2026-03-01", "2026-03-01")]
+        });
         let text = describe(&replay);
         assert_eq!(
             text,

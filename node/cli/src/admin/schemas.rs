@@ -257,8 +257,16 @@ mod tests {
 
     #[test]
     fn schemas_and_events_without_one_become_a_table() {
-        let held = json!({"schema": {"event": "buy", "version": "1.0.0", "mode": "warn"}, "found": {"checked": 9, "differing": 1, "differences": [{"detail": "`a` is missing"}]}});
-        let all = json!({"data": [{"event": "buy", "schemas": [held], "samples": 3}, {"event": "view", "schemas": [], "samples": 2}]});
+        let held = json!({
+            "schema": {"event": "buy", "version": "1.0.0", "mode": "warn"},
+            "found": {"checked": 9, "differing": 1, "differences": [{"detail": "`a` is missing"}]}
+        });
+        let all = json!({
+            "data": [
+                {"event": "buy", "schemas": [held], "samples": 3},
+                {"event": "view", "schemas": [], "samples": 2}
+            ]
+        });
         let csv = as_table(&all).expect("a list").to_csv();
         assert!(
             csv.contains("buy,1.0.0,warn,9,1,`a` is missing") && csv.contains("view,,,,,no schema"),

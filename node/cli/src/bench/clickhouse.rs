@@ -70,11 +70,21 @@ pub struct ClickHouseArgs {
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 200_000.0)]
     offer: f64,
     /// For `flushing`: duration of each part
-    #[arg(long, value_name = "S", default_value_t = 95, value_parser = clap::value_parser!(u64).range(10..=3_000))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 95,
+        value_parser = clap::value_parser!(u64).range(10..=3_000)
+    )]
     seconds: u64,
     /// For `flushing`: how often open windows are written. The share stays the same if events
     /// arrive ten times as fast and are written ten times as often
-    #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3_000))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u64).range(1..=3_000)
+    )]
     open_every: u64,
     #[command(flatten)]
     output: OutputArgs,

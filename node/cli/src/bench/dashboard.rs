@@ -26,10 +26,20 @@ pub struct DashboardArgs {
     /// Queries per second, with cache=on
     #[arg(long, value_name = "PER_S", default_value_t = 1_600.0)]
     queries: f64,
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     seconds: u64,
     /// Number of connections for queries
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 64,
+        value_parser = clap::value_parser!(u16).range(1..=4_096)
+    )]
     viewers: u16,
     #[command(flatten)]
     output: OutputArgs,

@@ -14,7 +14,12 @@ pub struct FreshnessArgs {
     #[command(flatten)]
     stream: StreamArgs,
     /// Number of events that are sent and looked for
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     repeat: u32,
     #[command(flatten)]
     output: OutputArgs,

@@ -33,19 +33,39 @@ const MIB: f64 = (1 << 20) as f64;
                         --seconds 30")]
 pub struct LiveArgs {
     /// Number of streams that are open while nothing happens
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=100_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(0..=100_000)
+    )]
     subscribers: u32,
     /// How long nothing happens, in seconds
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     idle_seconds: u64,
     /// Number of streams that watch one query while events arrive; compared with a single stream
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(0..=100_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000,
+        value_parser = clap::value_parser!(u32).range(0..=100_000)
+    )]
     watching: u32,
     /// Events per second meanwhile, in ten requests per second
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 1_000.0)]
     offer: f64,
     /// Duration of each of the four parts: none, one, all, and again one watching
-    #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     seconds: u64,
     /// Override a setting of the started node; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]

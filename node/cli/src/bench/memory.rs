@@ -17,13 +17,23 @@ pub struct MemoryArgs {
     #[command(flatten)]
     stream: StreamArgs,
     /// Number of rounds, each with other event ids
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u32).range(1..=100_000)
+    )]
     rounds: u32,
     /// Events per second
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 16_667.0)]
     offer: f64,
     /// Interval between measurements, in seconds
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "S",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     every: u64,
     #[command(flatten)]
     output: OutputArgs,
@@ -50,9 +60,11 @@ pub async fn run(args: MemoryArgs) -> Result<(), CliError> {
         tokio::select! {
             outcome = &mut sending => break outcome?,
             _ = looking.tick() => {
-                let resident = target.usage().map_or(0.0, |u| u.resident_bytes as f64 / f64::from(1 << 20));
+                let resident =
+                    target.usage().map_or(0.0, |u| u.resident_bytes as f64 / f64::from(1 << 20));
                 looks.push(resident);
-                let share = looks.get(WARM_UP_LOOKS - 1).map_or(json!(null), |fifth| rounded(resident / fifth));
+                let share = looks.get(WARM_UP_LOOKS - 1)
+                    .map_or(json!(null), |fifth| rounded(resident / fifth));
                 eprintln!("{} s: {resident:.0} MiB", began.elapsed().as_secs());
                 table.row(vec![json!(began.elapsed().as_secs()), rounded(resident), share]);
             }

@@ -164,7 +164,9 @@ mod tests {
     fn cluster(leaders: [Option<&str>; 3], at: &str) -> Cluster {
         let shards: Vec<_> =
             leaders.iter().map(|leader| serde_json::json!({ "leader": leader })).collect();
-        let to = serde_json::json!([{ "node": "n1", "shards": [0, 1] }, { "node": "n2", "shards": [2] }]);
+        let to = serde_json::json!([
+            { "node": "n1", "shards": [0, 1] }, { "node": "n2", "shards": [2] }
+        ]);
         let takeovers = serde_json::json!([{ "at": at, "from": "n3", "to": to, "gap_ms": 90 }]);
         serde_json::from_value(serde_json::json!({ "shards": shards, "takeovers": takeovers }))
             .expect("reads")

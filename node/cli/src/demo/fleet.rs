@@ -43,7 +43,9 @@ pub async fn run(args: &DemoArgs) -> Result<(), CliError> {
     let mut screen = Screen::new();
     let result = tokio::select! {
         result = show(args, &mut nodes, &mut screen) => result,
-        stopped = interrupted() => stopped.map_err(|e| CliError::Failed(format!("cannot listen for signals: {e}"))),
+        stopped = interrupted() => stopped.map_err(
+            |e| CliError::Failed(format!("cannot listen for signals: {e}"))
+        ),
     };
     screen.clear();
     eprintln!("\nStopping {} nodes: finishing running requests ...", args.nodes);

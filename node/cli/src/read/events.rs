@@ -93,7 +93,12 @@ struct Which {
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// Maximum number of events
-    #[arg(long, value_name = "N", default_value = "50", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "50",
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     limit: u64,
     #[command(flatten)]
     output: OutputArgs,
@@ -264,7 +269,13 @@ mod tests {
         ] {
             let times = r#""timestamp":"2026-01-01T00:00:00Z","received":"2026-01-01T00:00:00Z""#;
             person
-                .saw(&event(&format!(r#"{{"event":"{name}",{times},"session_id":"{session}","source":"web","device_type":"{device}"}}"#)));
+                .saw(
+                    &event(
+                        &format!(
+                            r#"{{"event":"{name}",{times},"session_id":"{session}","source":"web","device_type":"{device}"}}"#
+                        )
+                    )
+                );
         }
         assert_eq!(person.summary(), "\n2 sessions · web desktop, web mobile · 1 error");
         assert_eq!(Person::default().summary(), "");

@@ -102,7 +102,15 @@ mod tests {
         let running = json!({"data": [
             {"id": "n1-7", "node": "n1", "kind": "metric", "question": "metric=*&range=90d", "client": "10.0.0.9", "age_ms": 12_345,
                 "shards": {"asked": 16, "answered": 3}},
-            {"id": "n2-1", "node": "n2", "kind": "live", "question": "metric=a&range=1h", "client": null, "age_ms": 50, "shards": {"asked": 0, "answered": 0}},
+            {
+                "id": "n2-1",
+                "node": "n2",
+                "kind": "live",
+                "question": "metric=a&range=1h",
+                "client": null,
+                "age_ms": 50,
+                "shards": {"asked": 0, "answered": 0}
+            },
         ]});
         let csv = as_table(&running).expect("a list").to_csv();
         assert!(

@@ -72,7 +72,12 @@ pub struct QueryArgs {
     agg: Option<String>,
     /// Formula instead of a metric: 'signup_completed / signup_started', 'sum(purchase) /
     /// users(page_view{country_code:DE})'
-    #[arg(long, value_name = "FORMULA", conflicts_with_all = ["metric", "agg"], allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "FORMULA",
+        conflicts_with_all = ["metric", "agg"],
+        allow_hyphen_values = true
+    )]
     formula: Option<String>,
     /// Name of the formula's value [default: value]
     #[arg(long, value_name = "NAME", requires = "formula")]
@@ -142,7 +147,13 @@ pub struct QueryArgs {
     timeout_ms: Option<String>,
     /// Define a metric for this query, and compute its past from raw events; without a name, one is
     /// chosen
-    #[arg(long, value_name = "METRIC", num_args = 0..=1, default_missing_value = "", conflicts_with = "cursor")]
+    #[arg(
+        long,
+        value_name = "METRIC",
+        num_args = 0..=1,
+        default_missing_value = "",
+        conflicts_with = "cursor"
+    )]
     keep: Option<String>,
     #[command(flatten)]
     output: OutputArgs,

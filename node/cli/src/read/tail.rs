@@ -60,7 +60,9 @@ pub async fn run(args: TailArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
     tokio::select! {
         result = watch(&client, &args) => result,
-        stopped = interrupted() => stopped.map_err(|e| CliError::Failed(format!("cannot listen for signals: {e}"))),
+        stopped = interrupted() => stopped.map_err(
+            |e| CliError::Failed(format!("cannot listen for signals: {e}"))
+        ),
     }
 }
 

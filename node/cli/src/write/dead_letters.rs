@@ -149,8 +149,21 @@ mod tests {
     #[test]
     fn a_page_of_refused_events_becomes_a_table() {
         let page = json!({ "cursor": "c2", "data": [
-            { "id": "7", "arrived": "2026-01-01T00:00:00Z", "code": "wrong_type", "field": "value", "detail": "not a number", "raw": "{".repeat(500) },
-            { "id": "8", "arrived": "2026-01-01T00:00:00Z", "code": "bad_json", "detail": "cut off", "raw": "{" }
+            {
+                "id": "7",
+                "arrived": "2026-01-01T00:00:00Z",
+                "code": "wrong_type",
+                "field": "value",
+                "detail": "not a number",
+                "raw": "{".repeat(500)
+            },
+            {
+                "id": "8",
+                "arrived": "2026-01-01T00:00:00Z",
+                "code": "bad_json",
+                "detail": "cut off",
+                "raw": "{"
+            }
         ]});
         let (table, cursor) = as_table(&page).expect("a page");
         assert_eq!(cursor, Some("c2"));

@@ -173,7 +173,12 @@ fn report(totals: &Totals, rows: &Rows, took: Duration, format: Format) -> Resul
     let reasons: Vec<&String> = rows.reasons.iter().chain(&totals.reasons).collect();
     if format != Format::Table {
         return print_json(&json!({
-            "sent": totals.sent, "changed": totals.accepted, "unchanged": totals.duplicates, "rejected": rejected, "twice": rows.twice, "retries": totals.retries,
+            "sent": totals.sent,
+            "changed": totals.accepted,
+            "unchanged": totals.duplicates,
+            "rejected": rejected,
+            "twice": rows.twice,
+            "retries": totals.retries,
             "seconds": seconds, "reasons": reasons, "repaired": totals.repaired,
         }));
     }

@@ -81,7 +81,13 @@ pub struct SeedArgs {
     #[arg(long, requires = "file", conflicts_with = "time_field")]
     as_of_now: bool,
     /// Spread generated events over the last N days
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=365), conflicts_with = "file")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=365),
+        conflicts_with = "file"
+    )]
     days: u16,
     /// The `source` of all generated events
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
@@ -97,10 +103,20 @@ pub struct SeedArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// Events per request
-    #[arg(long, value_name = "N", default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5_000,
+        value_parser = clap::value_parser!(u64).range(1..=10_000)
+    )]
     batch: u64,
     /// Number of parallel requests
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     concurrency: u16,
     /// How long to retry while the node is unreachable or busy, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]

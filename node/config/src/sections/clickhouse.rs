@@ -108,7 +108,8 @@ impl ClickHouse {
             return invalid(
                 "clickhouse.url",
                 format!(
-                    "`{}` is not the URL of ClickHouse's HTTP port; write for example \"http://10.0.0.9:8123\"",
+                    "`{}` is not the URL of ClickHouse's HTTP port; write for example \
+                     \"http://10.0.0.9:8123\"",
                     self.url
                 ),
             );

@@ -67,9 +67,10 @@ fn shards_are_asked_for_no_more_than_the_expression_looks_at() {
             "{text}"
         );
     }
-    assert!(
-        matches!(fetch("page_view{colour=\"red\"}"), Ok(Resolved::Nothing(why)) if why.contains("no label `colour`"))
-    );
+    assert!(matches!(
+        fetch("page_view{colour=\"red\"}"),
+        Ok(Resolved::Nothing(why)) if why.contains("no label `colour`")
+    ));
     assert!(
         fetch("page_view{__by__=\"colour\"}")
             .expect_err("unknown")

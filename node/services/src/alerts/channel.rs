@@ -28,7 +28,11 @@ pub enum Channel {
     Slack {
         /// Address of the webhook.
         #[serde(default)]
-        #[schema(value_type = String, required = false, example = "https://hooks.slack.com/services/T0/B0/x")]
+        #[schema(
+            value_type = String,
+            required = false,
+            example = "https://hooks.slack.com/services/T0/B0/x"
+        )]
         url: Secret,
     },
     /// A service in PagerDuty, through its Events API v2.
@@ -60,7 +64,11 @@ pub enum Channel {
         /// `%2F`, `%3F` and `%25`. Add `?tls=off` for a server in your own network that does not
         /// support TLS.
         #[serde(default)]
-        #[schema(value_type = String, required = false, example = "smtp://alerts:password@mail.example.com:587")]
+        #[schema(
+            value_type = String,
+            required = false,
+            example = "smtp://alerts:password@mail.example.com:587"
+        )]
         server: Secret,
         /// Sender address.
         #[serde(default)]

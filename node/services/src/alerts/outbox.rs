@@ -155,7 +155,12 @@ async fn send_one(
         Err(DeliveryError::Retryable { after, why })
             if app.now_ms() - intent.at_ms < CHANNEL_GIVE_UP_AFTER_MS =>
         {
-            tracing::info!(tenant = %intent.tenant, channel = intent.channel, why, "cannot deliver an alert message; retrying");
+            tracing::info!(
+                tenant = %intent.tenant,
+                channel = intent.channel,
+                why,
+                "cannot deliver an alert message; retrying"
+            );
             // Shown with the incident. If this fails, the next attempt records it.
             let _ = take(Some(why)).await;
             return Some(after);
@@ -163,7 +168,12 @@ async fn send_one(
         Err(failure) => Some(failure.why().to_owned()),
     };
     if let Some(why) = &failure {
-        tracing::warn!(tenant = %intent.tenant, channel = intent.channel, why, "cannot deliver an alert message; giving up");
+        tracing::warn!(
+            tenant = %intent.tenant,
+            channel = intent.channel,
+            why,
+            "cannot deliver an alert message; giving up"
+        );
     }
     let done = decide(AlertsChange::Done { id: id.to_owned(), at_ms: asked_ms, failure }).await;
     // If the result was not stored, the message is sent again under the same id.

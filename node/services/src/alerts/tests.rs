@@ -44,7 +44,8 @@ fn judged(rule: Value, counts: &[f64], per: &[f64]) -> Vec<i64> {
     let terms = rule.terms().expect("terms");
     let looks = terms.looks();
     let minutes = counts.len() - 1;
-    let until = |of: Part, ms: i64| if of == Part::Metric { counts } else { per }[(ms / MINUTE_MS).clamp(0, minutes as i64) as usize];
+    let until = |of: Part, ms: i64| if of
+        == Part::Metric { counts } else { per }[(ms / MINUTE_MS).clamp(0, minutes as i64) as usize];
     let seen = |end_ms: i64| {
         looks.iter().map(move |look| {
             until(look.of, end_ms - look.to_ms) - until(look.of, end_ms - look.from_ms)

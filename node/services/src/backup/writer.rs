@@ -154,7 +154,11 @@ impl<'a> BackupWriter<'a> {
                     ));
                 }
                 Err(CopyError::Shard(why)) => {
-                    tracing::info!(shard = %taken.shard, why, "a file disappeared during the backup; saving the shard again")
+                    tracing::info!(
+                        shard = %taken.shard,
+                        why,
+                        "a file disappeared during the backup; saving the shard again"
+                    )
                 }
             }
             tokio::time::sleep(AGAIN_AFTER).await;

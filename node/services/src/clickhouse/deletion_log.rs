@@ -74,7 +74,10 @@ impl DeletionLog {
                 if !server.has_events(shard.0, taken.stretches()).await? {
                     continue;
                 }
-                tracing::warn!(%shard, "a late insert restored deleted events in ClickHouse; deleting them again");
+                tracing::warn!(
+                    %shard,
+                    "a late insert restored deleted events in ClickHouse; deleting them again"
+                );
             }
             server.delete_events(shard.0, taken.stretches()).await?;
         }

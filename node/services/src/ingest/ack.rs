@@ -229,7 +229,12 @@ mod tests {
         assert_eq!(
             ack,
             serde_json::json!({"status": "accepted", "count": 2, "duplicates": 1, "generated_ids": 1, "without_time": 2, "token": token().encode(),
-                "rejected": [{"index": 3, "code": "missing_field", "field": "event", "detail": "`event` is missing"}]})
+            "rejected": [{
+                "index": 3,
+                "code": "missing_field",
+                "field": "event",
+                "detail": "`event` is missing"
+            }]})
         );
     }
 

@@ -124,7 +124,9 @@ impl History {
         };
         let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
         if bytes > ENTRY_FILES_BYTES_MAX as u64 {
-            tracing::error!(%shard, bytes, "cannot move raw events to files: the files would be too large");
+            tracing::error!(
+                %shard, bytes, "cannot move raw events to files: the files would be too large"
+            );
             self.recheck_at(shard, RAW, now_ms.saturating_add(RECHECK_MS));
             return false;
         }

@@ -60,7 +60,12 @@ impl History {
         let open = match self.read(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
-                tracing::warn!(%shard, error, "cannot read a history file to remove replaced or expired windows; retrying later");
+                tracing::warn!(
+                    %shard,
+                    error,
+                    "cannot read a history file to remove replaced or expired windows; retrying \
+                     later"
+                );
                 self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
                 return false;
             }
@@ -72,7 +77,13 @@ impl History {
         let (contents, file) = match written {
             Ok(Ok(written)) => written.map(|Written { bytes, file }| (bytes, file)).unzip(),
             Ok(Err(error)) => {
-                tracing::error!(%shard, %error, name, "cannot rewrite a history file without replaced or expired windows; retrying later");
+                tracing::error!(
+                    %shard,
+                    %error,
+                    name,
+                    "cannot rewrite a history file without replaced or expired windows; retrying \
+                     later"
+                );
                 self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
                 return false;
             }

@@ -160,7 +160,11 @@ impl History {
         let open = match self.read_events(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
-                tracing::warn!(%shard, error, "cannot read a file to remove expired or deleted raw events; retrying later");
+                tracing::warn!(
+                    %shard,
+                    error,
+                    "cannot read a file to remove expired or deleted raw events; retrying later"
+                );
                 self.overdue.postpone(&name, is_whole, stamp_ms);
                 return false;
             }
@@ -200,7 +204,12 @@ impl History {
         let (contents, file) = match written.await {
             Ok(Ok(written)) => written.map(|Written { bytes, file }| (bytes, file)).unzip(),
             Ok(Err(error)) => {
-                tracing::error!(%shard, error, name, "cannot rewrite a file without expired or deleted raw events; retrying later");
+                tracing::error!(
+                    %shard,
+                    error,
+                    name,
+                    "cannot rewrite a file without expired or deleted raw events; retrying later"
+                );
                 self.overdue.postpone(&name, is_whole, stamp_ms);
                 return false;
             }

@@ -73,7 +73,11 @@ impl History {
                     }
                     let is_lost = apply(router, shard, &entry, &[]).await;
                     if is_lost {
-                        tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
+                        tracing::warn!(
+                            %shard,
+                            file = name,
+                            "gave up an unreadable file of raw events, as requested"
+                        );
                     }
                     is_lost
                 }

@@ -273,7 +273,13 @@ mod tests {
         let log = |changes: &[(Value, Value)]| -> AuditLog {
             let entry = |(second, (before, after)): (usize, &(Value, Value))| {
                 let time = format!("1970-01-01T00:00:0{second}Z");
-                let text = json!({"time": time, "action": "definitions.change", "object": "default", "before": before, "after": after});
+                let text = json!({
+                    "time": time,
+                    "action": "definitions.change",
+                    "object": "default",
+                    "before": before,
+                    "after": after
+                });
                 json!({"text": text.to_string(), "hash": "0".repeat(64)})
             };
             let entries: Vec<Value> = changes.iter().enumerate().map(entry).collect();

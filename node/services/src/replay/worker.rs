@@ -111,7 +111,12 @@ impl Replays {
             match self.make(tenant, order, shard).await {
                 Ok(share) => self.record_progress(tenant, order, shard, share).await,
                 Err(ReplayError::Transient(why)) => {
-                    tracing::info!(%shard, metric = order.definition.name, why, "the replay of a shard failed; retrying");
+                    tracing::info!(
+                        %shard,
+                        metric = order.definition.name,
+                        why,
+                        "the replay of a shard failed; retrying"
+                    );
                     return false;
                 }
                 Err(ReplayError::Unreadable(unread)) => {
@@ -134,7 +139,13 @@ impl Replays {
     /// Lets other orders go first until a file is tried again.
     async fn wait(&self, tenant: &Tenant, order: &Order, shard: ShardId, unread: &UnreadableFile) {
         let UnreadableFile { file, why, .. } = unread;
-        tracing::warn!(%shard, order = order.definition.name, file, why, "cannot read a file for this replay; others go first until the next attempt");
+        tracing::warn!(
+            %shard,
+            order = order.definition.name,
+            file,
+            why,
+            "cannot read a file for this replay; others go first until the next attempt"
+        );
         let now_ms = self.router.clock().wall_ms();
         order::update(&self.router, tenant, order, |order| order.wait(shard, unread, now_ms)).await;
     }
@@ -210,7 +221,9 @@ impl Replays {
                 Ok(None) => {}
                 Err(ReplayError::Unreadable(unread)) => waits = Some((*shard, unread)),
                 Err(ReplayError::Transient(why)) => {
-                    tracing::info!(%shard, why, "cannot replace the windows of a shard yet; retrying")
+                    tracing::info!(
+                        %shard, why, "cannot replace the windows of a shard yet; retrying"
+                    )
                 }
                 Err(ReplayError::Permanent(why)) => {
                     failure = Some(format!("shard {shard} keeps its old windows: {why}"))

@@ -187,52 +187,109 @@ fn rows(known: &Known, table: &str) -> Vec<Value> {
     let (database, user) = (&known.client.database, &known.client.user);
     let yes = |is: bool| if is { "YES" } else { "NO" };
     match table {
-        "pg_am" => vec![json!({"oid": HEAP, "amname": "heap", "amhandler": "heap_tableam_handler", "amtype": "t"})],
-        "pg_namespace" => SCHEMAS.map(|(oid, name)| json!({"oid": oid, "nspname": name, "nspowner": OWNER})).into(),
+        "pg_am" => vec![
+            json!({
+                "oid": HEAP, "amname": "heap", "amhandler": "heap_tableam_handler", "amtype": "t"
+            })
+        ],
+        "pg_namespace" => SCHEMAS.map(
+            |(oid, name)| json!({"oid": oid, "nspname": name, "nspowner": OWNER})
+        ).into(),
         "pg_database" => vec![json!({
-            "oid": DATABASE, "datname": database, "datdba": OWNER, "encoding": 6, "datlocprovider": "c", "datallowconn": true,
-            "datconnlimit": -1, "dattablespace": SPACE, "datcollate": "C.UTF-8", "datctype": "C.UTF-8"
+            "oid": DATABASE,
+            "datname": database,
+            "datdba": OWNER,
+            "encoding": 6,
+            "datlocprovider": "c",
+            "datallowconn": true,
+            "datconnlimit": -1,
+            "dattablespace": SPACE,
+            "datcollate": "C.UTF-8",
+            "datctype": "C.UTF-8"
         })],
         "pg_tablespace" => vec![json!({"oid": SPACE, "spcname": "pg_default", "spcowner": OWNER})],
         "pg_authid" | "pg_roles" => {
             vec![json!({"oid": OWNER, "rolname": user, "rolinherit": true, "rolcanlogin": true, "rolconnlimit": -1,
-                "rolsuper": false, "rolcreaterole": false, "rolcreatedb": false, "rolreplication": false, "rolbypassrls": false})]
+                "rolsuper": false,
+                "rolcreaterole": false,
+                "rolcreatedb": false,
+                "rolreplication": false,
+                "rolbypassrls": false})]
         }
-        "pg_user" => vec![json!({"usename": user, "usesysid": OWNER, "usecreatedb": false, "usesuper": false, "userepl": false})],
+        "pg_user" => vec![
+            json!({
+                "usename": user,
+                "usesysid": OWNER,
+                "usecreatedb": false,
+                "usesuper": false,
+                "userepl": false
+            })
+        ],
         "pg_settings" => {
-            let row = |(name, setting): (&String, &String)| json!({"name": name, "setting": setting, "vartype": "string", "context": "user"});
+            let row = |(name, setting): (&String, &String)| json!({
+                "name": name, "setting": setting, "vartype": "string", "context": "user"
+            });
             known.client.settings.iter().map(row).collect()
         }
         "pg_tables" => known
             .tables
             .iter()
-            .map(|(name, _)| json!({"schemaname": PUBLIC, "tablename": name, "tableowner": user, "hasindexes": false, "hasrules": false, "hastriggers": false, "rowsecurity": false}))
+            .map(
+                |(name, _)| json!({
+                    "schemaname": PUBLIC,
+                    "tablename": name,
+                    "tableowner": user,
+                    "hasindexes": false,
+                    "hasrules": false,
+                    "hastriggers": false,
+                    "rowsecurity": false
+                })
+            )
             .collect(),
         "pg_class" => known
             .numbered()
             .map(|(oid, name, columns)| {
                 json!({"oid": oid, "relname": name, "relnamespace": 2_200, "relowner": OWNER, "relam": HEAP, "relfilenode": oid, "reltuples": -1,
-                    "relpersistence": "p", "relkind": "r", "relnatts": columns.schema.fields().len(), "relispopulated": true, "relreplident": "d"})
+                    "relpersistence": "p",
+                    "relkind": "r",
+                    "relnatts": columns.schema.fields().len(),
+                    "relispopulated": true,
+                    "relreplident": "d"})
             })
             .collect(),
         "pg_attribute" => known
             .columns()
             .map(|column| {
                 json!({"attrelid": column.table_oid, "attname": column.name, "atttypid": column.of.oid, "attstattarget": -1, "attlen": column.of.length,
-                    "attnum": column.place, "attcacheoff": -1, "atttypmod": -1, "attbyval": column.of.is_by_value, "attalign": column.of.alignment,
-                    "attstorage": column.of.storage, "attnotnull": !column.is_nullable, "attislocal": true, "attcollation": column.of.collation})
+                    "attnum": column.place,
+                    "attcacheoff": -1,
+                    "atttypmod": -1,
+                    "attbyval": column.of.is_by_value,
+                    "attalign": column.of.alignment,
+                    "attstorage": column.of.storage,
+                    "attnotnull": !column.is_nullable,
+                    "attislocal": true,
+                    "attcollation": column.of.collation})
             })
             .collect(),
         "pg_description" => {
             let row = |column: super::known::Column<'_>| {
-                json!({"objoid": column.table_oid, "classoid": 1_259, "objsubid": column.place, "description": column.about})
+                json!({
+                    "objoid": column.table_oid,
+                    "classoid": 1_259,
+                    "objsubid": column.place,
+                    "description": column.about
+                })
             };
-            let of_table = |(oid, name, _): (u32, &str, _)| json!({"objoid": oid, "classoid": 1_259, "objsubid": 0, "description": about_of(name)});
+            let of_table = |(oid, name, _): (u32, &str, _)| json!({
+                "objoid": oid, "classoid": 1_259, "objsubid": 0, "description": about_of(name)
+            });
             known.numbered().map(of_table).chain(known.columns().map(row)).collect()
         }
         "pg_type" => types::all()
             .map(|of| {
-                let input = if of.category == "A" { "array_in".to_owned() } else { format!("{}in", of.name) };
+                let input = if of.category
+                    == "A" { "array_in".to_owned() } else { format!("{}in", of.name) };
                 // Arrow's driver knows types by this name. The older ones have no underscore.
                 let receive = match of.name {
                     _ if of.category == "A" => "array_recv".to_owned(),
@@ -242,22 +299,54 @@ fn rows(known: &Known, table: &str) -> Vec<Value> {
                     name => format!("{name}recv"),
                 };
                 json!({"oid": of.oid, "typname": of.name, "typnamespace": 11, "typowner": OWNER, "typlen": of.length, "typbyval": of.is_by_value,
-                    "typtype": of.kind, "typcategory": of.category, "typisdefined": true, "typdelim": ",", "typelem": of.element, "typarray": of.array,
-                    "typinput": input, "typreceive": receive, "typalign": of.alignment, "typstorage": of.storage, "typtypmod": -1, "typcollation": of.collation})
+                    "typtype": of.kind,
+                    "typcategory": of.category,
+                    "typisdefined": true,
+                    "typdelim": ",",
+                    "typelem": of.element,
+                    "typarray": of.array,
+                    "typinput": input,
+                    "typreceive": receive,
+                    "typalign": of.alignment,
+                    "typstorage": of.storage,
+                    "typtypmod": -1,
+                    "typcollation": of.collation})
             })
             .collect(),
         "information_schema_catalog_name" => vec![json!({"catalog_name": database})],
         "enabled_roles" => vec![json!({"role_name": user})],
-        "schemata" => SCHEMAS.map(|(_, name)| json!({"catalog_name": database, "schema_name": name, "schema_owner": user})).into(),
+        "schemata" => SCHEMAS.map(
+            |(_, name)| json!({"catalog_name": database, "schema_name": name, "schema_owner": user})
+        ).into(),
         "tables" => known
             .tables
             .iter()
-            .map(|(name, _)| json!({"table_catalog": database, "table_schema": PUBLIC, "table_name": name, "table_type": "BASE TABLE", "is_insertable_into": "NO", "is_typed": "NO"}))
+            .map(
+                |(name, _)| json!({
+                    "table_catalog": database,
+                    "table_schema": PUBLIC,
+                    "table_name": name,
+                    "table_type": "BASE TABLE",
+                    "is_insertable_into": "NO",
+                    "is_typed": "NO"
+                })
+            )
             .collect(),
         "table_privileges" | "role_table_grants" => known
             .tables
             .iter()
-            .map(|(name, _)| json!({"grantor": user, "grantee": user, "table_catalog": database, "table_schema": PUBLIC, "table_name": name, "privilege_type": "SELECT", "is_grantable": "NO", "with_hierarchy": "YES"}))
+            .map(
+                |(name, _)| json!({
+                    "grantor": user,
+                    "grantee": user,
+                    "table_catalog": database,
+                    "table_schema": PUBLIC,
+                    "table_name": name,
+                    "privilege_type": "SELECT",
+                    "is_grantable": "NO",
+                    "with_hierarchy": "YES"
+                })
+            )
             .collect(),
         "columns" => known
             .columns()
@@ -269,10 +358,21 @@ fn rows(known: &Known, table: &str) -> Vec<Value> {
                     _ => (Value::Null, Value::Null),
                 };
                 json!({"table_catalog": database, "table_schema": PUBLIC, "table_name": column.table, "column_name": column.name, "ordinal_position": column.place,
-                    "is_nullable": yes(column.is_nullable), "data_type": if column.of.category == "A" { "ARRAY" } else { column.of.shown },
-                    "character_octet_length": is_text.then_some(1 << 30), "numeric_precision": bits, "numeric_precision_radix": radix,
-                    "datetime_precision": (column.of.category == "D").then_some(6), "udt_catalog": database, "udt_schema": SYSTEM, "udt_name": column.of.name,
-                    "dtd_identifier": column.place.to_string(), "is_self_referencing": "NO", "is_identity": "NO", "identity_cycle": "NO", "is_generated": "NEVER", "is_updatable": "NO"})
+                    "is_nullable": yes(column.is_nullable),
+                    "data_type": if column.of.category == "A" { "ARRAY" } else { column.of.shown },
+                    "character_octet_length": is_text.then_some(1 << 30),
+                    "numeric_precision": bits,
+                    "numeric_precision_radix": radix,
+                    "datetime_precision": (column.of.category == "D").then_some(6),
+                    "udt_catalog": database,
+                    "udt_schema": SYSTEM,
+                    "udt_name": column.of.name,
+                    "dtd_identifier": column.place.to_string(),
+                    "is_self_referencing": "NO",
+                    "is_identity": "NO",
+                    "identity_cycle": "NO",
+                    "is_generated": "NEVER",
+                    "is_updatable": "NO"})
             })
             .collect(),
         _ => Vec::new(),

@@ -46,7 +46,10 @@ pub fn is_nothing(query: &Query) -> bool {
         match body {
             SetExpr::Select(select) => {
                 select.from.is_empty()
-                    && matches!(&select.selection, Some(Expr::Value(no)) if no.value == Value::Boolean(false))
+                    && matches!(
+                        &select.selection,
+                        Some(Expr::Value(no)) if no.value == Value::Boolean(false)
+                    )
             }
             SetExpr::Query(query) => is_nothing(query),
             SetExpr::SetOperation { op: SetOperator::Union, left, right, .. } => {

@@ -10,7 +10,12 @@ use super::super::harness::{Answer, TestNode, answer};
 const SHOP: &str = "/v1/dashboards/shop";
 
 async fn put(node: &TestNode, path: &str, title: &str, seen: Option<&str>) -> Answer {
-    let panel = json!({"id": "pages", "title": "Top pages", "kind": "query", "query": {"metric": "page_view", "group_by": ["page"]}});
+    let panel = json!({
+        "id": "pages",
+        "title": "Top pages",
+        "kind": "query",
+        "query": {"metric": "page_view", "group_by": ["page"]}
+    });
     let request = node.request(Method::PUT, path).json(&json!({"title": title, "panels": [panel]}));
     answer(if let Some(seen) = seen { request.header(IF_MATCH, seen) } else { request }).await
 }

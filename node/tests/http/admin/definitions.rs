@@ -94,7 +94,12 @@ fn signups(range: std::ops::Range<u32>) -> String {
             json!({"event": "signup", "source": format!("s{}", n % 16), "plan": "pro"})
         }
         n => {
-            json!({"event_id": format!("e{n}"), "event": "signup", "source": format!("s{}", n % 16), "plan": "pro"})
+            json!({
+                "event_id": format!("e{n}"),
+                "event": "signup",
+                "source": format!("s{}", n % 16),
+                "plan": "pro"
+            })
         }
     };
     range.map(|n| format!("{}\n", line(n))).collect()
@@ -245,7 +250,9 @@ async fn what_a_metric_means_stands_beside_what_it_counts() {
             .cloned()
             .unwrap_or_default()
     };
-    let by_plan = json!({"name": "by_plan", "event": ["signup"], "dimensions": ["plan"], "description": "Sign-ups"});
+    let by_plan = json!({
+        "name": "by_plan", "event": ["signup"], "dimensions": ["plan"], "description": "Sign-ups"
+    });
     let wanted = |definitions: Value| json!({"version": 1, "definitions": definitions});
     // A dry run refuses the same definitions and changes nothing.
     assert!(put("/v1/definitions?dry_run=true", wanted(json!([by_plan]))).await.is_ok());

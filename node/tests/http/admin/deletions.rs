@@ -64,7 +64,12 @@ async fn an_import_with_wrong_times_is_taken_back_and_sent_again() {
     let (mut node, right) =
         (TestNode::start_with(super::super::lake::crowded).await, TestNode::start().await);
     let now_ms = node.node().app().now_ms() / DAY_MS * DAY_MS;
-    let sales = json!({"name": "sales", "event": ["buy", "refund"], "dimensions": ["plan"], "value": "properties.amount"});
+    let sales = json!({
+        "name": "sales",
+        "event": ["buy", "refund"],
+        "dimensions": ["plan"],
+        "value": "properties.amount"
+    });
     for node in [&node, &right] {
         assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
         assert_eq!(send(node, None, &orders(now_ms, 0..300, 0)).await, 300);
@@ -268,7 +273,9 @@ async fn what_could_not_be_made_anew_is_refused_by_name_and_so_is_everything() {
 async fn somebody_who_is_forgotten_is_nowhere_but_in_the_counts_and_does_not_come_back() {
     let mut node = TestNode::start_with(|config| config.cluster.shards = 2).await;
     let now_ms = node.node().app().now_ms() / DAY_MS * DAY_MS;
-    let sales = json!({"name": "sales", "event": ["buy"], "dimensions": ["plan"], "value": "properties.amount"});
+    let sales = json!({
+        "name": "sales", "event": ["buy"], "dimensions": ["plan"], "value": "properties.amount"
+    });
     assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
     assert_eq!(send(&node, None, &orders(now_ms, 0..340, 0)).await, 340);
     // Events from long ago, and from before the user was identified.

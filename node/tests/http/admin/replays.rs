@@ -103,7 +103,11 @@ async fn a_question_that_is_kept_has_the_same_answer_out_of_windows_while_events
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrected_metric_is_made_anew_where_raw_events_are_whole_and_nowhere_else() {
     let node = TestNode::start_with(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
-    let definition = |events: &[&str]| json!({"name": "sales", "event": events, "dimensions": ["plan"], "value": "properties.amount"});
+    let definition = |events: &[&str]| {
+        json!({
+            "name": "sales", "event": events, "dimensions": ["plan"], "value": "properties.amount"
+        })
+    };
     assert!(node.post_json("/v1/definitions", &definition(&["page_view"])).await.is_ok());
     // Nothing is stored of two days, and everything of three hours.
     for range in [0..1, 72..73, 30..72, 102..144] {
@@ -111,7 +115,17 @@ async fn a_corrected_metric_is_made_anew_where_raw_events_are_whole_and_nowhere_
     }
     node.set(json!({"retention.raw": "30d"})).await;
     let now_ms = node.node().app().now_ms() / 3_600_000 * 3_600_000;
-    let past: Vec<Value> = (0..90).map(|n| json!({"event": "signup", "event_id": format!("p{n}"), "timestamp": now_ms - (10 + n % 2) * 86_400_000, "plan": "pro", "amount": 2})).collect();
+    let past: Vec<Value> = (0..90)
+        .map(|n| {
+            json!({
+                "event": "signup",
+                "event_id": format!("p{n}"),
+                "timestamp": now_ms - (10 + n % 2) * 86_400_000,
+                "plan": "pro",
+                "amount": 2
+            })
+        })
+        .collect();
     assert_eq!(node.post_json("/v1/events", &json!(past)).await.counts().1, 90);
     let question = "/v1/query?metric=sales&range=30d&agg=events,sum";
     let old = node.get(question).await.body["data"].clone();
@@ -156,7 +170,11 @@ async fn a_corrected_metric_is_made_anew_where_raw_events_are_whole_and_nowhere_
 #[tokio::test(flavor = "multi_thread")]
 async fn windows_that_left_for_files_are_made_anew_as_well() {
     let mut node = TestNode::start_with(super::super::lake::crowded).await;
-    let definition = |name: &str, events: &[&str]| json!({"name": name, "event": events, "dimensions": ["plan"], "value": "properties.amount"});
+    let definition = |name: &str, events: &[&str]| {
+        json!({
+            "name": name, "event": events, "dimensions": ["plan"], "value": "properties.amount"
+        })
+    };
     for (name, events) in [("sales", &NAMES[..1]), ("right", &NAMES[1..])] {
         assert!(node.post_json("/v1/definitions", &definition(name, events)).await.is_ok());
     }
@@ -209,7 +227,11 @@ async fn events_that_left_for_files_are_read_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dimension_that_a_metric_got_later_is_read_out_of_events_until_its_past_is_made() {
     let mut node = TestNode::start().await;
-    let define = |dimensions: &[&str]| json!({"name": "signups", "event": ["signup"], "dimensions": dimensions});
+    let define = |dimensions: &[&str]| {
+        json!({
+            "name": "signups", "event": ["signup"], "dimensions": dimensions
+        })
+    };
     assert!(node.post_json("/v1/definitions", &define(&["plan"])).await.is_ok());
     send(&node, 0..600).await;
     assert!(node.post_json("/v1/definitions", &define(&["plan", "amount"])).await.is_ok());
@@ -238,7 +260,10 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
     send(&node, 0..7_200).await;
     let query = json!({"metric": "signup", "group_by": ["plan"], "agg": ["count", "users"]});
     // There are too many distinct amounts.
-    let panels = json!([{"id": "plans", "kind": "query", "query": query}, {"id": "amounts", "kind": "query", "query": {"metric": "signup", "group_by": "amount"}}]);
+    let panels = json!([
+        {"id": "plans", "kind": "query", "query": query},
+        {"id": "amounts", "kind": "query", "query": {"metric": "signup", "group_by": "amount"}}
+    ]);
     let choice = json!([{"label": "Source", "dimension": "source"}]);
     assert!(
         node.put_json(

@@ -20,7 +20,11 @@ async fn setting(node: &TestNode, name: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_cluster_agreed_on_counts_whatever_the_file_says_later() {
     let mut node = TestNode::start().await;
-    let ahead = |hours: i64| json!([{"event": "a", "timestamp": SystemClock::new().wall_ms() + hours * HOUR_MS}]);
+    let ahead = |hours: i64| {
+        json!([{
+            "event": "a", "timestamp": SystemClock::new().wall_ms() + hours * HOUR_MS
+        }])
+    };
     assert_eq!(node.post_json("/v1/events", &ahead(2)).await.counts().1, 0);
     node.restart_with(|config| config.ingest.future_tolerance = Period::hours(3)).await;
     assert_eq!(setting(&node, "ingest.future_tolerance").await, "1h");
@@ -69,8 +73,14 @@ async fn a_change_is_checked_whole_and_names_the_version_it_was_made_on() {
         .await;
     assert_eq!((dry.status, &dry.body["version"]), (200, &json!(1)), "{dry:?}");
     assert_eq!(setting(&node, "retention.minute").await, "2y", "nothing of it holds");
-    let changed =
-        node.put_json("/v1/settings", &json!({"set": {"retention.minute": "30d", "cardinality.keys_per_metric": 7}, "version": 1})).await;
+    let changed = node
+        .put_json(
+            "/v1/settings",
+            &json!({
+                "set": {"retention.minute": "30d", "cardinality.keys_per_metric": 7}, "version": 1
+            }),
+        )
+        .await;
     assert_eq!(
         (changed.status, &changed.body["version"], &changed.body["steps"]),
         (200, &json!(2), &json!([])),

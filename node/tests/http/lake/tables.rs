@@ -51,7 +51,10 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
     send(&node, 0, 12_000).await;
     // Some events have a weight above one, others below.
     let sampled = (0..40).map(|n| {
-        format!(r#"{{"event":"sampled","event_id":"s{n}","timestamp":{NEW_YEAR_MS},"value":{n},"weight":{}}}"#, [0.5, 1.0, 90.0][n % 3])
+        format!(
+            r#"{{"event":"sampled","event_id":"s{n}","timestamp":{NEW_YEAR_MS},"value":{n},"weight":{}}}"#,
+            [0.5, 1.0, 90.0][n % 3]
+        )
     });
     assert_eq!(node.post_ndjson(sampled.collect::<Vec<_>>().join("\n")).await.status, 200);
     for sent in [12_000, 12_500] {

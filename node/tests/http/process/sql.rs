@@ -59,9 +59,10 @@ impl Node {
 
 async fn schema() -> Json<Value> {
     let columns = json!([{"name": "event", "type": "text", "about": "What happened"}]);
-    Json(
-        json!({"tables": [{"name": "events", "about": "Each event", "columns": columns}], "functions": []}),
-    )
+    Json(json!({
+        "tables": [{"name": "events", "about": "Each event", "columns": columns}],
+        "functions": []
+    }))
 }
 
 async fn answer(State(tell): State<Arc<Sender<Value>>>, Json(asked): Json<Value>) -> Response {
@@ -87,8 +88,15 @@ async fn answer(State(tell): State<Arc<Sender<Value>>>, Json(asked): Json<Value>
     let columns = json!([{"name": "event", "type": "text"}, {"name": "events", "type": "integer"}]);
     let is_truncated = asked["max_rows"].is_null() && text.contains("everything");
     let rows = json!([["page_view", 2_026], [null, 3]]);
-    Json(json!({"columns": columns, "rows": rows, "row_count": 2, "is_truncated": is_truncated, "took_ms": 4, "receipt": {}}))
-        .into_response()
+    Json(json!({
+        "columns": columns,
+        "rows": rows,
+        "row_count": 2,
+        "is_truncated": is_truncated,
+        "took_ms": 4,
+        "receipt": {}
+    }))
+    .into_response()
 }
 
 /// Runs the command. Returns exit code, output and error output.

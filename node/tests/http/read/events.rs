@@ -10,7 +10,12 @@ use super::super::harness::{Answer, TestNode, answer, in_time};
 fn event(n: usize) -> Value {
     let (name, plan) = (["page_view", "purchase", "error_occurred"][n % 3], ["free", "pro"][n % 2]);
     json!({"event": name, "event_id": format!("e{n}"), "user_id": format!("u{}", n % 7), "source": "web", "value": n as f64 + 0.5, "referrer": "mail",
-           "properties": {"plan": plan, "size": n % 5, "basket": [{"sku": format!("S-{n}")}], "note": "Gr\u{fc}\u{df}e"}})
+    "properties": {
+        "plan": plan,
+        "size": n % 5,
+        "basket": [{"sku": format!("S-{n}")}],
+        "note": "Gr\u{fc}\u{df}e"
+    }})
 }
 
 /// Reads all pages, one after the other.
@@ -186,7 +191,9 @@ async fn a_key_sees_events_of_its_tenant_and_one_that_is_narrowed_sees_numbers_o
 #[tokio::test(flavor = "multi_thread")]
 async fn a_number_as_of_some_moment_counts_what_had_arrived_by_then() {
     let mut node = TestNode::start().await;
-    let plans = json!({"name": "plans", "event": ["purchase"], "dimensions": ["plan"], "value": "properties.size"});
+    let plans = json!({
+        "name": "plans", "event": ["purchase"], "dimensions": ["plan"], "value": "properties.size"
+    });
     assert!(node.post_json("/v1/definitions", &plans).await.is_ok());
     let (mut events, mut moments) = (Vec::new(), std::collections::BTreeSet::new());
     // Requests are fast, so some events may arrive within the same millisecond.
@@ -259,7 +266,12 @@ async fn a_number_as_of_some_moment_counts_what_had_arrived_by_then() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_no_metric_has_is_counted_from_events_as_a_metric_counts_it() {
     let mut node = TestNode::start().await;
-    let plans = json!({"name": "plans", "event": ["page_view", "purchase", "error_occurred"], "dimensions": ["plan", "referrer"], "value": "properties.size"});
+    let plans = json!({
+        "name": "plans",
+        "event": ["page_view", "purchase", "error_occurred"],
+        "dimensions": ["plan", "referrer"],
+        "value": "properties.size"
+    });
     assert!(node.post_json("/v1/definitions", &plans).await.is_ok());
     let events: Vec<Value> = (0..90).map(event).collect();
     for batch in [&events[..50], &events[30..]] {

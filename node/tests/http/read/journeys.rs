@@ -199,7 +199,14 @@ async fn visits_returns_and_paths_are_those_of_people() {
     let node = TestNode::start().await;
     let now = node.machine.clock.wall_ms();
     // Each person comes twice, two hours apart, and sends two events each time.
-    let event = |person: i64, minutes_ago: i64, name: &str| json!({"event": name, "user_id": format!("u{person}"), "source": name, "timestamp": now - minutes_ago * MINUTE_MS});
+    let event = |person: i64, minutes_ago: i64, name: &str| {
+        json!({
+            "event": name,
+            "user_id": format!("u{person}"),
+            "source": name,
+            "timestamp": now - minutes_ago * MINUTE_MS
+        })
+    };
     let events: Vec<Value> = (0..20)
         .flat_map(|person| {
             [
@@ -298,7 +305,8 @@ async fn a_funnel_stays_right_whatever_comes_late_comes_twice_or_moves_to_files(
     let event = |n: u64| {
         let Did { person, step, at_ms } = did(n);
         json!({"event": STEPS[step], "event_id": n.to_string(), "user_id": format!("u{person}"), "source": format!("s{}", n % 5), "timestamp": at_ms,
-               "plan": (["free", "pro"][person as usize % 2]), "anonymous_id": format!("d{person}")})
+               "plan": (["free", "pro"][person as usize % 2]),
+               "anonymous_id": format!("d{person}")})
     };
     let times = format!("from={}&to={}", entries.start, entries.end);
     let mut sent = 0;
@@ -310,7 +318,15 @@ async fn a_funnel_stays_right_whatever_comes_late_comes_twice_or_moves_to_files(
         if round == 3 {
             // Enough events of other people that the shards write snapshots.
             for batch in 0..40 {
-                let other = |n: u64| json!({"event": "other", "event_id": format!("{batch} {n}"), "user_id": format!("o{n}"), "timestamp": now, "text": n * batch});
+                let other = |n: u64| {
+                    json!({
+                        "event": "other",
+                        "event_id": format!("{batch} {n}"),
+                        "user_id": format!("o{n}"),
+                        "timestamp": now,
+                        "text": n * batch
+                    })
+                };
                 send(&node, &(0..1_000).map(other).collect::<Vec<Value>>()).await;
             }
             node.restart_with(|config| config.lake.raw = ByteSize::kib(64)).await;

@@ -71,7 +71,12 @@ async fn the_requests_of_the_first_system_are_answered_word_for_word() {
         (166, "US", "mobile"),
     ];
     for (ago, country, device) in sent {
-        events.push(json!({"event": "page_view", "country": country, "device": device, "timestamp": now - ago * HOUR_MS}));
+        events.push(json!({
+            "event": "page_view",
+            "country": country,
+            "device": device,
+            "timestamp": now - ago * HOUR_MS
+        }));
     }
     assert!(node.post_json("/v1/events", &json!(events)).await.is_ok());
     let question = "/metrics?name=page_views&range=7d&country=US&device=mobile";
@@ -98,7 +103,12 @@ async fn the_requests_of_the_first_system_are_answered_word_for_word() {
     let late = (running - Grain::Hour.floor(now)) / HOUR_MS;
     let expected: Vec<Value> = (0..168)
         .rev()
-        .map(|ago| json!({"time": rfc3339(running - ago * HOUR_MS), "value": sent.iter().filter(|s| **s == (ago - late, "US", "mobile")).count()}))
+        .map(|ago| {
+            json!({
+                "time": rfc3339(running - ago * HOUR_MS),
+                "value": sent.iter().filter(|s| **s == (ago - late, "US", "mobile")).count()
+            })
+        })
         .collect();
     assert_eq!(*points, expected);
     let by_country = node.get("/metrics?name=page_views&range=7d&group_by=country&step=1d").await;
@@ -157,7 +167,12 @@ async fn daily_counts_users_and_events_by_day_and_name_with_both_days() {
             ["web", "a,b|c"][(i % 5 % 2) as usize],
             i % 9,
         );
-        events.push(json!({"event": event, "source": source, "user_id": user, "timestamp": midnight + day * DAY_MS + at}));
+        events.push(json!({
+            "event": event,
+            "source": source,
+            "user_id": user,
+            "timestamp": midnight + day * DAY_MS + at
+        }));
         let counted = sent.entry((source.to_owned(), date(day), event)).or_default();
         counted.0.insert(user);
         counted.1 += 1;

@@ -49,7 +49,12 @@ async fn active_users_are_distinct_sessions_of_five_minutes_and_of_each_minute()
             (i as u32 * 7) % 11 + if minutes_ago > 10 { 100 } else { 0 },
         );
         let event = if i % 2 == 0 { "page_view" } else { "click" };
-        events.push(json!({"event": event, "timestamp": time, "session_id": format!("s{session}"), "user_id": "one"}));
+        events.push(json!({
+            "event": event,
+            "timestamp": time,
+            "session_id": format!("s{session}"),
+            "user_id": "one"
+        }));
         sent.entry(rfc3339(Grain::Minute.floor(time))).or_default().insert(session);
     }
     send(&node, &events).await;
@@ -75,7 +80,11 @@ async fn the_funnel_has_every_hour_and_no_conversion_where_nobody_started() {
     let hours = [(hour(1), 4, 3), (hour(2), 0, 2), (hour(3), 5, 0)];
     let mut events = vec![json!({"event": "page_view", "timestamp": hour(2)})];
     for (start, started, completed) in hours {
-        let event = |name: &str, i: i64| json!({"event": name, "timestamp": start + i * MINUTE_MS, "user_id": i});
+        let event = |name: &str, i: i64| {
+            json!({
+                "event": name, "timestamp": start + i * MINUTE_MS, "user_id": i
+            })
+        };
         events.extend((0..started).map(|i| event("signup_started", i)));
         events.extend((0..completed).map(|i| event("signup_completed", i)));
     }
@@ -161,7 +170,12 @@ async fn top_features_are_ten_by_users_through_whatever_metric_counts_them() {
         let (name, users) = (format!("f{feature}"), (feature * 5) % 14 + 1);
         for user in 0..users {
             let source = if user % 2 == 0 { "web" } else { "api" };
-            let event = json!({"event": "feature_used", "source": source, "user_id": user, "properties": {"feature": name}});
+            let event = json!({
+                "event": "feature_used",
+                "source": source,
+                "user_id": user,
+                "properties": {"feature": name}
+            });
             // Many uses by few users must not rank as used by many.
             events.extend(std::iter::repeat_n(event, 15 - users));
         }
@@ -173,7 +187,11 @@ async fn top_features_are_ten_by_users_through_whatever_metric_counts_them() {
     let expected: Vec<Value> = sent
         .iter()
         .take(10)
-        .map(|(users, name, count)| json!({"group": {"feature": name}, "values": {"users": users, "count": count}}))
+        .map(|(users, name, count)| {
+            json!({
+                "group": {"feature": name}, "values": {"users": users, "count": count}
+            })
+        })
         .collect();
     let got = node.get("/v1/named/top_features?range=1h").await;
     assert_eq!(*rows(&got), expected);
@@ -228,7 +246,11 @@ async fn a_node_without_a_configuration_answers_every_ready_made_question() {
 async fn the_last_five_minutes_are_five() {
     let node = TestNode::start().await;
     let now = node.machine.clock.wall_ms();
-    let event = |ago_s: i64| json!({"event": "page_view", "session_id": format!("s{ago_s}"), "timestamp": now - ago_s * 1_000});
+    let event = |ago_s: i64| {
+        json!({
+            "event": "page_view", "session_id": format!("s{ago_s}"), "timestamp": now - ago_s * 1_000
+        })
+    };
     send(&node, &[event(0), event(200), event(301), event(330), event(359), event(3_600)]).await;
     let got = node.get("/v1/named/active_users").await;
     let receipt = &got.body["now"]["receipt"];
@@ -270,7 +292,11 @@ async fn what_keeps_an_answer_is_told_for_how_long_and_whether_it_still_holds() 
     // A day in the past, so that nothing changes by itself.
     let today = Grain::Day.floor(node.machine.clock.wall_ms());
     let path = &format!("/v1/named/signup_funnel?from={}&to={today}", today - DAY_MS);
-    let sign_up = |id: &str| json!({"event": "signup_started", "event_id": id, "timestamp": today - 12 * HOUR_MS});
+    let sign_up = |id: &str| {
+        json!({
+            "event": "signup_started", "event_id": id, "timestamp": today - 12 * HOUR_MS
+        })
+    };
     send(&node, &[sign_up("a")]).await;
     let again = async |path: &str, tag: &str| {
         answer(node.request(Method::GET, path).header("if-none-match", tag)).await

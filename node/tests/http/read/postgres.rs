@@ -53,8 +53,20 @@ fn code(error: &Error) -> &str {
 
 async fn send(node: &TestNode) {
     let sent = json!([
-        {"event": "buy", "user_id": "ada", "value": 12.5, "timestamp": "2026-01-01T18:14:00Z", "properties": {"page": "/a", "of": {"plan": "pro"}}},
-        {"event": "buy", "user_id": "bob", "value": 7, "timestamp": "2026-01-01T18:15:00.5Z", "properties": {"page": "it's"}},
+        {
+            "event": "buy",
+            "user_id": "ada",
+            "value": 12.5,
+            "timestamp": "2026-01-01T18:14:00Z",
+            "properties": {"page": "/a", "of": {"plan": "pro"}}
+        },
+        {
+            "event": "buy",
+            "user_id": "bob",
+            "value": 7,
+            "timestamp": "2026-01-01T18:15:00.5Z",
+            "properties": {"page": "it's"}
+        },
         {"event": "leave", "timestamp": "2026-01-02T00:00:00Z"},
     ]);
     assert!(node.post_json("/v1/events", &sent).await.is_ok());

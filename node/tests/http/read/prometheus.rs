@@ -39,7 +39,12 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        let loads = json!({"name": "load", "event": ["page_view"], "dimensions": ["properties.page-name", "source"], "description": "Pages"});
+        let loads = json!({
+            "name": "load",
+            "event": ["page_view"],
+            "dimensions": ["properties.page-name", "source"],
+            "description": "Pages"
+        });
         let node = TestNode::start_with(|c| {
             c.metrics = vec![serde_json::from_value::<MetricDefinition>(loads).expect("valid")]
         })
@@ -61,7 +66,9 @@ impl World {
         let event = |e: &Sent| {
             let country = (!e.country.is_empty()).then_some(e.country);
             json!({"event": e.event, "timestamp": now_ms - e.ago * MINUTE_MS + 30_000, "country_code": country, "source": e.source,
-                   "user_id": e.user, "value": e.value, "properties": {"page-name": format!("/{}", e.user % 4)}})
+                   "user_id": e.user,
+                   "value": e.value,
+                   "properties": {"page-name": format!("/{}", e.user % 4)}})
         };
         let events: Vec<Value> = sent.iter().map(event).collect();
         assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 600);

@@ -71,9 +71,26 @@ async fn events_are_there_as_soon_as_they_were_acked() {
     let Some(node) = node(|_| {}).await else { return };
     let at = |second: u32| format!("2026-01-01T18:14:{second:02}Z");
     let sent = json!([
-        {"event": "open", "user_id": "ada", "country_code": "GB", "timestamp": at(1), "properties": {"page": "/a", "price": 2.5, "tags": ["x"]}},
-        {"event": "open", "anonymous_id": "n1", "timestamp": at(2), "properties": {"page": "/b", "price": "free"}},
-        {"event": "buy", "user_id": "ada", "value": 12.5, "timestamp": "2026-01-01T18:15:00Z", "properties": {"page": "/a"}},
+        {
+            "event": "open",
+            "user_id": "ada",
+            "country_code": "GB",
+            "timestamp": at(1),
+            "properties": {"page": "/a", "price": 2.5, "tags": ["x"]}
+        },
+        {
+            "event": "open",
+            "anonymous_id": "n1",
+            "timestamp": at(2),
+            "properties": {"page": "/b", "price": "free"}
+        },
+        {
+            "event": "buy",
+            "user_id": "ada",
+            "value": 12.5,
+            "timestamp": "2026-01-01T18:15:00Z",
+            "properties": {"page": "/a"}
+        },
     ]);
     assert!(node.post_json("/v1/events", &sent).await.is_ok());
     let all = ask(
@@ -108,7 +125,10 @@ async fn events_are_there_as_soon_as_they_were_acked() {
         json!([["2025-12-31T18:15:00Z", 2], ["2026-01-01T18:15:00Z", 1]])
     );
 
-    let parameters = json!({"query": "select count(*) from events where event = $event and time >= $from", "parameters": {"event": "open", "from": at(2)}});
+    let parameters = json!({
+        "query": "select count(*) from events where event = $event and time >= $from",
+        "parameters": {"event": "open", "from": at(2)}
+    });
     assert_eq!(node.post_json("/v1/sql", &parameters).await.body["rows"], json!([[1]]));
     // Acked events are visible at once, also in files that were read before.
     assert!(
@@ -287,7 +307,9 @@ async fn answers_are_those_of_duckdb() {
         let at = 1_735_689_600_000 + n * 7_919_000;
         let price = if n.is_multiple_of(5) { Value::Null } else { json!(n % 97) };
         json!({"event": (["view", "buy", "leave"][n as usize % 3]), "event_id": n.to_string(), "user_id": format!("u{}", n % 211), "timestamp": at,
-            "country_code": (["GB", "US", "DE", "NP"][n as usize % 4]), "value": n % 50, "properties": {"page": format!("/{}", n % 13), "price": price}})
+            "country_code": (["GB", "US", "DE", "NP"][n as usize % 4]),
+            "value": n % 50,
+            "properties": {"page": format!("/{}", n % 13), "price": price}})
     };
     let lines = (0..4_000).map(|n| event(n).to_string()).collect::<Vec<_>>().join("\n");
     let file = node.dir().join("events.ndjson");

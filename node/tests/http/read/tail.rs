@@ -42,7 +42,12 @@ async fn accepted_events_are_seen_and_filters_hold() {
     let mut mobile = watch(&node, "?filter=device_type:mobile&filter=!event:noise").await;
     node.post_json(
         "/v1/events",
-        &json!([{"event": "a", "device": "mobile", "properties": {"x": "line\nbreak"}}, {"event": "noise", "device": "mobile"}, {"event": "b"}, {"bad": 1}]),
+        &json!([
+            {"event": "a", "device": "mobile", "properties": {"x": "line\nbreak"}},
+            {"event": "noise", "device": "mobile"},
+            {"event": "b"},
+            {"bad": 1}
+        ]),
     )
     .await;
     node.post_json("/v1/events", &json!([{"event": "c", "device": "mobile"}])).await;

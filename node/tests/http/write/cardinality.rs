@@ -15,9 +15,9 @@ async fn small_budget() -> TestNode {
         c.cardinality.event_names = 2;
         c.cardinality.metrics.insert("click".to_owned(), 3);
         c.metrics = vec![
-            serde_json::from_value::<MetricDefinition>(
-                json!({"name": "by_plan", "event": ["page_view"], "dimensions": ["plan", "source"]}),
-            )
+            serde_json::from_value::<MetricDefinition>(json!({
+                "name": "by_plan", "event": ["page_view"], "dimensions": ["plan", "source"]
+            }))
             .expect("valid"),
         ];
     })
@@ -40,7 +40,15 @@ async fn ask(node: &TestNode, query: &str) -> Value {
 /// Sends 50 views from 50 sources, 10 clicks from 10 countries, and 5 events with 5 names.
 async fn too_many(node: &TestNode) {
     let mut events: Vec<Value> = (0..50)
-        .map(|n| json!({"event": "page_view", "source": format!("s{n}"), "plan": "pro", "user_id": format!("u{}", n % 20), "value": n}))
+        .map(|n| {
+            json!({
+                "event": "page_view",
+                "source": format!("s{n}"),
+                "plan": "pro",
+                "user_id": format!("u{}", n % 20),
+                "value": n
+            })
+        })
         .collect();
     events.extend(
         (0..10).map(|n| json!({"event": "click", "source": "web", "country": format!("c{n}")})),
@@ -80,7 +88,10 @@ async fn totals_are_exact_and_the_receipt_says_what_lies_in_other() {
         );
         assert_eq!(
             rows[0],
-            json!({"group": {"source": "__other__"}, "values": {"count": 42, "sum": (8..50).sum::<u32>()}})
+            json!({
+                "group": {"source": "__other__"},
+                "values": {"count": 42, "sum": (8..50).sum::<u32>()}
+            })
         );
 
         let by_name = ask(&node, "metric=*&group_by=event&order=-value").await;

@@ -43,7 +43,11 @@ async fn refused_events_are_listed_with_reason_and_bytes_newest_first() {
 async fn letters_that_pass_now_are_counted_once_and_leave_the_store() {
     let node = TestNode::start().await;
     let time = in_two_hours(&node);
-    let batch = json!([{"event": "a", "event_id": "one", "timestamp": time}, {"event": "a", "timestamp": time}, {"source": "web"}]);
+    let batch = json!([
+        {"event": "a", "event_id": "one", "timestamp": time},
+        {"event": "a", "timestamp": time},
+        {"source": "web"}
+    ]);
     assert_eq!(node.post_json("/v1/events", &batch).await.counts(), (422, 0, 0, 3));
     let retry = async |node: &TestNode, body: Value| {
         let got = node.post_json("/v1/dead-letters/retry", &body).await;

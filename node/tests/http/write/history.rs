@@ -10,7 +10,10 @@ use super::super::harness::TestNode;
 async fn a_time_under_a_clear_name_is_read_and_a_missing_one_is_told() {
     let node = TestNode::start().await;
     let day = tallymesh_protocol::time::rfc3339(node.machine.clock.wall_ms() - 20 * 86_400_000);
-    let got = node.post_json("/v1/events", &json!([{"event": "a", "@timestamp": day}, {"event": "a", "time": day}, {"event": "a"}])).await;
+    let got = node.post_json(
+        "/v1/events",
+        &json!([{"event": "a", "@timestamp": day}, {"event": "a", "time": day}, {"event": "a"}])
+    ).await;
     assert_eq!((got.counts(), &got.body["without_time"]), ((200, 3, 0, 0), &json!(2)));
     assert_eq!(node.metric("tallymesh_events_without_time_total").await, 2.0);
     let today = node.get("/v1/query?metric=a&range=1d").await;

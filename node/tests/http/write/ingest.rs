@@ -57,7 +57,16 @@ async fn every_encoding_counts_the_same_and_resends_count_once() {
 async fn bad_events_are_named_and_the_good_ones_counted() {
     let node = TestNode::start().await;
     let got = node
-        .post_json("/v1/events", &json!([{"event": "a"}, {"source": "web"}, 42, {"event": "b", "session_id": [12]}, {"event": "c", "timestamp": "2999-01-01T00:00:00Z"}]))
+        .post_json(
+            "/v1/events",
+            &json!([
+                {"event": "a"},
+                {"source": "web"},
+                42,
+                {"event": "b", "session_id": [12]},
+                {"event": "c", "timestamp": "2999-01-01T00:00:00Z"}
+            ]),
+        )
         .await;
     assert_eq!(got.counts(), (200, 1, 0, 4));
     assert_eq!(

@@ -55,7 +55,9 @@ async fn a_definition_never_makes_an_event_fail() {
 async fn definitions_make_no_request_too_large() {
     let node = TestNode::start().await;
     for i in 0..6 {
-        let definition = json!({"name": format!("by_url_{i}"), "event": ["view"], "dimensions": ["url", "referrer"]});
+        let definition = json!({
+            "name": format!("by_url_{i}"), "event": ["view"], "dimensions": ["url", "referrer"]
+        });
         assert!(node.post_json("/v1/definitions", &definition).await.status < 300);
     }
     let pad = "x".repeat(900);
@@ -190,7 +192,16 @@ async fn json_counts_under_the_types_that_clients_name_by_habit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_events_come_alone_in_a_batch_or_in_headers() {
     let node = TestNode::start().await;
-    let event = |id: &str| json!({"specversion": "1.0", "type": "signup", "source": "/shop", "id": id, "time": "2026-12-01T10:00:00Z", "data": {"user_id": id}});
+    let event = |id: &str| {
+        json!({
+            "specversion": "1.0",
+            "type": "signup",
+            "source": "/shop",
+            "id": id,
+            "time": "2026-12-01T10:00:00Z",
+            "data": {"user_id": id}
+        })
+    };
     let one = node
         .request(Method::POST, "/v1/events")
         .header(CONTENT_TYPE, "application/cloudevents+json; charset=utf-8");

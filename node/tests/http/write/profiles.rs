@@ -74,7 +74,9 @@ async fn an_event_counts_by_what_is_known_when_it_comes() {
 
     assert!(answer(node.request(Method::DELETE, "/v1/profiles/ada")).await.is_ok());
     assert_eq!(buy(&node, "ada").await, counts(&[("-", 2), ("pro", 1), ("team", 1)]));
-    let late = json!({"user_id": "ada", "plan": "pro", "timestamp": node.machine.clock.wall_ms() - 60_000});
+    let late = json!({
+        "user_id": "ada", "plan": "pro", "timestamp": node.machine.clock.wall_ms() - 60_000
+    });
     assert_eq!(
         node.post_json("/v1/profiles", &late).await.counts(),
         (200, 0, 1, 0),
@@ -146,7 +148,12 @@ async fn a_page_adds_to_what_servers_say_and_reads_and_forgets_nothing() {
 async fn odd_statements_are_told_and_cost_no_other() {
     let node = TestNode::start().await;
     let long = "x".repeat(2_000);
-    let sent = json!([{"user_id": 7, "plan": "pro", "bio": long}, {"plan": "pro"}, {"user_id": "ada", "plan": "free"}, "ada"]);
+    let sent = json!([
+        {"user_id": 7, "plan": "pro", "bio": long},
+        {"plan": "pro"},
+        {"user_id": "ada", "plan": "free"},
+        "ada"
+    ]);
     let told = node.post_json("/v1/profiles", &sent).await;
     assert_eq!(told.counts(), (200, 2, 0, 2), "{told:?}");
     assert_eq!(

@@ -114,7 +114,11 @@ async fn a_schema_comes_from_traffic_and_what_it_refuses_counts_once_it_is_mende
 #[tokio::test(flavor = "multi_thread")]
 async fn what_breaks_a_schema_needs_another_first_number_and_older_senders_go_on() {
     let node = TestNode::start().await;
-    let schema = |version: &str, required: Value| json!({"event": "purchase", "version": version, "mode": "enforce", "required": required});
+    let schema = |version: &str, required: Value| {
+        json!({
+            "event": "purchase", "version": version, "mode": "enforce", "required": required
+        })
+    };
     assert!(set(&node, &schema("1.0.0", json!(["amount"]))).await.is_ok());
     assert_eq!(buy(&node, "0", json!({"amount": 1})).await.counts(), (200, 1, 0, 0));
     let both = json!(["amount", "plan"]);

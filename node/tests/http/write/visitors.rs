@@ -20,7 +20,11 @@ fn behind_a_proxy(config: &mut Config) {
 }
 
 fn place(country: &str, region: &str, city: &str) -> Value {
-    json!({"country": {"iso_code": country}, "subdivisions": [{"names": {"en": region}}], "city": {"names": {"en": city}}})
+    json!({
+        "country": {"iso_code": country},
+        "subdivisions": [{"names": {"en": region}}],
+        "city": {"names": {"en": city}}
+    })
 }
 
 fn write(path: &Path, networks: &[(&str, Value)]) {
@@ -77,7 +81,9 @@ async fn visitors_are_where_their_address_is_and_servers_are_nobodys_place() {
         c.visitors.places = path.display().to_string();
     })
     .await;
-    let defined = json!({"name": "places", "event": ["view"], "dimensions": ["country_code", "region", "city"]});
+    let defined = json!({
+        "name": "places", "event": ["view"], "dimensions": ["country_code", "region", "city"]
+    });
     assert!(node.post_json("/v1/definitions", &defined).await.is_ok());
     let event = |id: &str| json!({"event": "view", "event_id": id});
     for (id, address) in [

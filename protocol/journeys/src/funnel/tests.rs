@@ -363,7 +363,11 @@ proptest! {
         if let Some((reached, entry_ms, _)) = found {
             prop_assert_eq!(walker.way().len(), reached);
             let way: Vec<usize> = walker.way().iter().map(|row| *row as usize).collect();
-            prop_assert!(rows[way[0]].time_ms == entry_ms && oracle::is_way(&funnel, &rows, &way), "{:?}", way);
+            prop_assert!(
+                rows[way[0]].time_ms == entry_ms && oracle::is_way(&funnel, &rows, &way),
+                "{:?}",
+                way
+            );
         }
     }
 }
@@ -385,12 +389,15 @@ proptest! {
         (from_ms, settled_ms) in (0..60i64, 60..240i64),
     ) {
         let entries = from_ms..from_ms + 100;
-        let funnel = Funnel { steps, window_ms, grace_ms, entries, settled_ms, ..Funnel::default() };
+        let funnel =
+            Funnel { steps, window_ms, grace_ms, entries, settled_ms, ..Funnel::default() };
         let row = |(time_ms, kind, context): (i64, u32, u32)| {
             let fits = if kind == 0 { 0b11 } else { 1 << (kind % steps as u32) };
             Row { person: 1, time_ms, fits, context }
         };
         let people = of_all(&events.into_iter().map(row).collect::<Vec<Row>>());
-        prop_assert_eq!(tally(&people, &funnel, Touch::Entry, &|| false), tally_slowly(&people, &funnel));
+        prop_assert_eq!(
+            tally(&people, &funnel, Touch::Entry, &|| false), tally_slowly(&people, &funnel)
+        );
     }
 }

@@ -117,14 +117,23 @@ proptest! {
             let person = users.get(&row.person).map_or(row.person, |(_, user)| *user);
             expected.entry(person).or_default().push(Row { person, ..*row });
         }
-        expected.values_mut().for_each(|rows| rows.sort_by_key(|row| (row.time_ms, row.fits.trailing_zeros(), row.fits, row.context)));
+        expected.values_mut()
+            .for_each(
+                |rows| rows.sort_by_key(
+                    |row| (row.time_ms, row.fits.trailing_zeros(), row.fits, row.context)
+                )
+            );
 
         let sources = || -> Vec<Source> {
-            let of_run = |(at, rows): (usize, &Vec<Row>)| Source::of(rows, links.iter().copied().skip(at).step_by(runs.len()));
+            let of_run = |(at, rows): (usize, &Vec<Row>)| Source::of(
+                rows, links.iter().copied().skip(at).step_by(runs.len())
+            );
             runs.iter().enumerate().map(of_run).collect()
         };
         for large_rows in [0, 5, usize::MAX] {
-            prop_assert_eq!(&all(&People::reading(sources(), from_ms, to_ms, large_rows)), &expected);
+            prop_assert_eq!(
+                &all(&People::reading(sources(), from_ms, to_ms, large_rows)), &expected
+            );
         }
 
         // As they travel between nodes.
@@ -133,9 +142,13 @@ proptest! {
             source.run.write(&mut bytes);
             let run = Run::read(&mut &bytes[..]).expect("own encoding");
             assert_eq!(&run, &*source.run);
-            assert!((0..bytes.len()).step_by(97).all(|cut| Run::read(&mut &bytes[..cut]).is_none()));
+            assert!(
+                (0..bytes.len()).step_by(97).all(|cut| Run::read(&mut &bytes[..cut]).is_none())
+            );
             Source { run: Arc::new(run), ..source }
         };
-        prop_assert_eq!(&all(&People::new(sources().into_iter().map(sent).collect(), from_ms, to_ms)), &expected);
+        prop_assert_eq!(
+            &all(&People::new(sources().into_iter().map(sent).collect(), from_ms, to_ms)), &expected
+        );
     }
 }

@@ -82,16 +82,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_observed_share_is_within_its_bounds(part in 0u32..5_000, more in 0u32..5_000, limit in 0.0f64..1.0) {
+        fn the_observed_share_is_within_its_bounds(
+            part in 0u32..5_000, more in 0u32..5_000, limit in 0.0f64..1.0
+        ) {
             let (part, whole) = (f64::from(part), f64::from(part + more).max(1.0));
             let (low, high) = of_share(part, whole, limit);
-            prop_assert!((0.0..=part / whole + 1e-12).contains(&low) && (part / whole - 1e-12..=1.0).contains(&high));
+            prop_assert!(
+                (0.0..=part / whole + 1e-12).contains(&low)
+                    && (part / whole - 1e-12..=1.0).contains(&high)
+            );
             let (surer_low, surer_high) = of_share(part * 10.0, whole * 10.0, limit);
-            prop_assert!(surer_low >= low - 1e-12 && surer_high <= high + 1e-12, "more events say more");
+            prop_assert!(
+                surer_low >= low - 1e-12 && surer_high <= high + 1e-12, "more events say more"
+            );
         }
 
         #[test]
-        fn more_events_give_narrower_bounds(numbers in proptest::collection::vec(1.0f64..1e6, 1..5)) {
+        fn more_events_give_narrower_bounds(
+            numbers in proptest::collection::vec(1.0f64..1e6, 1..5)
+        ) {
             let more: Vec<f64> = numbers.iter().map(|number| number * 4.0).collect();
             prop_assert!((of_change(&more) * 2.0 - of_change(&numbers)).abs() < 1e-9);
         }

@@ -170,7 +170,12 @@ mod tests {
     #[test]
     fn users_are_judged_once_their_time_to_convert_has_passed() {
         let rule = rule(
-            json!({"funnel": "begun,done{plan:pro}", "window": "2h", "over": "6h", "filter": "country_code:DE"}),
+            json!({
+                "funnel": "begun,done{plan:pro}",
+                "window": "2h",
+                "over": "6h",
+                "filter": "country_code:DE"
+            }),
             "< 30%",
         );
         let terms = rule.terms().expect("good terms");

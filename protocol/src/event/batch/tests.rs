@@ -94,7 +94,9 @@ fn version_3_is_still_read_with_its_raw_events() {
     let pages = "/app/settings,".repeat(60);
     let events = [
         r#"{"event":"page_view","event_id":"6f9a51c2-0d3e-4b7a-9c11-0123456789ab","user_id":"ada"}"#.to_owned(),
-        format!(r#"{{"event":"page_view","session_id":"s","schema_version":"1.0","properties":{{"pages":"{pages}"}}}}"#),
+        format!(
+            r#"{{"event":"page_view","session_id":"s","schema_version":"1.0","properties":{{"pages":"{pages}"}}}}"#
+        ),
         r#"{"event":"page_view","anonymous_id":"Zo\u00eb","plan":"pro"}"#.to_owned(),
     ];
     let mut raw = RawColumns::default();
@@ -222,7 +224,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_after_the_header_never_panic(body in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_after_the_header_never_panic(
+        body in proptest::collection::vec(any::<u8>(), 0..600)
+    ) {
         let mut bytes = aligned(&GOLDEN[..HEADER_BYTES]);
         bytes.extend_from_slice(&body);
         if let Ok(batch) = check(&bytes) {

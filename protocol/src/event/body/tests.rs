@@ -347,10 +347,13 @@ fn bytes_carried_over_between_chunks_are_limited() {
 fn body() -> impl Strategy<Value = (BodyFormat, Vec<u8>)> {
     let item = prop_oneof![
         6 => "[a-cé🦀]{1,3}".prop_map(|name| format!(r#"{{"event":"{name}"}}"#)),
-        2 => "[a-c]{0,2}".prop_map(|text| format!(r#"{{"event":"e", "p":["{text}\"]}}",{{}}, -1.5 , "é\\"]}}"#)),
+        2 => "[a-c]{0,2}".prop_map(
+            |text| format!(r#"{{"event":"e", "p":["{text}\"]}}",{{}}, -1.5 , "é\\"]}}"#)
+        ),
         1 => Just(r#"{"event":"e","\u0070":[[[[[[[[]]]]]]]]}"#.to_owned()),
         1 => (50usize..80).prop_map(|n| format!(r#"{{"event":"{}"}}"#, "n".repeat(n - 12))),
-        1 => proptest::sample::select(&["42", "null", "\"a,b\"", "[{},\"]\"]", "{}", "true"][..]).prop_map(str::to_owned),
+        1 => proptest::sample::select(&["42", "null", "\"a,b\"", "[{},\"]\"]", "{}", "true"][..])
+            .prop_map(str::to_owned),
         1 => (60usize..70).prop_map(|n| "7".repeat(n)),
     ];
     let odd = proptest::sample::select(
@@ -462,15 +465,24 @@ proptest! {
                 // rejected alone, and a single item is not an array.
                 (Ok((_, seen)), None) => {
                     let outline = outline(&seen);
-                    prop_assert!(outline.contains("<too_large>") || outline.contains("<bad_json>") || seen.0.len() <= 1, "{:?}", seen);
+                    prop_assert!(
+                        outline.contains("<too_large>") || outline.contains("<bad_json>")
+                            || seen.0.len() <= 1,
+                        "{:?}",
+                        seen
+                    );
                 }
-                (Err(problem), expected) => prop_assert!(expected.is_none(), "{:?}, expected {:?}", problem, expected),
+                (Err(problem), expected) => prop_assert!(
+                    expected.is_none(), "{:?}, expected {:?}", problem, expected
+                ),
             },
         }
     }
 
     #[test]
-    fn chunk_borders_within_a_body_do_not_matter((format, body) in body(), cuts in proptest::collection::vec(0usize..40, 0..60)) {
+    fn chunk_borders_within_a_body_do_not_matter(
+        (format, body) in body(), cuts in proptest::collection::vec(0usize..40, 0..60)
+    ) {
         let expected = whole(format, &body);
         let mut chunks = Vec::new();
         let mut rest = &body[..];

@@ -153,13 +153,19 @@ mod tests {
 
         #[test]
         fn numbers_near_the_precision_of_a_double_are_rounded_once(text in "-?[1-9][0-9]{0,9}\\.[0-9]{4,8}|[1-9][0-9]{13,17}") {
-            prop_assert_eq!(Some(parse(&text).to_bits()), serde(&text).map(f64::to_bits), "{}", text);
+            prop_assert_eq!(
+                Some(parse(&text).to_bits()), serde(&text).map(f64::to_bits), "{}", text
+            );
         }
 
         #[test]
-        fn numbers_are_rounded_like_in_serde_json(text in "-?(0|[1-9][0-9]{0,19})(\\.[0-9]{1,19})?([eE][+-]?[0-9]{1,3})?") {
+        fn numbers_are_rounded_like_in_serde_json(
+            text in "-?(0|[1-9][0-9]{0,19})(\\.[0-9]{1,19})?([eE][+-]?[0-9]{1,3})?"
+        ) {
             let ours = parse(&text);
-            prop_assert_eq!(ours.is_finite().then(|| ours.to_bits()), serde(&text).map(f64::to_bits));
+            prop_assert_eq!(
+                ours.is_finite().then(|| ours.to_bits()), serde(&text).map(f64::to_bits)
+            );
         }
     }
 }

@@ -183,7 +183,11 @@ fn the_last_of_duplicate_members_wins() {
 
 #[test]
 fn escapes_are_decoded_in_keys_and_texts() {
-    let event = parse_event(r#"{"\u0065vent":"a\"\\\/\n\u00e9\ud83e\udd80".  }"#.replace(r"\n", "").replace(".", "").as_str())
+    let event = parse_event(
+        r#"{"\u0065vent":"a\"\\\/\n\u00e9\ud83e\udd80".  }"#.replace(r"\n", "")
+            .replace(".", "")
+            .as_str()
+    )
         .expect("valid")
         .name
         .into_owned();

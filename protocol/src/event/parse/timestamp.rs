@@ -374,14 +374,24 @@ mod tests {
     proptest! {
         #[test]
         fn times_agree_with_jiff(
-            year in 1i64..=9999, month in 0u8..=13, day in 0u8..=32, hour in 0u8..=24, minute in 0u8..=60, second in 0u8..=59,
+            year in 1i64..=9999,
+            month in 0u8..=13,
+            day in 0u8..=32,
+            hour in 0u8..=24,
+            minute in 0u8..=60,
+            second in 0u8..=59,
             nanos in 0u32..1_000_000_000, offset in -1439i64..=1439,
         ) {
             let sign = if offset < 0 { '-' } else { '+' };
-            let text = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}{sign}{:02}:{:02}", offset.abs() / 60, offset.abs() % 60);
+            let text = format!(
+                "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}{sign}{:02}:{:02}",
+                offset.abs() / 60,
+                offset.abs() % 60
+            );
             // jiff accepts 24:00:00 as the next day, RFC 3339 does not.
             let jiff = if hour == 24 { None } else { text.parse::<jiff::Timestamp>().ok() };
-            let jiff = jiff.map(|t| t.as_nanosecond().div_euclid(1_000_000) as i64).and_then(in_range);
+            let jiff =
+                jiff.map(|t| t.as_nanosecond().div_euclid(1_000_000) as i64).and_then(in_range);
             prop_assert_eq!(from_rfc3339(&text), jiff, "{}", text);
         }
     }

@@ -128,7 +128,12 @@ fn too_long_properties_are_dropped_alone() {
 #[test]
 fn raw_events_are_compact() {
     let events: Vec<String> =
-        (0..600).map(|i| format!(r#"{{"event":"e","properties":{{"page":"/app/settings","referrer":"newsletter","n":{i}}}}}"#)).collect();
+        (0..600)
+            .map(
+                |i| format!(
+                    r#"{{"event":"e","properties":{{"page":"/app/settings","referrer":"newsletter","n":{i}}}}}"#
+                )
+            ).collect();
     let events: Vec<&str> = events.iter().map(String::as_str).collect();
     let bytes = encoded(&events);
     assert!(bytes.len() < 600 * 24, "{} bytes", bytes.len());
@@ -141,8 +146,16 @@ fn raw_events_are_compact() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_are_refused_without_a_panic(edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6), cut in any::<prop::sample::Index>()) {
-        let events: Vec<String> = (0..40).map(|i| format!(r#"{{"event":"e","user_id":"u{i}","properties":{{"page":"/app/settings","n":{i}}}}}"#)).collect();
+    fn arbitrary_bytes_are_refused_without_a_panic(
+        edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
+        cut in any::<prop::sample::Index>()
+    ) {
+        let events: Vec<String> = (0..40)
+            .map(
+                |i| format!(
+                    r#"{{"event":"e","user_id":"u{i}","properties":{{"page":"/app/settings","n":{i}}}}}"#
+                )
+            ).collect();
         let mut bytes = encoded(&events.iter().map(String::as_str).collect::<Vec<_>>()).to_vec();
         for (at, byte) in edits {
             let at = at.index(bytes.len());

@@ -159,13 +159,19 @@ proptest! {
     ) {
         let mut all: Vec<(i64, usize, usize)> = Vec::new();
         for (shard, times) in shards.iter().enumerate() {
-            all.extend(times.iter().enumerate().map(|(number, time)| (NOW_MS - 40_000 + time, shard, number)));
+            all.extend(
+                times.iter()
+                    .enumerate()
+                    .map(|(number, time)| (NOW_MS - 40_000 + time, shard, number))
+            );
         }
         all.sort_unstable_by_key(|place| std::cmp::Reverse(*place));
-        let shards: Vec<Vec<i64>> = shards.iter().map(|times| times.iter().map(|time| NOW_MS - 40_000 + time).collect()).collect();
+        let shards: Vec<Vec<i64>> = shards.iter()
+            .map(|times| times.iter().map(|time| NOW_MS - 40_000 + time).collect()).collect();
         let (mut read, mut cursor) = (Vec::new(), None::<String>);
         for _ in 0..400 {
-            let page = cursor.as_ref().map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
+            let page =
+                cursor.as_ref().map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
             let prepared = prepared(&format!("range=1h&limit={limit}{page}"));
             let answers = shards.iter().enumerate().map(|(shard, times)| {
                 (ShardId(shard as u16), Ok(found(times, &prepared.asked, shard as u16, looks)))
@@ -179,6 +185,9 @@ proptest! {
             }
         }
         prop_assert_eq!(cursor, None, "it ends");
-        prop_assert_eq!(read, all.iter().map(|(_, shard, number)| format!("{shard}/{number}")).collect::<Vec<_>>());
+        prop_assert_eq!(
+            read,
+            all.iter().map(|(_, shard, number)| format!("{shard}/{number}")).collect::<Vec<_>>()
+        );
     }
 }

@@ -145,13 +145,31 @@ fn numbers_in_an_answer_add_up_and_its_coverage_is_stated() {
     assert_eq!(
         one["steps"],
         json!([
-            {"event": "a", "people": 3, "from_previous": null, "median_s": null, "dropped": 0, "open": 0, "excluded": 0},
-            {"event": "b", "people": 1, "from_previous": 1.0 / 3.0, "median_s": 60.0, "dropped": 1, "open": 1, "excluded": 0},
+            {
+                "event": "a",
+                "people": 3,
+                "from_previous": null,
+                "median_s": null,
+                "dropped": 0,
+                "open": 0,
+                "excluded": 0
+            },
+            {
+                "event": "b",
+                "people": 1,
+                "from_previous": 1.0 / 3.0,
+                "median_s": 60.0,
+                "dropped": 1,
+                "open": 1,
+                "excluded": 0
+            },
         ])
     );
     assert_eq!(
         one["series"][1],
-        json!({"time": rfc3339(NOW - DAY_MS / 2), "people": [3, 1], "open": 1, "conversion": 1.0 / 3.0})
+        json!({
+            "time": rfc3339(NOW - DAY_MS / 2), "people": [3, 1], "open": 1, "conversion": 1.0 / 3.0
+        })
     );
     assert_eq!(
         (&whole["receipt"]["linked"], &whole["receipt"]["events"], &whole["receipt"]["complete"]),

@@ -203,7 +203,8 @@ proptest! {
             for (label, value) in &expected[&key(row)] {
                 let (got, want) = (row.values[label], *value);
                 let near = match (got, want) {
-                    (Some(got), Some(want)) if label == "p50" => (got - want).abs() <= 9.0 * QUANTILE_RELATIVE_ERROR + 1e-9,
+                    (Some(got), Some(want))
+                        if label == "p50" => (got - want).abs() <= 9.0 * QUANTILE_RELATIVE_ERROR + 1e-9,
                     (got, want) => got == want,
                 };
                 prop_assert!(near, "{label} of {:?}: {got:?}, not {want:?}", key(row));
@@ -211,18 +212,23 @@ proptest! {
         }
         let keys: Vec<_> = got.iter().map(key).collect();
         let mut sorted = keys.clone();
-        sorted.sort_by(|a, b| a.0.cmp(&b.0).then((a.1.is_none(), &a.1).cmp(&(b.1.is_none(), &b.1))));
+        sorted.sort_by(
+            |a, b| a.0.cmp(&b.0).then((a.1.is_none(), &a.1).cmp(&(b.1.is_none(), &b.1)))
+        );
         prop_assert_eq!(keys, sorted, "time, then group, null last");
     }
 
     #[test]
-    fn all_pages_together_are_the_complete_answer(samples in samples(), limit in 1..7usize, first in 0..9usize) {
+    fn all_pages_together_are_the_complete_answer(
+        samples in samples(), limit in 1..7usize, first in 0..9usize
+    ) {
         let mut wanted = aggregates();
         wanted.rotate_left(first);
         let names = ["g".to_owned()];
         let merged = merged(&samples);
         for order in [Order::Time, Order::TimeDescending, Order::Value, Order::ValueDescending] {
-            let whole = lay_out(&layout(&wanted, &names, order, 1_000), &merged, None).expect("small");
+            let whole =
+                lay_out(&layout(&wanted, &names, order, 1_000), &merged, None).expect("small");
             prop_assert_eq!(whole.next, None);
             let (mut paged, mut after) = (Vec::new(), None);
             loop {
@@ -474,13 +480,18 @@ proptest! {
     /// Uses sizes near the limit of exact sets, overlapping parts, and some sketches.
     #[test]
     fn the_top_cells_do_not_depend_on_the_dropped_ones(
-        groups in prop::collection::vec(prop::collection::vec((0..20_000u64, 0..17_000u64, prop::bool::weighted(0.1)), 1..4), 1..9),
+        groups in prop::collection::vec(
+            prop::collection::vec((0..20_000u64, 0..17_000u64, prop::bool::weighted(0.1)), 1..4),
+            1..9
+        ),
         limit in 1..6usize,
     ) {
         let mut mergers = [Merger::new(1_000), Merger::new(1_000)];
         for (nth, parts) in groups.iter().enumerate() {
             for &(from, length, is_sketch) in parts {
-                let values = Accumulator { count: 1, users: users(from, from + length, is_sketch), ..Accumulator::default() };
+                let values = Accumulator {
+                    count: 1, users: users(from, from + length, is_sketch), ..Accumulator::default()
+                };
                 let cells = vec![Cell { group: 0, bucket: 0, values }];
                 for merger in &mut mergers {
                     merger.push(PartialAnswer { groups: vec![group_key(Some(nth as u8))], cells: cells.clone(), ..PartialAnswer::default() }).expect("one cell");
@@ -552,15 +563,20 @@ proptest! {
         let mut counted = Merger::new(1_000);
         let mut mixed = Merger::new(1_000);
         for (nth, shard) in shards.iter().enumerate() {
-            let groups: Vec<GroupKey> = [Some(0), Some(1), Some(2), Some(3), None].map(group_key).to_vec();
+            let groups: Vec<GroupKey> =
+                [Some(0), Some(1), Some(2), Some(3), None].map(group_key).to_vec();
             let mut counts = StepCounts { buckets: 6, counts: vec![0; 30], extras: Vec::new() };
             for (group, bucket, count) in shard {
                 counts.counts[usize::from(group.unwrap_or(4)) * 6 + *bucket as usize] += count;
             }
             let as_counts = PartialAnswer { groups, counts, ..PartialAnswer::default() };
             let as_cells = as_counts.clone().with_cells_only();
-            prop_assert!(as_cells.counts == StepCounts::default() && as_cells.cells.iter().all(|cell| cell.values.count > 0));
-            mixed.push(if nth % 2 == 0 { as_counts.clone() } else { as_cells.clone() }).expect("few cells");
+            prop_assert!(
+                as_cells.counts == StepCounts::default()
+                    && as_cells.cells.iter().all(|cell| cell.values.count > 0)
+            );
+            mixed.push(if nth % 2 == 0 { as_counts.clone() } else { as_cells.clone() })
+                .expect("few cells");
             listed.push(as_cells).expect("few cells");
             counted.push(as_counts).expect("few cells");
         }

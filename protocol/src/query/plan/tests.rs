@@ -666,17 +666,25 @@ proptest! {
     /// time determines.
     #[test]
     fn slices_cover_each_minute_once_and_in_the_step_of_its_local_time(
-        tz in 0..ZONES.len(), width in 0..StepWidth::ALL.len(), start in 0i64..365 * 24 * 60 * 3, length in 1i64..4 * 24 * 60,
+        tz in 0..ZONES.len(),
+        width in 0..StepWidth::ALL.len(),
+        start in 0i64..365 * 24 * 60 * 3,
+        length in 1i64..4 * 24 * 60,
         from_s in 0i64..60, to_s in 0i64..60, kept_minutes in 0i64..8 * 24 * 60,
     ) {
         let (zone, width) = (zone(ZONES[tz]), StepWidth::ALL[width]);
         let from_ms = ms("2024-01-01T00:00:00Z") + start * MINUTE_MS + from_s * 1_000;
         let asked = TimeRange { from_ms, to_ms: from_ms + length * MINUTE_MS + to_s * 1_000 };
-        let retention = Retention { minute_ms: Some((kept_minutes * MINUTE_MS) as u64), hour_ms: Some(9 * DAY_MS as u64), ..Retention::default() };
+        let retention = Retention {
+            minute_ms: Some((kept_minutes * MINUTE_MS) as u64),
+            hour_ms: Some(9 * DAY_MS as u64),
+            ..Retention::default()
+        };
         let Ok(plan) = plan(asked, Step::Every(width), &zone, retention, asked.to_ms) else {
             return Ok(());
         };
-        let moved = (asked.from_ms - plan.range.from_ms).abs().max((asked.to_ms - plan.range.to_ms).abs());
+        let moved =
+            (asked.from_ms - plan.range.from_ms).abs().max((asked.to_ms - plan.range.to_ms).abs());
         prop_assert!(moved < plan.grain.ms().max(HOUR_MS));
         // Days may begin slightly off. Every other step must begin exactly where it says.
         let is_exact = width < StepWidth::Day || !plan.rounded;
@@ -693,9 +701,13 @@ proptest! {
                     continue;
                 }
                 let previous = bucket_of_label.insert(label(&zone, width, at), slice.bucket);
-                prop_assert!(previous.is_none_or(|b| b == slice.bucket), "one step for one local time");
+                prop_assert!(
+                    previous.is_none_or(|b| b == slice.bucket), "one step for one local time"
+                );
                 prop_assert!(plan.starts[slice.bucket as usize] <= at);
-                prop_assert_eq!(label(&zone, width, plan.starts[slice.bucket as usize]), label(&zone, width, at));
+                prop_assert_eq!(
+                    label(&zone, width, plan.starts[slice.bucket as usize]), label(&zone, width, at)
+                );
                 at += MINUTE_MS;
             }
         }

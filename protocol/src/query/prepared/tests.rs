@@ -69,14 +69,34 @@ fn an_answer_has_the_documented_format() {
     .expect("answers");
     let expected = json!({
         "data": [
-            { "time": "2026-01-01T00:00:00Z", "group": { "country_code": "DE" }, "values": { "count": 7, "users": 0, "p95": null } },
-            { "time": "2026-01-01T00:00:00Z", "group": { "country_code": "US" }, "values": { "count": 1500, "users": 0, "p95": null } },
+            {
+                "time": "2026-01-01T00:00:00Z",
+                "group": { "country_code": "DE" },
+                "values": { "count": 7, "users": 0, "p95": null }
+            },
+            {
+                "time": "2026-01-01T00:00:00Z",
+                "group": { "country_code": "US" },
+                "values": { "count": 1500, "users": 0, "p95": null }
+            },
         ],
         "cursor": null,
         "receipt": {
-            "complete": true, "from": "2026-01-01T00:00:00Z", "to": "2026-01-01T12:00:00Z", "rounded": false, "shards": { "asked": 2, "answered": 2 },
-            "watermark": "2026-01-01T11:59:00Z", "late_open": null, "freshness_ms": 3, "error": { "users": 0.0, "p95": 0.01 }, "sampled": 1.0,
-            "other_share": 0.0, "sources": ["hot"], "grain": "1h", "cache_age_ms": null, "took_ms": 2,
+            "complete": true,
+            "from": "2026-01-01T00:00:00Z",
+            "to": "2026-01-01T12:00:00Z",
+            "rounded": false,
+            "shards": { "asked": 2, "answered": 2 },
+            "watermark": "2026-01-01T11:59:00Z",
+            "late_open": null,
+            "freshness_ms": 3,
+            "error": { "users": 0.0, "p95": 0.01 },
+            "sampled": 1.0,
+            "other_share": 0.0,
+            "sources": ["hot"],
+            "grain": "1h",
+            "cache_age_ms": null,
+            "took_ms": 2,
         },
     });
     assert_eq!(serde_json::to_value(&got).expect("serialises"), expected);

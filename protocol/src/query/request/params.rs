@@ -185,7 +185,9 @@ mod tests {
             ("limit", "5"),
         ]);
         let json = QueryParams::from_json(
-            &json!({"metric": "page_view", "agg": ["count", "users"], "group_by": ["country_code", "a,b"],
+            &json!({"metric": "page_view", "agg": ["count", "users"], "group_by": [
+                "country_code", "a,b"
+            ],
             "filter": ["x:1", "y:2"], "limit": 5, "tz": null}),
         );
         assert_eq!(json, url);

@@ -98,14 +98,25 @@ proptest! {
     }
 
     #[test]
-    fn answers_are_decoded_as_encoded_and_merge_equally(sent in answers(), local in any::<[bool; 6]>()) {
+    fn answers_are_decoded_as_encoded_and_merge_equally(
+        sent in answers(), local in any::<[bool; 6]>()
+    ) {
         let read = there_and_back(&sent);
         assert_same(&read, &sent);
         // Some shards are on this node and some on others.
-        let mixed = sent.iter().zip(&read).zip(local).filter_map(|((here, there), is_local)| if is_local { here } else { there }.1.as_ref().ok());
-        let (before, after) = (merged(sent.iter().filter_map(|s| s.1.as_ref().ok())), merged(mixed));
+        let mixed = sent.iter()
+            .zip(&read)
+            .zip(local)
+            .filter_map(
+                |((here, there), is_local)| if is_local { here } else { there }.1.as_ref().ok()
+            );
+        let (before, after) =
+            (merged(sent.iter().filter_map(|s| s.1.as_ref().ok())), merged(mixed));
         assert_same_cells(&after.cells, &before.cells);
-        prop_assert_eq!((after.groups, after.watermark_ms, after.other), (before.groups, before.watermark_ms, before.other));
+        prop_assert_eq!(
+            (after.groups, after.watermark_ms, after.other),
+            (before.groups, before.watermark_ms, before.other)
+        );
         // Decoded answers can be sent again unchanged.
         assert_same(&there_and_back(&read), &sent);
     }

@@ -198,10 +198,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 fn step(deletes: bool) -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => (0..SHARDS, 0..3u32, 0..4i64).prop_map(|(shard, metric, hours_ago)| Step::Change { shard, metric, hours_ago }),
+        4 => (0..SHARDS, 0..3u32, 0..4i64)
+            .prop_map(|(shard, metric, hours_ago)| Step::Change { shard, metric, hours_ago }),
         4 => (1..90_000i64).prop_map(|ms| Step::Pass { ms }),
         1 => (0..1u16 << SHARDS).prop_map(|shards| Step::Lead { shards }),
-        12 => (any::<usize>(), 0..8u8).prop_map(|(pick, fault)| Step::GoOn { pick, fault: if fault > 2 { 0 } else { fault } }),
+        12 => (any::<usize>(), 0..8u8)
+            .prop_map(
+                |(pick, fault)| Step::GoOn { pick, fault: if fault > 2 { 0 } else { fault } }
+            ),
         1 => (0..2usize).prop_map(|node| Step::Restart { node }),
         u32::from(deletes) => any::<usize>().prop_map(|pick| Step::Delete { pick }),
     ]
@@ -295,15 +299,20 @@ proptest! {
         let mut world = World { now_ms: 100 * HOUR_MS, ..World::default() };
         // Comparisons would hide missing writes, so they are only enabled if something is deleted.
         let deletes = steps.iter().any(|step| matches!(step, Step::Delete { .. }));
-        let options = Options { open_every_ms: 60_000, compare_every_ms: if deletes { 600_000 } else { i64::MAX } };
+        let options = Options {
+            open_every_ms: 60_000, compare_every_ms: if deletes { 600_000 } else { i64::MAX }
+        };
         let mut nodes = [Flusher::new(options), Flusher::new(options)];
         let mut led = 0u16;
         let give = |world: &mut World, nodes: &mut [Flusher; 2], node: usize, input: Input| {
             // The node that started the action has ended.
-            let effects = nodes.get_mut(node).map(|flusher| flusher.step(input, world.now_ms)).unwrap_or_default();
+            let effects = nodes.get_mut(node)
+                .map(|flusher| flusher.step(input, world.now_ms))
+                .unwrap_or_default();
             world.begun.extend(effects.into_iter().map(|effect| (node, Begun::Effect(effect))));
         };
-        let leads = |node: usize, led: u16| (0..SHARDS).filter(|shard| usize::from(led >> shard & 1) == node).map(ShardId).collect::<Vec<_>>();
+        let leads = |node: usize, led: u16| (0..SHARDS)
+            .filter(|shard| usize::from(led >> shard & 1) == node).map(ShardId).collect::<Vec<_>>();
         for step in steps {
             match step {
                 Step::Change { shard, metric, hours_ago } => {
@@ -355,7 +364,13 @@ proptest! {
         for (shard, log) in (0..).map(ShardId).zip(&world.logs) {
             for hour in log.0.iter().copied().collect::<BTreeSet<_>>() {
                 let right = log.content(hour, log.0.len());
-                prop_assert_eq!(world.rows.get(&(shard, hour)).map(|row| row.1), Some(right), "{:?} of {}", hour, shard);
+                prop_assert_eq!(
+                    world.rows.get(&(shard, hour)).map(|row| row.1),
+                    Some(right),
+                    "{:?} of {}",
+                    hour,
+                    shard
+                );
             }
             let progress = world.progress.get(&shard).copied().unwrap_or(0);
             prop_assert_eq!(progress, log.0.len() as u64, "{} has been told", shard);

@@ -199,10 +199,13 @@ async fn pass_on(
                 if is_insert {
                     harm = state.next();
                 }
-                let is_head = is_insert && request.windows(HEAD_END.len()).position(|part| part == HEAD_END) == Some(request.len() - HEAD_END.len());
+                let is_head = is_insert
+                    && request.windows(HEAD_END.len()).position(|part| part == HEAD_END)
+                        == Some(request.len() - HEAD_END.len());
                 match harm {
                     Some(Harm::Refuse) => return client.write_all(REFUSAL).await,
-                    Some(Harm::Cut) if !is_head => return server.write_all(&request[..request.len() / 2]).await,
+                    Some(Harm::Cut)
+                        if !is_head => return server.write_all(&request[..request.len() / 2]).await,
                     Some(Harm::Slow(time)) => tokio::time::sleep(time).await,
                     Some(Harm::LoseAnswer | Harm::Cut) | None => {}
                 }

@@ -191,7 +191,9 @@ impl OpenRaw for ParquetEvents {
                 Ok(()) => {}
                 Err(Stopped::Asker(stopped)) => return Err(stopped),
                 Err(Stopped::File(error)) => {
-                    tracing::error!(file = self.name, group, %error, "a file of raw events cannot be read");
+                    tracing::error!(
+                        file = self.name, group, %error, "a file of raw events cannot be read"
+                    );
                     return Err(ScanStopped::History);
                 }
             }

@@ -11,7 +11,12 @@ pub fn columns(schema: &Type, id: usize) -> Value {
 }
 
 fn column(column: &Type) -> Value {
-    json!({"id": column.get_basic_info().id(), "name": column.name(), "required": !column.is_optional(), "type": type_of(column)})
+    json!({
+        "id": column.get_basic_info().id(),
+        "name": column.name(),
+        "required": !column.is_optional(),
+        "type": type_of(column)
+    })
 }
 
 fn type_of(column: &Type) -> Value {
@@ -19,11 +24,23 @@ fn type_of(column: &Type) -> Value {
     match column.get_basic_info().converted_type() {
         ConvertedType::LIST => {
             let element = &column.get_fields()[0].get_fields()[0];
-            json!({"type": "list", "element-id": id(element), "element": type_of(element), "element-required": !element.is_optional()})
+            json!({
+                "type": "list",
+                "element-id": id(element),
+                "element": type_of(element),
+                "element-required": !element.is_optional()
+            })
         }
         ConvertedType::MAP => {
             let [key, value] = [0, 1].map(|at| &column.get_fields()[0].get_fields()[at]);
-            json!({"type": "map", "key-id": id(key), "key": type_of(key), "value-id": id(value), "value": type_of(value), "value-required": !value.is_optional()})
+            json!({
+                "type": "map",
+                "key-id": id(key),
+                "key": type_of(key),
+                "value-id": id(value),
+                "value": type_of(value),
+                "value-required": !value.is_optional()
+            })
         }
         ConvertedType::TIMESTAMP_MICROS => json!("timestamptz"),
         _ => json!(match column.get_physical_type() {

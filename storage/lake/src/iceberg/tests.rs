@@ -54,7 +54,12 @@ fn only_lists_of_shards_that_changed_are_written() {
     let summary = &second.metadata["snapshots"][1]["summary"];
     let shard: Value =
         serde_json::from_str(summary["tallymesh.shard.1"].as_str().expect("text")).expect("JSON");
-    let right = json!({"applied_index": 5, "watermark": "2026-01-31T12:00:00Z", "events": 9, "id_sum": "00000000000000ff"});
+    let right = json!({
+        "applied_index": 5,
+        "watermark": "2026-01-31T12:00:00Z",
+        "events": 9,
+        "id_sum": "00000000000000ff"
+    });
     assert_eq!((shard, &summary["total-records"]), (right, &json!("21")));
 }
 
@@ -105,7 +110,14 @@ fn columns_keep_the_ids_that_files_have() {
         (&of(windows, "users")["type"], &of(windows, "country_code")["required"]),
         (&users, &json!(false))
     );
-    let map = json!({"type": "map", "key-id": 33, "key": "string", "value-id": 34, "value": "string", "value-required": false});
+    let map = json!({
+        "type": "map",
+        "key-id": 33,
+        "key": "string",
+        "value-id": 34,
+        "value": "string",
+        "value-required": false
+    });
     assert_eq!(of(windows, "dimensions")["type"], map);
 }
 

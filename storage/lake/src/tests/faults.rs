@@ -33,7 +33,14 @@ impl Arbitrary for Fault {
     type Strategy = BoxedStrategy<Self>;
 
     fn arbitrary_with((): ()) -> Self::Strategy {
-        prop_oneof![3 => Just(Self::None), 1 => Just(Self::Refused), 1 => Just(Self::Conflict), 1 => Just(Self::DoneAndLost), 1 => Just(Self::Silent)].boxed()
+        prop_oneof![
+            3 => Just(Self::None),
+            1 => Just(Self::Refused),
+            1 => Just(Self::Conflict),
+            1 => Just(Self::DoneAndLost),
+            1 => Just(Self::Silent)
+        ]
+        .boxed()
     }
 }
 

@@ -93,7 +93,12 @@ proptest! {
     }
 
     #[test]
-    fn damaged_chunks_are_refused_and_never_panic(batch in keys(), at in any::<prop::sample::Index>(), to in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn damaged_chunks_are_refused_and_never_panic(
+        batch in keys(),
+        at in any::<prop::sample::Index>(),
+        to in any::<u8>(),
+        cut in any::<prop::sample::Index>()
+    ) {
         let mut table = KeyTable::default();
         for bytes in &batch {
             table.intern(key_hash(bytes), bytes);
@@ -117,7 +122,9 @@ proptest! {
 
     #[test]
     fn freed_ids_are_reused_and_other_keys_keep_theirs(
-        batches in prop::collection::vec((keys(), prop::collection::vec(any::<prop::sample::Index>(), 0..40)), 1..12),
+        batches in prop::collection::vec(
+            (keys(), prop::collection::vec(any::<prop::sample::Index>(), 0..40)), 1..12
+        ),
     ) {
         let mut table = KeyTable::default();
         let mut files = MemoryFiles::default();
@@ -134,7 +141,8 @@ proptest! {
                 held.resize(held.len().max(id + 1), None);
                 held[id] = Some(bytes.clone());
             }
-            let gone: BTreeSet<KeyId> = gone.iter().map(|at| at.index(held.len()) as KeyId).collect();
+            let gone: BTreeSet<KeyId> =
+                gone.iter().map(|at| at.index(held.len()) as KeyId).collect();
             if i % 2 == 1 {
                 table.forget(&gone);
                 gone.iter().for_each(|id| held[*id as usize] = None);
@@ -146,23 +154,39 @@ proptest! {
             let saved = table.save_plan().write(&mut files).expect("saves");
             let loaded = KeyTable::load(&saved, &files).expect("loads");
             for table in [&table, &loaded] {
-                prop_assert_eq!((table.len(), table.known()), (held.len(), held.iter().flatten().count()));
+                prop_assert_eq!(
+                    (table.len(), table.known()), (held.len(), held.iter().flatten().count())
+                );
                 for (id, key) in (0..).zip(&held) {
                     prop_assert_eq!(table.key_bytes(id), key.as_deref().unwrap_or_default());
                     if let Some(key) = key {
                         let view = KeyView::parse(key).expect("own key");
-                        prop_assert_eq!((table.find(key_hash(key), key), table.key(id)), (Some(id), Some(view)));
-                        let dimensions: Vec<Option<&str>> = table.dimensions(id).iter().map(|&value| table.value(value)).collect();
+                        prop_assert_eq!(
+                            (table.find(key_hash(key), key), table.key(id)), (Some(id), Some(view))
+                        );
+                        let dimensions: Vec<Option<&str>> =
+                            table.dimensions(id).iter().map(|&value| table.value(value)).collect();
                         prop_assert_eq!(dimensions, view.dimensions().collect::<Vec<_>>());
                         let metric = &table.metrics()[table.metric_of()[id as usize] as usize];
-                        prop_assert_eq!((metric.kind, metric.metric.as_str(), metric.ids.contains(&id)), (view.kind, view.metric, true));
+                        prop_assert_eq!(
+                            (metric.kind, metric.metric.as_str(), metric.ids.contains(&id)),
+                            (view.kind, view.metric, true)
+                        );
                     }
                 }
-                let names: Vec<(MetricKind, String)> = table.metrics().iter().map(|metric| (metric.kind, metric.metric.clone())).collect();
+                let names: Vec<(MetricKind, String)> = table.metrics()
+                    .iter()
+                    .map(|metric| (metric.kind, metric.metric.clone())).collect();
                 prop_assert_eq!(&names[..metrics.len()], &metrics[..], "a metric keeps its number");
-                prop_assert_eq!(table.metrics().iter().map(|metric| metric.ids.len()).sum::<usize>(), table.known());
+                prop_assert_eq!(
+                    table.metrics().iter().map(|metric| metric.ids.len()).sum::<usize>(),
+                    table.known()
+                );
             }
-            metrics = table.metrics().iter().map(|metric| (metric.kind, metric.metric.clone())).collect();
+            metrics = table.metrics()
+                .iter()
+                .map(|metric| (metric.kind, metric.metric.clone()))
+                .collect();
             if i % 4 == 3 {
                 table = loaded;
             }

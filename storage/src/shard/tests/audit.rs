@@ -57,9 +57,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn all_layers_agree_after_any_sequence_of_changes(steps in steps(), waits in prop::collection::vec(0..60i64, 30)) {
+    fn all_layers_agree_after_any_sequence_of_changes(
+        steps in steps(), waits in prop::collection::vec(0..60i64, 30)
+    ) {
         let (_, files) = simulated();
-        let (mut state, mut model, mut log, left) = (ShardState::new(OPTIONS), Model::default(), Vec::new(), Store::default());
+        let (mut state, mut model, mut log, left) =
+            (ShardState::new(OPTIONS), Model::default(), Vec::new(), Store::default());
         for (step, hours) in steps.iter().zip(waits.iter().cycle()) {
             let waits = [Step::Advance(hours * HOUR_MS), Step::Tick];
             for step in std::iter::once(step).chain(waits.iter().filter(|_| hours % 3 == 0)) {

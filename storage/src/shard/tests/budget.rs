@@ -306,7 +306,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         .prop_map(|(keys, per_metric, names)| Some(budget(keys, per_metric, names)));
     let entries =
         prop::collection::vec(prop::collection::vec(an_event(), 0..40), 1..3).prop_map(Step::Entry);
-    let step = prop_oneof![6 => entries, 1 => Just(Step::Reopen), 1 => budgets.clone().prop_map(Step::Budget), 1 => Just(Step::Budget(None))];
+    let step = prop_oneof![
+        6 => entries,
+        1 => Just(Step::Reopen),
+        1 => budgets.clone().prop_map(Step::Budget),
+        1 => Just(Step::Budget(None))
+    ];
     (budgets, prop::collection::vec(step, 1..16))
         .prop_map(|(first, steps)| [vec![Step::Budget(first)], steps].concat())
 }
@@ -324,7 +329,12 @@ proptest! {
             let command = match step {
                 Step::Entry(parts) => {
                     parts.iter().for_each(|part| oracle.part(part));
-                    (index, encode_batches(BASE_MS, &parts.iter().map(|p| encode(p, 0)).collect::<Vec<_>>()))
+                    (
+                        index,
+                        encode_batches(
+                            BASE_MS, &parts.iter().map(|p| encode(p, 0)).collect::<Vec<_>>()
+                        )
+                    )
                 }
                 Step::Budget(budget) => {
                     oracle.budget.clone_from(budget);
@@ -344,7 +354,9 @@ proptest! {
         oracle.check(&state);
         for (name, dimension, negated, value) in filters {
             let value = value.map(|n| format!("v{n}"));
-            oracle.check_filter(&state, &format!("event{name}"), dimension, negated, value.as_deref());
+            oracle.check_filter(
+                &state, &format!("event{name}"), dimension, negated, value.as_deref()
+            );
         }
     }
 }

@@ -139,7 +139,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn the_feed_of_changes_equals_a_plain_list(steps in steps(), since in any::<prop::sample::Index>()) {
+    fn the_feed_of_changes_equals_a_plain_list(
+        steps in steps(), since in any::<prop::sample::Index>()
+    ) {
         let (_, files) = simulated();
         let mut state = ShardState::new(OPTIONS);
         let mut model = Model::default();
@@ -148,7 +150,11 @@ proptest! {
         let mut take = |state: &mut ShardState, came: &mut Vec<Came>, step: &model::Step| {
             model.step(state, &files, step);
             let (index, watermark_ms) = (state.applied_index(), state.watermark_ms());
-            came.extend(model.counted()[counted..].iter().flat_map(|event| rows_of(index, watermark_ms, event)));
+            came.extend(
+                model.counted()[counted..]
+                    .iter()
+                    .flat_map(|event| rows_of(index, watermark_ms, event))
+            );
             counted = model.counted().len();
         };
         let (before, after) = steps.split_at(steps.len() * 3 / 4);
@@ -157,7 +163,9 @@ proptest! {
             prop_assert_eq!(told(&state, &all_since(&state, since)), expected(&came, since));
         }
         // Pinned now, and read after more events have arrived.
-        let hours: Vec<WindowsOf> = all_since(&state, 0).iter().map(|(_, hour)| WindowsOf { keys: None, ..hour.into() }).collect();
+        let hours: Vec<WindowsOf> = all_since(&state, 0)
+            .iter()
+            .map(|(_, hour)| WindowsOf { keys: None, ..hour.into() }).collect();
         let pinned = Grain::ALL.map(|grain| (grain, state.pin_windows(grain, &hours)));
         let then = came.clone();
         after.iter().for_each(|step| take(&mut state, &mut came, step));
@@ -165,14 +173,17 @@ proptest! {
             let mut expected = windows(&then, grain);
             for window in pinned.read().expect("nothing has left").0 {
                 let key = state.key(window.key).expect("a known key");
-                let rows = expected.remove(&(key.metric.to_owned(), dimensions_of(&state, window.key), window.start_ms));
+                let rows = expected.remove(
+                    &(key.metric.to_owned(), dimensions_of(&state, window.key), window.start_ms)
+                );
                 check_window(&rows.expect("it is one of them, and comes once"), &window.values);
             }
             prop_assert!(expected.is_empty(), "missing: {:?}", expected.keys());
         }
         // Everything, day by day, as event counts only.
         let keys = state.row_keys().keys;
-        let whole: Vec<WindowsOf> = (0..state.metric_names().len() as u32).map(|metric| WindowsOf { metric, time_ms: 0, keys: None }).collect();
+        let whole: Vec<WindowsOf> = (0..state.metric_names().len() as u32)
+            .map(|metric| WindowsOf { metric, time_ms: 0, keys: None }).collect();
         let pinned = state.pin_keys(&whole);
         for grain in Grain::ALL {
             let mut expected = windows(&came, grain);
@@ -180,7 +191,9 @@ proptest! {
                 for window in state.pin_stretch(grain, day_ms, day_ms + DAY_MS).read_only(Wants::default()).expect("nothing has left").0 {
                     let key = state.key(window.key).expect("a known key");
                     prop_assert_eq!(pinned.get(window.key), Some(key));
-                    let rows = expected.remove(&(key.metric.to_owned(), dimensions_of(&state, window.key), window.start_ms));
+                    let rows = expected.remove(
+                        &(key.metric.to_owned(), dimensions_of(&state, window.key), window.start_ms)
+                    );
                     prop_assert_eq!(rows.map(|rows| rows.len() as u64), Some(window.values.count));
                     prop_assert!(keys.len() > window.key as usize);
                 }

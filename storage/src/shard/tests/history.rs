@@ -166,9 +166,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn answers_do_not_depend_on_what_was_moved_to_files(steps in steps(), waits in prop::collection::vec(0..60i64, 30), queries in prop::collection::vec(query(), 4)) {
+    fn answers_do_not_depend_on_what_was_moved_to_files(
+        steps in steps(),
+        waits in prop::collection::vec(0..60i64, 30),
+        queries in prop::collection::vec(query(), 4)
+    ) {
         let (_, files) = simulated();
-        let (mut state, mut model, store) = (ShardState::new(OPTIONS), Model::default(), Store::default());
+        let (mut state, mut model, store) =
+            (ShardState::new(OPTIONS), Model::default(), Store::default());
         let mut late: Option<HistoryEntry> = None;
         for (step, hours) in steps.iter().zip(waits.iter().cycle()) {
             model.step(&mut state, &files, step);
@@ -200,18 +205,27 @@ proptest! {
         }
         // Some files move to an object store, others are merged, and all keys are removed.
         if let Some(kept) = state.history_files().first().cloned() {
-            let entry = HistoryEntry { number: state.moves(), what: Move::Store { name: kept.file.name.clone(), class: None } };
+            let entry = HistoryEntry {
+                number: state.moves(),
+                what: Move::Store { name: kept.file.name.clone(), class: None }
+            };
             apply(&mut state, &mut model, &entry);
             prop_assert!(state.history_files()[0].is_stored());
         }
         for grain in Grain::ALL {
-            let same: Vec<_> = state.history_files().iter().filter(|kept| kept.file.grain == grain).cloned().collect();
+            let same: Vec<_> = state.history_files()
+                .iter()
+                .filter(|kept| kept.file.grain == grain)
+                .cloned().collect();
             let first = same.first().map(|kept| month_of(kept.file.from_ms));
-            let same: Vec<_> = same.into_iter().filter(|kept| Some(month_of(kept.file.from_ms)) == first).collect();
+            let same: Vec<_> = same.into_iter()
+                .filter(|kept| Some(month_of(kept.file.from_ms)) == first).collect();
             if same.len() > 1 {
                 let entry = store.merge(state.moves(), &same);
                 apply(&mut state, &mut model, &entry);
-                prop_assert!(!state.history_files().iter().any(|kept| kept.file.name == same[0].file.name));
+                prop_assert!(
+                    !state.history_files().iter().any(|kept| kept.file.name == same[0].file.name)
+                );
             }
         }
         let keys: Vec<u32> = (0..state.stats().keys as u32).collect();
@@ -227,7 +241,9 @@ proptest! {
         state.mark_saved(&saved);
         let (reopened, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
         prop_assert_eq!(reopened.checksum(), state.checksum());
-        prop_assert_eq!(reopened.save_plan().checksum_of_all(), state.save_plan().checksum_of_all());
+        prop_assert_eq!(
+            reopened.save_plan().checksum_of_all(), state.save_plan().checksum_of_all()
+        );
         for query in &queries {
             model.check_answer(&store.ask(&reopened, query), query);
         }

@@ -144,15 +144,24 @@ proptest! {
     fn replicas_agree_on_profiles_whenever_they_save_or_restart(steps in steps()) {
         let (_, files) = simulated();
         let [steady, restarted] = [(); 2].map(|()| ShardState::new(OPTIONS));
-        let mut shard = Shard { log: Vec::new(), stamp_ms: BASE_MS, known: BTreeMap::new(), files, steady, restarted };
+        let mut shard = Shard {
+            log: Vec::new(), stamp_ms: BASE_MS, known: BTreeMap::new(), files, steady, restarted
+        };
         for step in steps.iter().chain([&Step::Save(Vec::new()), &Step::Restart]) {
             shard.step(step);
             for person in 0..6 {
                 let tenant = person as usize % 2;
-                let expected: Vec<_> = shard.known.get(&(tenant, person)).into_iter().flatten().map(|(n, v)| (n.clone(), v.clone())).collect();
+                let expected: Vec<_> = shard.known.get(&(tenant, person))
+                    .into_iter()
+                    .flatten()
+                    .map(|(n, v)| (n.clone(), v.clone())).collect();
                 prop_assert_eq!(text(&shard.steady, TENANTS[tenant], person), expected.clone());
                 prop_assert_eq!(text(&shard.restarted, TENANTS[tenant], person), expected);
-                prop_assert_eq!(shard.steady.profile(TENANTS[1 - tenant], person), None, "it is another tenant's");
+                prop_assert_eq!(
+                    shard.steady.profile(TENANTS[1 - tenant], person),
+                    None,
+                    "it is another tenant's"
+                );
             }
         }
         prop_assert_eq!(shard.steady.checksum(), shard.restarted.checksum());

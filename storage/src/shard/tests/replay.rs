@@ -94,15 +94,24 @@ proptest! {
 
     #[test]
     fn answers_come_from_the_old_windows_or_from_the_new_ones(
-        before in steps(), during in steps(), after in steps(), days in some_days(), queries in prop::collection::vec(query(), 4), size in 1..300usize, leaders in 1..3u64,
+        before in steps(),
+        during in steps(),
+        after in steps(),
+        days in some_days(),
+        queries in prop::collection::vec(query(), 4),
+        size in 1..300usize,
+        leaders in 1..3u64,
     ) {
         let (_, files) = simulated();
         let (mut state, mut model) = (ShardState::new(OPTIONS), Model::default());
-        let queries: Vec<ShardQuery> = queries.into_iter().map(|query| ShardQuery { metric: MetricSelector::Defined("amounts".into()), ..query }).collect();
+        let queries: Vec<ShardQuery> = queries.into_iter()
+            .map(|query| ShardQuery { metric: MetricSelector::Defined("amounts".into()), ..query })
+                .collect();
         for step in &before {
             model.step(&mut state, &files, step);
         }
-        let (mut steps, share) = (during.iter().map(newly_counted), during.len() / leaders as usize);
+        let (mut steps, share) =
+            (during.iter().map(newly_counted), during.len() / leaders as usize);
         for attempt in 1..=leaders {
             apply(&mut state, &mut model, attempt, begin(&days), &[]);
             let border = state.replay_status().expect("it runs").border as usize;
@@ -114,7 +123,9 @@ proptest! {
                     // Entries that arrive twice, or come from an earlier leader, take effect once
                     // or not at all.
                     for of in [attempt, attempt, attempt - 1] {
-                        apply(&mut state, &mut model, of, ReplayStep::Count { piece }, &rows(events));
+                        apply(
+                            &mut state, &mut model, of, ReplayStep::Count { piece }, &rows(events)
+                        );
                     }
                 }
                 queries.iter().for_each(|query| model.check_query(&state, query));
@@ -128,13 +139,21 @@ proptest! {
             let unready = swap(&state);
             apply(&mut state, &mut model, attempt, unready, &[]);
             prop_assert!(!state.has_replayed(NUMBER), "nobody said that it has all");
-            apply(&mut state, &mut model, attempt, ReplayStep::Whole { pieces: old.chunks(size).len() as u64 }, &[]);
+            apply(
+                &mut state,
+                &mut model,
+                attempt,
+                ReplayStep::Whole { pieces: old.chunks(size).len() as u64 },
+                &[]
+            );
             queries.iter().for_each(|query| model.check_query(&state, query));
         }
         let swap = swap(&state);
         apply(&mut state, &mut model, leaders, swap, &[]);
         prop_assert!(state.has_replayed(NUMBER) && state.replay_status().is_none());
-        let as_new = |event: &Event| if is_within(&days, event.time_ms) { newly(event) } else { event.clone() };
+        let as_new = |event: &Event| if is_within(&days, event.time_ms) { newly(event) } else {
+            event.clone()
+        };
         for step in after.iter().map(newly_counted).map(Some).chain([None]) {
             let expected = model.as_if(as_new);
             queries.iter().for_each(|query| expected.check_query(&state, query));
@@ -143,7 +162,10 @@ proptest! {
             }
         }
         let all = MetricSelector::All;
-        queries.into_iter().for_each(|query| model.check_query(&state, &ShardQuery { metric: all.clone(), ..query }));
+        queries.into_iter()
+            .for_each(
+                |query| model.check_query(&state, &ShardQuery { metric: all.clone(), ..query })
+            );
         let saved = state.save_plan().write(&files, b"").expect("saves");
         state.mark_saved(&saved);
         let (reopened, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");

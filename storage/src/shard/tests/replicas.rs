@@ -22,12 +22,19 @@ proptest! {
             prop_assert_eq!(steady.changes_since(since), restarted.changes_since(since));
         }
         let raw = [&steady, &restarted]
-            .map(|state| raw_events(state).into_iter().map(|(time_ms, number, record)| (time_ms, number, record.event_id)).collect::<Vec<_>>());
+            .map(
+                |state| raw_events(state)
+                    .into_iter()
+                    .map(|(time_ms, number, record)| (time_ms, number, record.event_id))
+                        .collect::<Vec<_>>()
+            );
         prop_assert_eq!(&raw[0], &raw[1]);
         prop_assert_eq!(raw[0].len() as u64, steady.counters().events);
         let mut counts = [steady, restarted].map(|s| {
             let answer = s.query(&query).expect("answers");
-            answer.cells.iter().map(|c| (answer.groups[c.group as usize].clone(), c.bucket, c.values.count)).collect::<Vec<_>>()
+            answer.cells.iter()
+                .map(|c| (answer.groups[c.group as usize].clone(), c.bucket, c.values.count))
+                    .collect::<Vec<_>>()
         });
         counts.iter_mut().for_each(|c| c.sort());
         prop_assert_eq!(&counts[0], &counts[1]);

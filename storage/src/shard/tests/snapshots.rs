@@ -148,7 +148,9 @@ fn a_wrong_state_is_replaced_by_an_older_snapshot_if_the_log_covers_the_rest() {
 
 proptest! {
     #[test]
-    fn damaged_manifests_are_refused_and_never_panic(at in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
+    fn damaged_manifests_are_refused_and_never_panic(
+        at in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()
+    ) {
         let (_, files) = simulated();
         let mut state = ShardState::new(OPTIONS);
         state.apply(1, &range(0, 10, 0)).expect("applies");

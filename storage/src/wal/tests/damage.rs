@@ -38,7 +38,10 @@ fn two_groups() -> (SimDisk, Opened) {
 
 fn is_damaged<T: std::fmt::Debug>(outcome: Result<T, StorageError>, file: &Path, at: u64) {
     assert!(
-        matches!(&outcome, Err(StorageError::Damaged { path, offset, .. }) if path == file && *offset == at),
+        matches!(
+            &outcome,
+            Err(StorageError::Damaged { path, offset, .. }) if path == file && *offset == at
+        ),
         "{outcome:?}"
     );
 }
@@ -437,7 +440,9 @@ proptest! {
     fn mutated_segments_never_panic_and_never_add_entries(
         seed in 0_u64..20,
         is_marked: bool,
-        harms in prop::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), harm()), 1..4),
+        harms in prop::collection::vec(
+            (any::<prop::sample::Index>(), any::<prop::sample::Index>(), harm()), 1..4
+        ),
     ) {
         let (disk, oracle) = image(seed, is_marked);
         let mut files: BTreeMap<PathBuf, Vec<u8>> = disk.files();
@@ -452,14 +457,16 @@ proptest! {
         let disk = SimDisk::new();
         files.iter().for_each(|(path, bytes)| disk.put(path, bytes));
         let first = open(&disk);
-        let found: Vec<_> = oracle.groups.keys().map(|&group| Model::of(&first.wal, group).map_err(|_| ())).collect();
+        let found: Vec<_> = oracle.groups.keys()
+            .map(|&group| Model::of(&first.wal, group).map_err(|_| ())).collect();
         for (history, found) in oracle.groups.values().zip(&found) {
             if let Ok(found) = found {
                 prop_assert!(history.states.contains(found), "{found:?}");
             }
         }
         let again = open(&disk);
-        let still: Vec<_> = oracle.groups.keys().map(|&group| Model::of(&again.wal, group).map_err(|_| ())).collect();
+        let still: Vec<_> = oracle.groups.keys()
+            .map(|&group| Model::of(&again.wal, group).map_err(|_| ())).collect();
         prop_assert_eq!(found, still, "what was found once is found again");
     }
 }

@@ -122,9 +122,10 @@ fn failed_sync(options: &WalOptions) {
     disk.fail_next_sync();
     opened.step_all();
     for outcome in [first_told, second_told] {
-        assert!(
-            matches!(outcome.try_recv().unwrap(), Err(StorageError::Poisoned(reason)) if reason.contains("sync"))
-        );
+        assert!(matches!(
+            outcome.try_recv().unwrap(),
+            Err(StorageError::Poisoned(reason)) if reason.contains("sync")
+        ));
     }
     assert!(
         matches!(opened.append_now(1, entries(6, 6, 1)), Err(StorageError::Poisoned(_))),

@@ -126,9 +126,10 @@ fn a_full_queue_refuses_until_it_is_written() {
     opened.wal.append(1, entries(1, 1, limit - 200), told().0);
     let (done, outcome) = told();
     opened.wal.append(2, entries(1, 1, 200), done);
-    assert!(
-        matches!(outcome.try_recv().unwrap(), Err(StorageError::Overloaded { limit_bytes, .. }) if limit_bytes == limit)
-    );
+    assert!(matches!(
+        outcome.try_recv().unwrap(),
+        Err(StorageError::Overloaded { limit_bytes, .. }) if limit_bytes == limit
+    ));
     assert_eq!(opened.wal.state(2).unwrap().entries, None);
     opened.step_all();
     opened.append_now(2, entries(1, 1, 200)).unwrap();

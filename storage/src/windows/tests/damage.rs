@@ -69,7 +69,9 @@ proptest! {
         for (at, value) in changes {
             // The headers of the columns are at the end of an archive, so damage them more often
             // than at random.
-            let at = if in_tail { bytes.len() - 1 - at.index(bytes.len().min(500)) } else { at.index(bytes.len()) };
+            let at = if in_tail { bytes.len() - 1 - at.index(bytes.len().min(500)) } else {
+                at.index(bytes.len())
+            };
             bytes[at] = value;
         }
         if let Some(cut) = cut {

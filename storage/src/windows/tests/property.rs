@@ -140,7 +140,9 @@ proptest! {
         for op in &ops {
             match *op {
                 Op::Rows { seed, rows, keys, span_ms, ahead_ms, users } => {
-                    let rows = make_rows(&mut Random(seed), rows, keys, now_ms + ahead_ms - span_ms, span_ms, users);
+                    let rows = make_rows(
+                        &mut Random(seed), rows, keys, now_ms + ahead_ms - span_ms, span_ms, users
+                    );
                     for &row in &rows {
                         store.append(now_ms, row);
                         replica.append(now_ms, row);
@@ -163,7 +165,10 @@ proptest! {
                     prop_assert_eq!(store.count_checksum(), digest);
                 }
             }
-            prop_assert!(shape(&store) == shape(&replica), "state depends on the calls alone, not on restarts");
+            prop_assert!(
+                shape(&store) == shape(&replica),
+                "state depends on the calls alone, not on restarts"
+            );
         }
         let digest = store.count_checksum();
         check_answers(&mut random, &store, &events, now_ms);

@@ -168,7 +168,12 @@ async fn three_nodes_form_a_cluster_and_a_wiped_one_rejoins() {
     let wiped = nodes.pop().expect("third");
     wiped.peers.shutdown().await;
     let mut again = start(9, "n3", &at[2], initial_members, Arc::default(), members.clone()).await;
-    let kept_out = |status: &BootstrapStatus| matches!(&status.waiting, Some(WaitReason::Rejected(reason)) if reason.contains("another running node"));
+    let kept_out = |status: &BootstrapStatus| {
+        matches!(
+            &status.waiting,
+            Some(WaitReason::Rejected(reason)) if reason.contains("another running node")
+        )
+    };
     let mut watch = again.service.watch();
     tokio::time::timeout(TEST_TIMEOUT, watch.wait_for(kept_out))
         .await

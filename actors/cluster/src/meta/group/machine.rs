@@ -329,7 +329,11 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
         if let Err(error) = &saved
             && error.lacks_room()
         {
-            tracing::warn!(%error, "the disk is too full for a metadata snapshot: the log keeps the entries until a retry succeeds");
+            tracing::warn!(
+                %error,
+                "the disk is too full for a metadata snapshot: the log keeps the entries until a \
+                 retry succeeds"
+            );
             drop(save_lock);
             tokio::time::sleep(SAVE_RETRY_DELAY).await;
             // An error would end the group; a snapshot no newer than the last one changes nothing.

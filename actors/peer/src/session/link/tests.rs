@@ -218,7 +218,13 @@ proptest! {
     fn every_call_gets_its_own_answer_in_any_order(seed in any::<u64>()) {
         let mut random = StdRng::seed_from_u64(seed);
         let (a, b) = pair();
-        let mut world = World { links: [a, b], wires: Default::default(), expected: Default::default(), serving: Default::default(), completed: 0 };
+        let mut world = World {
+            links: [a, b],
+            wires: Default::default(),
+            expected: Default::default(),
+            serving: Default::default(),
+            completed: 0
+        };
         let (mut to_ask, mut cancelled) = (60, 0);
         loop {
             let at = random.random_range(0..2);
@@ -226,13 +232,18 @@ proptest! {
             match random.random_range(0..8) {
                 0 if to_ask > 0 => {
                     to_ask -= 1;
-                    let bytes = [0, 1, 500, CHUNK_BYTES_MAX, CHUNK_BYTES_MAX + 1, 400_000][random.random_range(0..6)];
+                    let bytes = [0, 1, 500, CHUNK_BYTES_MAX, CHUNK_BYTES_MAX + 1, 400_000][
+                        random.random_range(0..6)
+                    ];
                     let lane = if random.random_bool(0.3) { Lane::Urgent } else { Lane::Normal };
-                    let request = world.links[at].call(rpc(lane, bytes), SECOND, &mut effects).expect("room");
+                    let request =
+                        world.links[at].call(rpc(lane, bytes), SECOND, &mut effects).expect("room");
                     world.expected[at].insert(request, bytes);
                 }
                 1 if cancelled < 10 => {
-                    if let Some((&request, _)) = world.expected[at].iter().nth(random.random_range(0..10)) {
+                    if let Some((&request, _)) = world.expected[at].iter().nth(
+                        random.random_range(0..10)
+                    ) {
                         cancelled += 1;
                         world.expected[at].remove(&request);
                         world.links[at].cancel(request, &mut effects);
@@ -241,7 +252,8 @@ proptest! {
                 2 | 3 => {
                     let count = world.serving[at].len();
                     if count > 0 {
-                        let (request, body) = world.serving[at].swap_remove(random.random_range(0..count));
+                        let (request, body) =
+                            world.serving[at].swap_remove(random.random_range(0..count));
                         world.links[at].answer(request, Ok(body), &mut effects);
                     }
                 }
@@ -252,7 +264,8 @@ proptest! {
                 }
             }
             world.run(at, effects);
-            let idle = world.wires.iter().all(VecDeque::is_empty) && world.serving.iter().all(Vec::is_empty);
+            let idle = world.wires.iter().all(VecDeque::is_empty)
+                && world.serving.iter().all(Vec::is_empty);
             if to_ask == 0 && idle {
                 break;
             }

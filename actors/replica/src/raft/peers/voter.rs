@@ -193,7 +193,13 @@ impl Voter {
         if refusal == ElectionRefusal::ShorterLog {
             self.0.refusing.lock().get_or_insert_with(Instant::now);
         }
-        tracing::info!(shard = %self.0.shard, candidate = ?request.vote.leader_id.voted_for, term = request.vote.leader_id.term, %refusal, "refused to vote");
+        tracing::info!(
+            shard = %self.0.shard,
+            candidate = ?request.vote.leader_id.voted_for,
+            term = request.vote.leader_id.term,
+            %refusal,
+            "refused to vote"
+        );
         // Reports the newest term and log, as the other voters would.
         let newest =
             reports.statuses.values().max_by_key(|its| its.term).copied().unwrap_or_default();

@@ -139,9 +139,10 @@ async fn failed_sync_stops_the_replica_and_fails_all_pending_commands() {
     bench.disk.fail_next_sync();
     bench.writer.step();
     for outcome in outcomes {
-        assert!(
-            matches!(outcome.await.expect("told"), Err(ReplicatorError::Stopped(why)) if why.contains("sync"))
-        );
+        assert!(matches!(
+            outcome.await.expect("told"),
+            Err(ReplicatorError::Stopped(why)) if why.contains("sync")
+        ));
     }
     assert_eq!(bench.stamp(), 1, "what is not on the disk is not applied");
     assert!(matches!(bench.submit(4).await.expect("told"), Err(ReplicatorError::Stopped(_))));
@@ -203,9 +204,10 @@ async fn panic_in_a_callback_stops_the_replica_and_the_others_are_notified() {
     bench.replica.submit(encode_tick(2), Box::new(|_| panic!("on purpose")));
     let other = bench.submit(3);
     bench.writer.step();
-    assert!(
-        matches!(other.await.expect("told"), Err(ReplicatorError::Stopped(why)) if why.contains("panicked"))
-    );
+    assert!(matches!(
+        other.await.expect("told"),
+        Err(ReplicatorError::Stopped(why)) if why.contains("panicked")
+    ));
     assert!(bench.replica.status().stopped.is_some());
     bench.replica.trigger_snapshot();
     run_other_tasks().await;

@@ -164,7 +164,9 @@ proptest! {
     /// Whatever happens in whatever order, each part gets exactly one reply, and proposals keep the
     /// order of arrival.
     #[test]
-    fn every_part_is_answered_exactly_once(actions in prop::collection::vec((0u8..10, 1u64..100, 0usize..3_000_000), 1..200)) {
+    fn every_part_is_answered_exactly_once(
+        actions in prop::collection::vec((0u8..10, 1u64..100, 0usize..3_000_000), 1..200)
+    ) {
         let mut run = Run::new();
         let (mut now, mut replies) = (0u64, 0u32);
         let mut completed = std::collections::BTreeSet::new();
@@ -176,7 +178,9 @@ proptest! {
                     replies += 1;
                 }
                 6..9 => {
-                    if let Some(&(proposal, parts)) = run.proposed.iter().find(|p| !completed.contains(&p.0)) {
+                    if let Some(&(proposal, parts)) = run.proposed.iter().find(
+                        |p| !completed.contains(&p.0)
+                    ) {
                         completed.insert(proposal);
                         run.commit(proposal, parts);
                     }

@@ -119,30 +119,48 @@ proptest! {
     ) {
         const NAMES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
         let shards = 16usize;
-        let widths = already.iter().map(|(name, log)| (NAMES[*name].to_owned(), vec![Width { shards: 1 << log, from_ms: i64::MIN }])).collect();
+        let widths = already.iter()
+            .map(
+                |(name, log)| (
+                    NAMES[*name].to_owned(), vec![Width { shards: 1 << log, from_ms: i64::MIN }]
+                )
+            ).collect();
         let hot = HotEvents { widths, planned: None };
         let spread = |width: &dyn Fn(&str) -> u16| {
             let mut sums = vec![BTreeMap::<&str, f64>::new(); shards];
             for (name, home, events) in &homes {
                 let width = usize::from(width(NAMES[*name]));
-                (0..width).for_each(|further| *sums[(home + further) % shards].entry(NAMES[*name]).or_default() += *events as f64 / width as f64);
+                (0..width)
+                    .for_each(
+                        |further| *sums[(home + further) % shards]
+                            .entry(NAMES[*name])
+                            .or_default() += *events as f64 / width as f64
+                    );
             }
             sums
         };
         let before = spread(&|name| hot.newest(name));
-        let counts = |events: &BTreeMap<&str, f64>| events.iter().map(|(name, events)| ((*name).to_owned(), (events * 1e6) as u64)).collect();
+        let counts = |events: &BTreeMap<&str, f64>| events.iter()
+            .map(|(name, events)| ((*name).to_owned(), (events * 1e6) as u64)).collect();
         let load = Load { from_ms: 0, to_ms: LOOK_MS, shards: before.iter().map(counts).collect() };
         let (_, wider) = widen(&hot, &load);
         for (name, width) in &wider {
-            prop_assert!(width.is_power_of_two() && *width > hot.newest(name) && usize::from(*width) <= shards);
+            prop_assert!(
+                width.is_power_of_two() && *width > hot.newest(name)
+                    && usize::from(*width) <= shards
+            );
         }
         let after = spread(&|name| wider.get(name).copied().unwrap_or_else(|| hot.newest(name)));
         let sum = |events: &BTreeMap<&str, f64>| events.values().sum::<f64>();
         let average = after.iter().map(sum).sum::<f64>() / shards as f64;
         let width = |name: &str| wider.get(name).copied().unwrap_or_else(|| hot.newest(name));
-        let is_left = |(name, events): (&&str, &f64)| *events > 0.26 * average && usize::from(width(name)) < shards;
+        let is_left = |(name, events): (&&str, &f64)| *events > 0.26 * average
+            && usize::from(width(name)) < shards;
         for events in &after {
-            prop_assert!(sum(events) <= 1.26 * average || !events.iter().any(is_left), "{events:?} {average} {wider:?}");
+            prop_assert!(
+                sum(events) <= 1.26 * average || !events.iter().any(is_left),
+                "{events:?} {average} {wider:?}"
+            );
         }
     }
 }

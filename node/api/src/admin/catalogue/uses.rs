@@ -106,7 +106,12 @@ mod tests {
         let board = serde_json::json!({
             "title": "page_view and more",
             "panels": [
-                {"id": "purchase", "text": "signup", "query": {"metric": "page_view", "group_by": ["source"]}, "of": {"metric": "*"}},
+                {
+                    "id": "purchase",
+                    "text": "signup",
+                    "query": {"metric": "page_view", "group_by": ["source"]},
+                    "of": {"metric": "*"}
+                },
                 {"promql": "sum(rate(error_occurred[5m])) / sum(rate(page view[5m]))"},
                 {"formula": "100 * a-b / signup_started"},
             ],
@@ -127,7 +132,14 @@ mod tests {
         let definition =
             |name: &str, event: &str| serde_json::json!({"name": name, "event": [event]});
         let entry = |time: &str, before: Value, after: Value| {
-            let text = serde_json::json!({"time": time, "key": "k", "action": "definitions.change", "object": "default", "before": before, "after": after});
+            let text = serde_json::json!({
+                "time": time,
+                "key": "k",
+                "action": "definitions.change",
+                "object": "default",
+                "before": before,
+                "after": after
+            });
             text.to_string()
         };
         let changes = |texts: &[String]| {
@@ -135,7 +147,9 @@ mod tests {
                 .iter()
                 .map(|text| serde_json::json!({"text": text, "hash": "0".repeat(64)}))
                 .collect();
-            let log = serde_json::json!({"entries": entries, "total": texts.len(), "before": "0".repeat(64)});
+            let log = serde_json::json!({
+                "entries": entries, "total": texts.len(), "before": "0".repeat(64)
+            });
             definition_changes(&serde_json::from_value(log).expect("a log"), "default")
         };
         let (a, b, other) = (definition("a", "x"), definition("b", "x"), definition("b", "y"));

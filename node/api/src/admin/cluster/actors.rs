@@ -109,7 +109,14 @@ fn all_of(mut nodes: Vec<(String, Vec<ActorStatus>)>) -> Actors {
 /// The supervision trees of all nodes that can be reached, including the replicas of shards. An
 /// actor that fails is restarted.
 #[utoipa::path(get, path = "/v1/cluster/actors", operation_id = "list_actors", tag = "operations",
-    responses((status = 200, description = "All actors, with their state and queued work.", body = Actors), PageProblems))]
+    responses(
+        (
+            status = 200,
+            description = "All actors, with their state and queued work.",
+            body = Actors
+        ),
+        PageProblems
+    ))]
 pub async fn list(State(app): State<AppState>) -> Json<Actors> {
     let here = (app.node_name(), app.router.actors());
     Json(all_of(app.router.actors_elsewhere().await.into_iter().chain([here]).collect()))

@@ -135,8 +135,15 @@ pub fn named(app: &App, steps: &[Step]) -> Vec<MoveStep> {
 ///
 /// Moves the leadership of its shards to other nodes at once, and its replicas if there are nodes
 /// that can take them. No write fails because of this.
-#[utoipa::path(post, path = "/v1/cluster/drain", operation_id = "drain_node", tag = "operations", request_body = DrainRequest,
-    responses((status = 200, description = "The steps that follow.", body = Moves), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/drain",
+    operation_id = "drain_node",
+    tag = "operations",
+    request_body = DrainRequest,
+    responses(
+        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+    ))]
 pub async fn drain(
     State(app): State<AppState>,
     caller: Caller,
@@ -156,8 +163,15 @@ pub async fn drain(
 }
 
 /// Move a shard to a node
-#[utoipa::path(post, path = "/v1/cluster/move", operation_id = "move_shard", tag = "operations", request_body = MoveRequest,
-    responses((status = 200, description = "The steps that follow.", body = Moves), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/move",
+    operation_id = "move_shard",
+    tag = "operations",
+    request_body = MoveRequest,
+    responses(
+        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+    ))]
 pub async fn move_shard(
     State(app): State<AppState>,
     caller: Caller,
@@ -178,8 +192,15 @@ pub async fn move_shard(
 /// Show how the cluster will be balanced
 ///
 /// The cluster balances itself, one shard at a time. This returns the remaining steps.
-#[utoipa::path(post, path = "/v1/cluster/rebalance", operation_id = "rebalance", tag = "operations", request_body = RebalanceRequest,
-    responses((status = 200, description = "The steps that follow.", body = Moves), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/rebalance",
+    operation_id = "rebalance",
+    tag = "operations",
+    request_body = RebalanceRequest,
+    responses(
+        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+    ))]
 pub async fn rebalance(
     State(app): State<AppState>,
     body: Body,
@@ -194,8 +215,15 @@ pub async fn rebalance(
 /// For nodes that are lost for good, or drained and empty. Missing replicas are created on other
 /// nodes. The node cannot come back with its id, but its name can be used again. This is refused as
 /// long as a shard needs the node.
-#[utoipa::path(post, path = "/v1/cluster/remove", operation_id = "remove_node", tag = "operations", request_body = RemoveRequest,
-    responses((status = 200, description = "The steps that follow.", body = Moves), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/remove",
+    operation_id = "remove_node",
+    tag = "operations",
+    request_body = RemoveRequest,
+    responses(
+        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+    ))]
 pub async fn remove(
     State(app): State<AppState>,
     caller: Caller,

@@ -120,8 +120,16 @@ fn refused(AdminError(why): AdminError) -> Problem {
 /// Use this after most replicas of some shard, or most nodes, are lost for good. This node
 /// continues with its own data, and other nodes can join it. Data that only the lost nodes had is
 /// gone.
-#[utoipa::path(post, path = "/v1/cluster/recover", operation_id = "recover", tag = "operations", request_body = RecoverRequest,
-    responses((status = 200, description = "What was recovered, and what is missing.", body = Recovered), ChangeProblems))]
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/recover",
+    operation_id = "recover",
+    tag = "operations",
+    request_body = RecoverRequest,
+    responses(
+        (status = 200, description = "What was recovered, and what is missing.", body = Recovered),
+        ChangeProblems
+    ))]
 pub async fn recover(
     State(app): State<AppState>,
     caller: Caller,

@@ -393,7 +393,15 @@ struct ClusterReplica {
 }
 
 /// Get nodes and shards
-#[utoipa::path(get, path = "/v1/cluster", tag = "operations", responses((status = 200, description = "The cluster, as this node sees it.", body = Cluster), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/cluster",
+    tag = "operations",
+    responses(
+        (status = 200, description = "The cluster, as this node sees it.", body = Cluster),
+        PageProblems
+    )
+)]
 pub async fn get_cluster(State(app): State<AppState>) -> Json<Cluster> {
     Json(match app.router.cluster() {
         Some(cluster) => of_cluster(&app, cluster.cluster_view().await),

@@ -19,18 +19,26 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
             "The steps of the funnel, in order: 2 to 20 events or defined metrics, separated by \
              commas. `a|b` is either of two events, and `page_view{page:/pricing}` an event that \
              matches filters. Write `\\` before a comma, `|` or `{` that is part of a name.",
-            json!({"type": "string", "minLength": 1, "examples": ["page_view,signup_started,signup_completed"]}),
+            json!({
+                "type": "string",
+                "minLength": 1,
+                "examples": ["page_view,signup_started,signup_completed"]
+            }),
         ),
         "window" => (
             "Maximum time from the first step to the last. Only the first step has to be in the \
              time range. `session`: all steps have to be in one session, which ends after 30 \
              minutes without an event.",
-            json!({"type": "string", "pattern": "^([0-9]{1,9}(ms|s|m|h|d|w)|session)$", "default": "7d"}),
+            json!({
+                "type": "string", "pattern": "^([0-9]{1,9}(ms|s|m|h|d|w)|session)$", "default": "7d"
+            }),
         ),
         "count" => (
             "`people`: each person counts once, with the attempt that led furthest. `entries`: \
              each first step counts. `sessions`: each session with a first step counts.",
-            json!({"type": "string", "enum": ["people", "entries", "sessions"], "default": "people"}),
+            json!({
+                "type": "string", "enum": ["people", "entries", "sessions"], "default": "people"
+            }),
         ),
         "sample" => (
             "For a faster estimate, only one person in n is evaluated, and the numbers are \
@@ -66,7 +74,12 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
         ),
         "group_by" => (
             "Fields and properties to group by. Each person is in one group.",
-            json!({"type": "array", "items": {"type": "string", "minLength": 1}, "maxItems": 8, "examples": [["country_code"]]}),
+            json!({
+                "type": "array",
+                "items": {"type": "string", "minLength": 1},
+                "maxItems": 8,
+                "examples": [["country_code"]]
+            }),
         ),
         "top" => (
             "Number of groups in the answer: those in which most people entered. All others are \
@@ -177,7 +190,11 @@ pub fn explain() -> Vec<Parameter> {
             "What happened to the people at step `at`. `dropped`: they did not reach it in time. \
              `open`: they still may. `excluded`: an excluded event came in between. `reached`: \
              they reached it.",
-            json!({"type": "string", "enum": ["dropped", "open", "excluded", "reached"], "default": "dropped"}),
+            json!({
+                "type": "string",
+                "enum": ["dropped", "open", "excluded", "reached"],
+                "default": "dropped"
+            }),
         ),
         text(
             "limit",

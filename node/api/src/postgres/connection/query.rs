@@ -122,8 +122,12 @@ impl Connection {
         let answered = tokio::select! {
             answered = asking => answered,
             () = cancelled => Err(Refusal::cancelled()),
-            () = over => Err(Refusal::new(CANCELLED, "canceling statement due to statement timeout")),
-            () = session.input.disconnected(&mut self.wire) => return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
+            () = over => Err(
+                Refusal::new(CANCELLED, "canceling statement due to statement timeout")
+            ),
+            () = session.input.disconnected(&mut self.wire) => return Err(
+                io::Error::from(io::ErrorKind::ConnectionAborted).into()
+            ),
         };
         let (now, status) = (app.monotonic(), if answered.is_ok() { 200 } else { 400 });
         app.metrics.queried(now, now.saturating_sub(began));

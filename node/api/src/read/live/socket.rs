@@ -126,7 +126,9 @@ impl Session {
                 () = self.caller.ended() => return,
                 received = self.socket.recv() => match received {
                     Some(Ok(Frame::Text(text))) => self.receive(text.as_str()),
-                    Some(Ok(Frame::Binary(_))) => Some(error(None, &bad("messages are JSON objects, as text"))),
+                    Some(Ok(Frame::Binary(_))) => Some(
+                        error(None, &bad("messages are JSON objects, as text"))
+                    ),
                     // The WebSocket library answers these.
                     Some(Ok(Frame::Ping(_) | Frame::Pong(_))) => None,
                     Some(Ok(Frame::Close(_)) | Err(_)) | None => return,

@@ -15,8 +15,12 @@ use crate::named::{Kind, Parameter};
 ///
 /// An OpenAPI 3.1 document with one operation for each named query in SQL, including its
 /// parameters.
-#[utoipa::path(get, path = "/v1/named/openapi.json", operation_id = "get_named_openapi", tag = "query",
-    responses((status = 200, description = "The queries that the caller may run.", body = Object), PageProblems))]
+#[utoipa::path(
+    get, path = "/v1/named/openapi.json", operation_id = "get_named_openapi", tag = "query",
+    responses(
+        (status = 200, description = "The queries that the caller may run.", body = Object),
+        PageProblems
+    ))]
 pub(super) async fn get_document(State(app): State<AppState>, caller: Caller) -> Json<Value> {
     Json(document(&known(&app, &caller).await))
 }
@@ -27,7 +31,11 @@ fn document(queries: &[Listed]) -> Value {
         .filter(|query| query.problem.is_none())
         .map(|query| (format!("/v1/named/{}", query.name), json!({"get": operation(query)})))
         .collect();
-    let column = json!({"type": "object", "required": ["name", "type"], "properties": {"name": {"type": "string"}, "type": {"type": "string"}}});
+    let column = json!({
+        "type": "object",
+        "required": ["name", "type"],
+        "properties": {"name": {"type": "string"}, "type": {"type": "string"}}
+    });
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Named queries", "version": env!("CARGO_PKG_VERSION")},
@@ -39,9 +47,16 @@ fn document(queries: &[Listed]) -> Value {
                     "required": ["columns", "rows", "row_count", "is_truncated"],
                     "properties": {
                         "columns": {"type": "array", "items": column},
-                        "rows": {"type": "array", "items": {"type": "array"}, "description": "One list for each row, with a value for each column."},
+                        "rows": {
+                            "type": "array",
+                            "items": {"type": "array"},
+                            "description": "One list for each row, with a value for each column."
+                        },
                         "row_count": {"type": "integer"},
-                        "is_truncated": {"type": "boolean", "description": "Whether there are more rows than these."},
+                        "is_truncated": {
+                            "type": "boolean",
+                            "description": "Whether there are more rows than these."
+                        },
                     },
                 },
                 "Problem": {
@@ -50,7 +65,10 @@ fn document(queries: &[Listed]) -> Value {
                     "properties": {
                         "title": {"type": "string"},
                         "status": {"type": "integer"},
-                        "detail": {"type": "string", "description": "What is wrong, and what to do about it."},
+                        "detail": {
+                            "type": "string",
+                            "description": "What is wrong, and what to do about it."
+                        },
                         "code": {"type": "string"},
                         "field": {"type": "string", "description": "The parameter with the error."},
                     },
@@ -66,7 +84,11 @@ fn document(queries: &[Listed]) -> Value {
 }
 
 fn operation(query: &Listed) -> Value {
-    let format = json!({"name": "format", "in": "query", "schema": {"type": "string", "enum": ["json", "csv"], "default": "json"}});
+    let format = json!({
+        "name": "format",
+        "in": "query",
+        "schema": {"type": "string", "enum": ["json", "csv"], "default": "json"}
+    });
     let rows = json!({"$ref": "#/components/schemas/Rows"});
     let problem = json!({"$ref": "#/components/schemas/Problem"});
     json!({
@@ -77,9 +99,14 @@ fn operation(query: &Listed) -> Value {
         "responses": {
             "200": {
                 "description": format!("Rows, at most {} s old.", query.cache_ms.div_ceil(1_000)),
-                "content": {"application/json": {"schema": rows}, "text/csv": {"schema": {"type": "string"}}},
+                "content": {
+                    "application/json": {"schema": rows}, "text/csv": {"schema": {"type": "string"}}
+                },
             },
-            "default": {"description": "An error.", "content": {"application/problem+json": {"schema": problem}}},
+            "default": {
+                "description": "An error.",
+                "content": {"application/problem+json": {"schema": problem}}
+            },
         },
     })
 }
@@ -101,7 +128,13 @@ fn parameter(Parameter { name, kind, default, about }: &Parameter) -> Value {
     {
         schema["default"] = default.clone();
     }
-    json!({"name": name, "in": "query", "required": default.is_none(), "description": about, "schema": schema})
+    json!({
+        "name": name,
+        "in": "query",
+        "required": default.is_none(),
+        "description": about,
+        "schema": schema
+    })
 }
 
 #[cfg(test)]

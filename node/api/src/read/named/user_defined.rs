@@ -185,7 +185,10 @@ fn built_in(app: &App, query: NamedQuery) -> Listed {
 ///
 /// The built-in queries, those in files of this node, and those that were saved.
 #[utoipa::path(get, path = "/v1/named", operation_id = "list_named", tag = "query",
-    responses((status = 200, description = "The queries that the caller may run.", body = List), PageProblems))]
+    responses(
+        (status = 200, description = "The queries that the caller may run.", body = List),
+        PageProblems
+    ))]
 pub(super) async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let ready_made =
         NamedQuery::ALL.into_iter().filter(|query| caller.may_ask(query.as_str()).is_ok());
@@ -374,7 +377,12 @@ fn sql_in(body: &[u8]) -> Result<String, Problem> {
 /// interval.
 #[utoipa::path(put, path = "/v1/named/{query}", operation_id = "put_named", tag = "query",
     params(("query" = String, Path, description = "Name of the query, for its URL.")),
-    request_body(content((Saved = "application/json"), (String = "text/plain"), (String = "application/sql")), description = "The SQL as text, or in JSON."),
+    request_body(
+        content(
+            (Saved = "application/json"), (String = "text/plain"), (String = "application/sql")
+        ),
+        description = "The SQL as text, or in JSON."
+    ),
     responses((status = 200, description = "The saved query.", body = Listed), ReplaceProblems))]
 pub(super) async fn put_named(
     State(app): State<AppState>,
@@ -446,9 +454,17 @@ pub(super) async fn remove_named(
 /// List versions of a named query
 ///
 /// To go back to an earlier version, save its text again.
-#[utoipa::path(get, path = "/v1/named/{query}/versions", operation_id = "list_named_versions", tag = "query",
+#[utoipa::path(
+    get, path = "/v1/named/{query}/versions", operation_id = "list_named_versions", tag = "query",
     params(("query" = String, Path, description = "Name of the query.")),
-    responses((status = 200, description = "The versions, newest first. A query in a file has only one.", body = Versions), FoundProblems))]
+    responses(
+        (
+            status = 200,
+            description = "The versions, newest first. A query in a file has only one.",
+            body = Versions
+        ),
+        FoundProblems
+    ))]
 pub(super) async fn versions(
     State(app): State<AppState>,
     caller: Caller,

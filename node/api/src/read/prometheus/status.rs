@@ -80,8 +80,14 @@ enum NodeState {
 /// Prometheus that has none of these.
 #[utoipa::path(
     get, path = "/prometheus/api/v1/{what}", operation_id = "prometheus_other", tag = "prometheus",
-    params(("what" = inline(Other), Path, description = "What to return."), ("query" = Option<String>, Query, description = "A PromQL expression.")),
-    responses((status = 200, description = "The result in the format of Prometheus.", body = Object), PrometheusProblems),
+    params(
+        ("what" = inline(Other), Path, description = "What to return."),
+        ("query" = Option<String>, Query, description = "A PromQL expression.")
+    ),
+    responses(
+        (status = 200, description = "The result in the format of Prometheus.", body = Object),
+        PrometheusProblems
+    ),
 )]
 async fn get_other(
     State(app): State<AppState>,
@@ -95,9 +101,18 @@ async fn get_other(
 
 /// Get other information (form)
 #[utoipa::path(
-    post, path = "/prometheus/api/v1/{what}", operation_id = "post_prometheus_other", tag = "prometheus",
-    params(("what" = inline(Other), Path, description = "What to return."), ("query" = Option<String>, Query, description = "A PromQL expression.")),
-    responses((status = 200, description = "The result in the format of Prometheus.", body = Object), PrometheusProblems),
+    post,
+    path = "/prometheus/api/v1/{what}",
+    operation_id = "post_prometheus_other",
+    tag = "prometheus",
+    params(
+        ("what" = inline(Other), Path, description = "What to return."),
+        ("query" = Option<String>, Query, description = "A PromQL expression.")
+    ),
+    responses(
+        (status = 200, description = "The result in the format of Prometheus.", body = Object),
+        PrometheusProblems
+    ),
 )]
 async fn post_other(
     State(app): State<AppState>,
@@ -144,9 +159,15 @@ async fn other(
 ///
 /// Parts that do not exist in Tallymesh are empty.
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/status/{what}", operation_id = "prometheus_status", tag = "prometheus",
+    get,
+    path = "/prometheus/api/v1/status/{what}",
+    operation_id = "prometheus_status",
+    tag = "prometheus",
     params(("what" = inline(Status), Path, description = "Part of the status.")),
-    responses((status = 200, description = "The status in the format of Prometheus.", body = Object), PrometheusProblems),
+    responses(
+        (status = 200, description = "The status in the format of Prometheus.", body = Object),
+        PrometheusProblems
+    ),
 )]
 async fn get_status(
     State(app): State<AppState>,
@@ -169,7 +190,10 @@ async fn get_status(
 /// Check that the Prometheus API is here
 #[utoipa::path(
     get, path = "/prometheus/", operation_id = "prometheus_greeting", tag = "prometheus",
-    responses((status = 200, description = "A short text.", body = String, content_type = "text/plain"), PrometheusProblems),
+    responses(
+        (status = 200, description = "A short text.", body = String, content_type = "text/plain"),
+        PrometheusProblems
+    ),
 )]
 async fn get_greeting() -> &'static str {
     "Tallymesh answers Prometheus' queries here: /prometheus/api/v1/query and the like, described \
@@ -180,7 +204,15 @@ async fn get_greeting() -> &'static str {
 #[utoipa::path(
     get, path = "/prometheus/-/{state}", operation_id = "prometheus_state", tag = "prometheus",
     params(("state" = inline(NodeState), Path, description = "`healthy` or `ready`.")),
-    responses((status = 200, description = "The node is healthy or ready.", body = String, content_type = "text/plain"), PrometheusProblems),
+    responses(
+        (
+            status = 200,
+            description = "The node is healthy or ready.",
+            body = String,
+            content_type = "text/plain"
+        ),
+        PrometheusProblems
+    ),
 )]
 async fn get_state(
     State(app): State<AppState>,
@@ -204,8 +236,15 @@ async fn get_state(
 fn runtime(app: &AppState) -> Value {
     let started = rfc3339(app.now_ms() - app.monotonic().as_millis() as i64);
     json!({
-        "startTime": started, "CWD": "", "reloadConfigSuccess": true, "lastConfigTime": started, "corruptionCount": 0, "goroutineCount": 0,
-        "GOMAXPROCS": std::thread::available_parallelism().map_or(1, usize::from), "GOGC": "", "GODEBUG": "",
+        "startTime": started,
+        "CWD": "",
+        "reloadConfigSuccess": true,
+        "lastConfigTime": started,
+        "corruptionCount": 0,
+        "goroutineCount": 0,
+        "GOMAXPROCS": std::thread::available_parallelism().map_or(1, usize::from),
+        "GOGC": "",
+        "GODEBUG": "",
         "storageRetention": Config::of_cluster(&app.router.agreed()).retention.day.to_string(),
     })
 }
@@ -217,7 +256,8 @@ fn flags(app: &AppState) -> Value {
         "query.max-samples": PROMQL_SAMPLES_MAX.to_string(),
         "query.max-concurrency": app.config.query.concurrency.to_string(),
         "query.timeout": format!("{}s", app.config.query.timeout.duration().as_secs_f64()),
-        "storage.tsdb.retention.time": Config::of_cluster(&app.router.agreed()).retention.day.to_string(),
+        "storage.tsdb.retention.time": Config::of_cluster(&app.router.agreed())
+            .retention.day.to_string(),
     })
 }
 
@@ -231,8 +271,17 @@ async fn series_counts(app: &AppState, caller: &Caller) -> Value {
         .map(|metric| json!({"name": metric.metric, "value": metric.keys}))
         .collect();
     json!({
-        "headStats": {"numSeries": series, "numLabelPairs": 0, "chunkCount": 0, "minTime": 0, "maxTime": app.now_ms()},
-        "seriesCountByMetricName": top, "labelValueCountByLabelName": [], "memoryInBytesByLabelName": [], "seriesCountByLabelValuePair": [],
+        "headStats": {
+            "numSeries": series,
+            "numLabelPairs": 0,
+            "chunkCount": 0,
+            "minTime": 0,
+            "maxTime": app.now_ms()
+        },
+        "seriesCountByMetricName": top,
+        "labelValueCountByLabelName": [],
+        "memoryInBytesByLabelName": [],
+        "seriesCountByLabelValuePair": [],
     })
 }
 
@@ -260,8 +309,18 @@ struct BuildInfo {
 
 /// Get build information
 #[utoipa::path(
-    get, path = "/prometheus/api/v1/status/buildinfo", operation_id = "prometheus_buildinfo", tag = "prometheus",
-    responses((status = 200, description = "The versions of the API and of this node.", body = Success<BuildInfo>), PrometheusProblems),
+    get,
+    path = "/prometheus/api/v1/status/buildinfo",
+    operation_id = "prometheus_buildinfo",
+    tag = "prometheus",
+    responses(
+        (
+            status = 200,
+            description = "The versions of the API and of this node.",
+            body = Success<BuildInfo>
+        ),
+        PrometheusProblems
+    ),
 )]
 async fn get_buildinfo() -> Result<Response, Refusal> {
     let info = BuildInfo {

@@ -79,7 +79,13 @@ enum Kind {
 /// List metrics
 ///
 /// Defined metrics, then one for each event name that has arrived, each by name.
-#[utoipa::path(get, path = "/v1/metrics", operation_id = "list_metrics", tag = "query", responses((status = 200, description = "All metrics.", body = Catalogue), PageProblems))]
+#[utoipa::path(
+    get,
+    path = "/v1/metrics",
+    operation_id = "list_metrics",
+    tag = "query",
+    responses((status = 200, description = "All metrics.", body = Catalogue), PageProblems)
+)]
 pub(super) async fn get_metrics(State(app): State<AppState>, caller: Caller) -> Response {
     let agreed = app.router.agreed();
     let (budget, definitions) =

@@ -28,9 +28,12 @@ async fn node() -> Node {
     // Requests here come from no address.
     config.auth.open = true;
     config.metrics = vec![
-        serde_json::from_value(
-            json!({"name": "departures", "event": ["flight_departed"], "dimensions": ["carrier"], "description": "left"}),
-        )
+        serde_json::from_value(json!({
+            "name": "departures",
+            "event": ["flight_departed"],
+            "dimensions": ["carrier"],
+            "description": "left"
+        }))
         .expect("valid"),
     ];
     let machine = Machine::this_one();

@@ -71,7 +71,15 @@ mod tests {
         let actors = json!({"data": [
             {"node": "n1", "parent": "node", "name": "log-writer", "state": "running", "restarts": 1, "failure": "panicked",
                 "waiting": {"count": 512, "unit": "bytes"}},
-            {"node": "n1", "parent": "shards", "name": "shard-3", "state": "failed", "restarts": 1, "failure": "entry 17", "waiting": null},
+            {
+                "node": "n1",
+                "parent": "shards",
+                "name": "shard-3",
+                "state": "failed",
+                "restarts": 1,
+                "failure": "entry 17",
+                "waiting": null
+            },
         ]});
         let csv = as_table(&actors).expect("a list").to_csv();
         assert!(

@@ -46,7 +46,12 @@ pub struct CertsArgs {
     #[arg(long, value_name = "NAME[=HOST[:PORT]],...", value_delimiter = ',', required = true)]
     nodes: Vec<String>,
     /// How long a node's certificate is valid
-    #[arg(long, value_name = "DAYS", default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=3_650))]
+    #[arg(
+        long,
+        value_name = "DAYS",
+        default_value_t = 825,
+        value_parser = clap::value_parser!(u32).range(1..=3_650)
+    )]
     days: u32,
     /// Replace existing certificates; the CA and the cookie stay
     #[arg(long)]

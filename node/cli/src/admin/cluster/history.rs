@@ -74,8 +74,17 @@ mod tests {
     fn tiers_are_added_up_and_what_waits_for_the_store_is_said() {
         let mut cluster = fleet(None, None);
         assert_eq!(history(&cluster, Paint::NONE), "", "an older node does not say");
-        let tier = |bytes: u64, from: &str| json!({"bytes": bytes, "windows": 600, "from": from, "raw": {"bytes": bytes, "events": 900, "from": null}});
-        let tiers = json!({"hot": tier(1 << 20, "2026-12-01T00:00:00Z"), "warm": tier(512, "2026-01-01T00:00:00Z")});
+        let tier = |bytes: u64, from: &str| {
+            json!({
+                "bytes": bytes,
+                "windows": 600,
+                "from": from,
+                "raw": {"bytes": bytes, "events": 900, "from": null}
+            })
+        };
+        let tiers = json!({
+            "hot": tier(1 << 20, "2026-12-01T00:00:00Z"), "warm": tier(512, "2026-01-01T00:00:00Z")
+        });
         for shard in &mut cluster.shards[..2] {
             shard.tiers = serde_json::from_value(tiers.clone()).expect("read");
         }

@@ -282,7 +282,16 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_said_in_numbers() {
-        let shard = |shard, fate: &str, events, missing: Option<u64>| json!({ "shard": shard, "fate": fate, "events": events, "missing": missing, "as_of": "2026-01-01T12:00:00Z", "on": ["n4"] });
+        let shard = |shard, fate: &str, events, missing: Option<u64>| {
+            json!({
+                "shard": shard,
+                "fate": fate,
+                "events": events,
+                "missing": missing,
+                "as_of": "2026-01-01T12:00:00Z",
+                "on": ["n4"]
+            })
+        };
         let shards = [
             shard(0, "here", 100, Some(0)),
             shard(1, "here", 50, Some(7)),

@@ -337,9 +337,9 @@ mod tests {
             serde_json::from_value::<Plan>(json!({ "steps": steps, "dry_run": true }))
                 .expect("read")
         };
-        let leads_only = plan(
-            json!([{ "shard": 0, "from": ["n1", "n2", "n3"], "to": ["n2", "n1", "n3"], "reason": "drain" }]),
-        );
+        let leads_only = plan(json!([{
+            "shard": 0, "from": ["n1", "n2", "n3"], "to": ["n2", "n1", "n3"], "reason": "drain"
+        }]));
         assert_eq!(staying(&cluster, &leads_only, "n1"), 4);
         assert_eq!(
             as_table(&leads_only).to_csv().lines().nth(1),

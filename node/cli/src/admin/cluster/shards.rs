@@ -103,7 +103,9 @@ mod tests {
     #[test]
     fn figures_that_are_unknown_are_left_open() {
         let mut cluster = fleet(None, None);
-        let unknown = json!({ "shard": 1, "leader": "n2", "term": null, "commit": null, "lag": null, "events": null });
+        let unknown = json!({
+            "shard": 1, "leader": "n2", "term": null, "commit": null, "lag": null, "events": null
+        });
         cluster.shards[1] = serde_json::from_value(unknown).expect("read");
         let table = as_table(&cluster);
         assert_eq!(table.to_csv().lines().nth(2), Some("1,ok,n2,,,,,,"));
@@ -119,7 +121,14 @@ mod tests {
     fn replicas_at_one_place_in_the_log_are_compared() {
         let mut cluster = fleet(None, None);
         let members = |entries: [(u64, &str); 3]| {
-            let member = |(at, (applied, sum)): (usize, (u64, &str))| json!({ "node": format!("n{}", at + 1), "role": if at < 2 { "follower" } else { "learner" }, "applied": applied, "checksum": sum });
+            let member = |(at, (applied, sum)): (usize, (u64, &str))| {
+                json!({
+                    "node": format!("n{}", at + 1),
+                    "role": if at < 2 { "follower" } else { "learner" },
+                    "applied": applied,
+                    "checksum": sum
+                })
+            };
             serde_json::from_value(Value::Array(
                 entries.into_iter().enumerate().map(member).collect(),
             ))

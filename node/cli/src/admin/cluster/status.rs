@@ -35,7 +35,13 @@ pub struct StatusArgs {
     #[arg(long, short = 'w')]
     watch: bool,
     /// Interval of --watch
-    #[arg(long, value_name = "MS", default_value_t = 500, value_parser = clap::value_parser!(u64).range(100..=60_000), requires = "watch")]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 500,
+        value_parser = clap::value_parser!(u64).range(100..=60_000),
+        requires = "watch"
+    )]
     interval: u64,
     /// Fail with an explanation unless all nodes are ready and all shards have a leader and all
     /// replicas
@@ -156,7 +162,9 @@ async fn watch(args: &StatusArgs, client: Client) -> Result<(), CliError> {
     let _screen = frames.then(Screen::enter).transpose()?;
     tokio::select! {
         ended = keep_up(args, source, first, frames) => ended,
-        stopped = interrupted() => stopped.map_err(|e| CliError::Failed(format!("cannot listen for signals: {e}"))),
+        stopped = interrupted() => stopped.map_err(
+            |e| CliError::Failed(format!("cannot listen for signals: {e}"))
+        ),
     }
 }
 
@@ -188,7 +196,14 @@ async fn keep_up(
                     asked = &mut asking => break asked,
                     () = tokio::time::sleep(SHOW_WAIT_AFTER), if frames => {
                         let waited = (clock.monotonic() - began).as_secs();
-                        draw(&frame(&cluster, &happened, Some(&format!("this is {waited} s old: waiting for an answer")), paint))?;
+                        draw(
+                            &frame(
+                                &cluster,
+                                &happened,
+                                Some(&format!("this is {waited} s old: waiting for an answer")),
+                                paint
+                            )
+                        )?;
                     }
                 }
             }

@@ -79,9 +79,10 @@ async fn a_busy_node_is_asked_again_until_it_counts() {
 #[tokio::test]
 async fn a_refused_batch_is_not_sent_again() {
     let (sender, requests) = node(vec![busy(ErrorCode::UnsupportedMediaType)]).await;
-    assert!(
-        matches!(sender.send(&batch()).await, Err(CliError::Refused(p)) if p.code == ErrorCode::UnsupportedMediaType)
-    );
+    assert!(matches!(
+        sender.send(&batch()).await,
+        Err(CliError::Refused(p)) if p.code == ErrorCode::UnsupportedMediaType
+    ));
     assert_eq!(requests.load(Ordering::SeqCst), 1);
 }
 
@@ -89,9 +90,10 @@ async fn a_refused_batch_is_not_sent_again() {
 async fn retries_end_when_their_time_is_up() {
     let (sender, requests) = node(vec![busy(ErrorCode::Overloaded)]).await;
     let sender = Sender { retry_for: Duration::from_millis(350), ..sender };
-    assert!(
-        matches!(sender.send(&batch()).await, Err(CliError::Refused(p)) if p.code == ErrorCode::Overloaded)
-    );
+    assert!(matches!(
+        sender.send(&batch()).await,
+        Err(CliError::Refused(p)) if p.code == ErrorCode::Overloaded
+    ));
     assert!((2..=4).contains(&requests.load(Ordering::SeqCst)));
 }
 

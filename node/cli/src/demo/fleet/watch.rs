@@ -100,7 +100,9 @@ impl Watch<'_> {
                 _ = ticks.tick() => {}
                 _ = ends.recv() => {}
                 Some((failure, failover)) = following.next() => {
-                    self.screen.say(&format!("  {}", failover.describe(self.screen.paint, &failure.node)));
+                    self.screen.say(
+                        &format!("  {}", failover.describe(self.screen.paint, &failure.node))
+                    );
                 }
             }
             match self.keys.as_ref().and_then(Keys::pressed) {

@@ -44,7 +44,12 @@ pub struct DeleteArgs {
     #[arg(long, value_name = "NAME")]
     event: Option<String>,
     /// Start of the range, by the time of the events
-    #[arg(long, value_name = "TIME", required_unless_present_any = ["import", "user"], allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        required_unless_present_any = ["import", "user"],
+        allow_hyphen_values = true
+    )]
     from: Option<String>,
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
@@ -53,7 +58,11 @@ pub struct DeleteArgs {
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     /// Forget a user, by user id or anonymous id; repeatable
-    #[arg(long, value_name = "ID", conflicts_with_all = ["import", "event", "from", "filter", "dry_run"])]
+    #[arg(
+        long,
+        value_name = "ID",
+        conflicts_with_all = ["import", "event", "from", "filter", "dry_run"]
+    )]
     user: Vec<String>,
     /// Only show how many events would be removed
     #[arg(long)]
@@ -88,7 +97,12 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
     }
     let asked = |dry_run: bool| {
         json!({
-            "import": args.import, "event": args.event, "from": args.from, "to": args.to, "filter": args.filter, "dry_run": dry_run,
+            "import": args.import,
+            "event": args.event,
+            "from": args.from,
+            "to": args.to,
+            "filter": args.filter,
+            "dry_run": dry_run,
         })
     };
     if args.dry_run || !args.yes {
@@ -209,9 +223,13 @@ mod tests {
             ),
             "{text}"
         );
-        let text = describe(
-            &json!({"state": "done", "events": 3, "days": [], "stays": [], "keeps": "What was counted stays."}),
-        );
+        let text = describe(&json!({
+            "state": "done",
+            "events": 3,
+            "days": [],
+            "stays": [],
+            "keeps": "What was counted stays."
+        }));
         assert_eq!(
             text,
             "Deleted 3 events and the profiles of their users. What was counted stays.\n"

@@ -132,13 +132,38 @@ mod tests {
 
     fn receipt() -> serde_json::Value {
         json!({"complete": true, "from": "2026-01-01T00:00:00Z", "to": "2026-01-02T00:00:00Z", "shards": {"asked": 1, "answered": 1}, "kept_since": null,
-               "events": 9, "linked": 0, "nameless_events": 0, "flagged_people": 0, "sampled": 1.0, "scanned_bytes": 1, "sources": ["raw"], "cache_age_ms": null, "took_ms": 1})
+               "events": 9,
+               "linked": 0,
+               "nameless_events": 0,
+               "flagged_people": 0,
+               "sampled": 1.0,
+               "scanned_bytes": 1,
+               "sources": ["raw"],
+               "cache_age_ms": null,
+               "took_ms": 1})
     }
 
     #[test]
     fn each_step_has_a_bar_and_says_who_is_missing() {
-        let step = |event: &str, people: u64, from: Option<f64>, dropped: u64, open: u64| json!({"event": event, "people": people, "from_previous": from, "median_s": from.map(|_| 41.0), "dropped": dropped, "open": open, "excluded": 0});
-        let answer = json!({"data": [{"conversion": 0.21, "conversion_settled": 0.25, "steps": [step("page_view", 10_000, None, 0, 0), step("\u{1b}[2J", 2_100, Some(0.21), 6_300, 1_600)]}],
+        let step = |event: &str, people: u64, from: Option<f64>, dropped: u64, open: u64| {
+            json!({
+                "event": event,
+                "people": people,
+                "from_previous": from,
+                "median_s": from.map(|_| 41.0),
+                "dropped": dropped,
+                "open": open,
+                "excluded": 0
+            })
+        };
+        let answer = json!({"data": [{
+            "conversion": 0.21,
+            "conversion_settled": 0.25,
+            "steps": [
+                step("page_view", 10_000, None, 0, 0),
+                step("\u{1b}[2J", 2_100, Some(0.21), 6_300, 1_600)
+            ]
+        }],
                             "receipt": receipt()});
         let text = funnel(&serde_json::from_value(answer).expect("an answer"), Paint::NONE);
         let lines: Vec<&str> = text.lines().collect();
@@ -162,7 +187,9 @@ mod tests {
     #[test]
     fn a_person_is_told_with_what_they_did() {
         let one = json!({"person": {"user_id": "ada"}, "reached": 1, "state": "dropped", "why": "`b` never came after `a`.",
-                         "events": [{"timestamp": "2026-01-01T00:00:00Z", "event": "a", "step": 1}]});
+        "events": [{
+            "timestamp": "2026-01-01T00:00:00Z", "event": "a", "step": 1
+        }]});
         let explained = serde_json::from_value(json!({"data": [one], "receipt": receipt()}))
             .expect("an answer");
         assert_eq!(

@@ -139,7 +139,10 @@ mod tests {
 
     #[test]
     fn a_list_is_one_cell_and_nothing_steers_the_terminal() {
-        let rows = json!({"columns": [{"name": "a", "type": "list"}, {"name": "b", "type": "text"}], "rows": [[[1, 2], "\u{1b}[2J"]]});
+        let rows = json!({
+            "columns": [{"name": "a", "type": "list"}, {"name": "b", "type": "text"}],
+            "rows": [[[1, 2], "\u{1b}[2J"]]
+        });
         let rows: Rows = serde_json::from_value(rows).expect("rows");
         assert_eq!(rows.table().to_csv(), "a,b\r\n\"[1,2]\",\u{1b}[2J\r\n");
         assert!(!rows.to_text(Records::Auto, Some(80)).contains('\u{1b}'));

@@ -105,7 +105,9 @@ fn values_are_those_of_prometheus() {
                 Some(json!({"labels": written_metric(&one.labels), "value": one.values[0]?}))
             };
             let samples: Vec<_> = series.iter().filter_map(sample).collect();
-            asked.push(json!({"expr": expression, "eval_time": format!("{minutes}m"), "exp_samples": samples}));
+            asked.push(json!({
+                "expr": expression, "eval_time": format!("{minutes}m"), "exp_samples": samples
+            }));
         }
     }
     let input = |line: &&str| {
@@ -113,7 +115,10 @@ fn values_are_those_of_prometheus() {
         json!({"series": format!("{series}}}"), "values": values})
     };
     let series: Vec<_> = SERIES.iter().map(input).collect();
-    let tests = json!({"rule_files": [], "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": asked}]});
+    let tests = json!({
+        "rule_files": [],
+        "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": asked}]
+    });
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("tests.yml");
     // JSON cannot express infinity, but YAML can.

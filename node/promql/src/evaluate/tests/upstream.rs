@@ -171,7 +171,9 @@ fn judged(world: &World, expression: &str, grid: &Grid, body: &[&str]) -> (Verdi
 fn unknown_to_promtool(cases: &[Case]) -> Vec<usize> {
     let Some(promtool) = std::env::var_os("TALLYMESH_PROMTOOL") else { return Vec::new() };
     let rule = |case: &Case| serde_json::json!({"record": "x", "expr": case.expression});
-    let rules = serde_json::json!({"groups": [{"name": "all", "rules": cases.iter().map(rule).collect::<Vec<_>>()}]});
+    let rules = serde_json::json!({
+        "groups": [{"name": "all", "rules": cases.iter().map(rule).collect::<Vec<_>>()}]
+    });
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("rules.yml");
     std::fs::write(&path, rules.to_string()).expect("written");

@@ -32,7 +32,12 @@ pub fn body(key: &str, message: &Message, about: About<'_>) -> Value {
             "severity": message.severity.as_str(),
             "timestamp": rfc3339(message.incident.from_ms),
             "component": message.rule,
-            "custom_details": {"when": message.when, "groups": message.says, "more_groups": message.incident.more, "description": message.description},
+            "custom_details": {
+                "when": message.when,
+                "groups": message.says,
+                "more_groups": message.incident.more,
+                "description": message.description
+            },
         },
         "links": links,
     })

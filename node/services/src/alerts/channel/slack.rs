@@ -55,8 +55,14 @@ pub fn body(message: &Message, about: About<'_>) -> Value {
     json!({
         "text": cut(&plain(&title), SECTION_CHARS_MAX),
         "blocks": [
-            {"type": "header", "text": {"type": "plain_text", "text": cut(&title, HEADER_CHARS_MAX)}},
-            {"type": "section", "text": {"type": "mrkdwn", "text": cut(&lines.join("\n"), SECTION_CHARS_MAX)}},
+            {
+                "type": "header",
+                "text": {"type": "plain_text", "text": cut(&title, HEADER_CHARS_MAX)}
+            },
+            {
+                "type": "section",
+                "text": {"type": "mrkdwn", "text": cut(&lines.join("\n"), SECTION_CHARS_MAX)}
+            },
         ],
     })
 }

@@ -6,7 +6,12 @@ use super::*;
 /// A message about an incident with two groups.
 fn message(kind: Kind) -> Message {
     let rule: Rule = serde_json::from_value(json!({
-        "query": {"metric": "error", "group_by": "country"}, "when": "> 2", "to": "ops", "severity": "critical", "runbook": "https://wiki.example/a", "description": "a < b"
+        "query": {"metric": "error", "group_by": "country"},
+        "when": "> 2",
+        "to": "ops",
+        "severity": "critical",
+        "runbook": "https://wiki.example/a",
+        "description": "a < b"
     }))
     .expect("a rule");
     let terms = rule.terms().expect("terms");
@@ -133,9 +138,9 @@ fn omitted_secrets_are_kept_and_secrets_are_never_printed() {
         "another address gets no secret of the first"
     );
     assert_eq!(before.host(), "a.example");
-    let pager = read(
-        json!({"kind": "pagerduty", "key": "k", "url": "https://events.eu.pagerduty.com/v2/enqueue"}),
-    );
+    let pager = read(json!({
+        "kind": "pagerduty", "key": "k", "url": "https://events.eu.pagerduty.com/v2/enqueue"
+    }));
     for (url, is_kept) in
         [("https://events.eu.pagerduty.com/v2/enqueue", true), ("https://b.example", false)]
     {

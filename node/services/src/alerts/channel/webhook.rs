@@ -86,7 +86,12 @@ fn body(message: &Message, about: About<'_>) -> Value {
         "externalURL": about.pages,
         "alerts": message.incident.groups.iter().enumerate().map(alert).collect::<Vec<_>>(),
         "tallymesh": {
-            "id": message.id(about.channel), "incident": message.incident.id, "kind": message.kind, "when": message.when, "says": message.says, "repeated": about.is_in_doubt,
+            "id": message.id(about.channel),
+            "incident": message.incident.id,
+            "kind": message.kind,
+            "when": message.when,
+            "says": message.says,
+            "repeated": about.is_in_doubt,
         },
     })
 }

@@ -204,7 +204,9 @@ proptest! {
 
     #[test]
     fn damaged_bytes_never_cause_a_panic(
-        which in 0..3usize, flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4), piece in 1..5_000usize
+        which in 0..3usize,
+        flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
+        piece in 1..5_000usize
     ) {
         let (encoding, encode) = ALL[which];
         let mut body = encode(&sample()[..20_000]);

@@ -67,7 +67,11 @@ impl GeoDatabase {
         state.stamp = stamp;
         match read {
             Ok(database) => {
-                tracing::info!(file = %self.path.display(), kind = database.metadata().database_type, "loaded the database of places (visitors.places)");
+                tracing::info!(
+                    file = %self.path.display(),
+                    kind = database.metadata().database_type,
+                    "loaded the database of places (visitors.places)"
+                );
                 (state.database, state.warning) = (Some(Arc::new(database)), None);
             }
             Err(error) => {

@@ -210,7 +210,9 @@ impl LiveHub {
                 () = life.drained() => break,
                 _ = ticks.tick(), if !is_idle => self.due(&source, Topic::begin),
                 // Evaluates new topics at once. All others keep to the interval.
-                () = self.wake.notified() => self.due(&source, |topic, moment, now| topic.is_new() && topic.begin(moment, now)),
+                () = self.wake.notified() => self.due(
+                    &source, |topic, moment, now| topic.is_new() && topic.begin(moment, now)
+                ),
             };
             // Results have been published, and panics logged.
             while running.try_join_next().is_some() {}

@@ -92,9 +92,13 @@ impl DashboardQuestions {
                 && (&query.value, &query.users_of) == (&panel.value, &panel.users_of)
                 && query.aggregates.iter().all(|aggregate| panel.aggregates.contains(aggregate))
                 // Grouping by a variable lists the values to choose from.
-                && (query.group_by == panel.group_by || (query.group_by.len() < 2 && query.group_by.iter().all(is_variable)))
+                && (
+                    query.group_by == panel.group_by
+                        || (query.group_by.len() < 2 && query.group_by.iter().all(is_variable))
+                )
                 && panel.filters.iter().all(|filter| query.filters.contains(filter))
-                && query.filters.iter().all(|filter| panel.filters.contains(filter) || is_chosen(filter))
+                && query.filters.iter()
+                    .all(|filter| panel.filters.contains(filter) || is_chosen(filter))
         };
         let mut asked = self.panels.iter().flat_map(|panel| [&panel.query, &panel.of]).flatten();
         asked.any(|asked| question(asked).is_ok_and(|panel| is_of(&panel)))
@@ -109,8 +113,15 @@ mod tests {
 
     #[test]
     fn only_queries_of_panels_are_allowed() {
-        let errors = json!({"metric": "*", "filter": ["event:error"], "agg": ["count", "users"], "group_by": ["page"]});
-        let panels = json!([{"query": &errors, "of": {"metric": "*"}}, {"query": {"formula": "buy / view"}}]);
+        let errors = json!({
+            "metric": "*",
+            "filter": ["event:error"],
+            "agg": ["count", "users"],
+            "group_by": ["page"]
+        });
+        let panels = json!([
+            {"query": &errors, "of": {"metric": "*"}}, {"query": {"formula": "buy / view"}}
+        ]);
         let dashboard = json!({"panels": panels, "variables": [{"dimension": "country"}]});
         let dashboard: DashboardQuestions = serde_json::from_value(dashboard).expect("reads");
         let asks = |query: Value| {
@@ -120,8 +131,17 @@ mod tests {
             )
         };
         for good in [
-            json!({"metric": "*", "filter": ["event:error"], "group_by": ["page"], "step": "1h", "range": "30d", "top": 5}),
-            json!({"metric": "*", "filter": ["event:error", "country:GB", "shop:a"], "agg": "users"}),
+            json!({
+                "metric": "*",
+                "filter": ["event:error"],
+                "group_by": ["page"],
+                "step": "1h",
+                "range": "30d",
+                "top": 5
+            }),
+            json!({
+                "metric": "*", "filter": ["event:error", "country:GB", "shop:a"], "agg": "users"
+            }),
             json!({"metric": "*", "step": "1m"}),
             json!({"metric": "*", "group_by": ["country"], "limit": 50}),
             json!({"formula": "buy / view", "step": "1d"}),

@@ -64,7 +64,14 @@ fn done(did: &str) -> impl Iterator<Item = (&str, i64)> {
 async fn each_comes_as_far_as_the_rules_say() {
     let node = TestNode::start().await;
     let now = node.machine.clock.wall_ms();
-    let event = |person: usize, (name, after_ms): (&str, i64), start_ms: i64| json!({"event": name, "user_id": format!("u{person}"), "timestamp": start_ms + after_ms, "source": name});
+    let event = |person: usize, (name, after_ms): (&str, i64), start_ms: i64| {
+        json!({
+            "event": name,
+            "user_id": format!("u{person}"),
+            "timestamp": start_ms + after_ms,
+            "source": name
+        })
+    };
     let of_case = |(person, case): (usize, &Case)| {
         done(case.did).map(move |did| event(person, did, now - HOUR_MS)).collect::<Vec<Value>>()
     };

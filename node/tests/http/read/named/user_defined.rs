@@ -33,7 +33,13 @@ impl Engine for Echo {
                 return Err(Problem::new(ErrorCode::BadParameter, "that is no SQL"));
             }
             let columns = json!([{"name": "parameters", "type": "map"}]);
-            let rows = json!({"columns": columns, "rows": [[parameters]], "row_count": 1, "is_truncated": false, "took_ms": asked});
+            let rows = json!({
+                "columns": columns,
+                "rows": [[parameters]],
+                "row_count": 1,
+                "is_truncated": false,
+                "took_ms": asked
+            });
             Ok(match format {
                 Format::Json => EncodedRows {
                     media_type: HeaderValue::from_static("application/json"),
@@ -248,7 +254,16 @@ async fn every_example_is_answered() {
         return;
     };
     let now_ms = node.node().app().now_ms();
-    let event = |name: &str, user: &str, feature: Option<&str>| json!({"event": name, "user_id": user, "session_id": user, "source": "web", "timestamp": now_ms - 1_000, "feature": feature});
+    let event = |name: &str, user: &str, feature: Option<&str>| {
+        json!({
+            "event": name,
+            "user_id": user,
+            "session_id": user,
+            "source": "web",
+            "timestamp": now_ms - 1_000,
+            "feature": feature
+        })
+    };
     let sent = json!([
         event("signup_started", "ada", None),
         event("signup_started", "bob", None),

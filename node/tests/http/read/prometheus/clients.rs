@@ -105,7 +105,11 @@ async fn prometheus_answers_are_compressed_for_who_takes_that() {
 #[tokio::test(flavor = "multi_thread")]
 async fn prometheus_look_ups_know_any_number_of_event_names() {
     let node = TestNode::start_with(|c| {
-        let definition = json!({"name": "cities", "event": ["event_1"], "dimensions": ["properties.city", "country_code"]});
+        let definition = json!({
+            "name": "cities",
+            "event": ["event_1"],
+            "dimensions": ["properties.city", "country_code"]
+        });
         c.metrics = vec![serde_json::from_value(definition).expect("valid")];
     })
     .await;

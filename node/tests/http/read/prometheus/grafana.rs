@@ -99,7 +99,9 @@ impl View {
 impl Board {
     async fn start() -> Self {
         let node = TestNode::start_with(|c| {
-            let usage = json!({"name": "feature_usage", "event": ["feature_used"], "dimensions": ["feature"]});
+            let usage = json!({
+                "name": "feature_usage", "event": ["feature_used"], "dimensions": ["feature"]
+            });
             c.metrics = vec![serde_json::from_value(usage).expect("valid")];
             // For the older half, only hours are kept.
             c.retention.minute = Keep::For(Period::days(90));
@@ -353,7 +355,11 @@ async fn every_panel_of_every_dashboard_shows_something_of_the_demos_traffic() {
         for panel in board["panels"].as_array().expect("panels") {
             let mut shown = Vec::new();
             for target in panel["targets"].as_array().expect("targets") {
-                let target = json!({"expr": named(target["expr"].as_str().expect("an expression"), &board), "interval": target["interval"], "instant": target["instant"]});
+                let target = json!({
+                    "expr": named(target["expr"].as_str().expect("an expression"), &board),
+                    "interval": target["interval"],
+                    "instant": target["instant"]
+                });
                 let ((expression, step_ms), is_instant) =
                     (view.filled(&target), target["instant"] == true);
                 assert!(!expression.contains('$'), "{}: {expression}", file.display());

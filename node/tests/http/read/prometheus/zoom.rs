@@ -73,7 +73,15 @@ async fn prometheus_alerts_on_silence_see_who_is_silent() {
     let node = TestNode::start().await;
     let now_ms = node.machine.clock.wall_ms();
     let ago = [("DE", 90_000), ("US", HOUR_MS), ("FR", 3 * DAY_MS), ("JP", 20 * DAY_MS)];
-    let event = |(country, ago_ms): (&str, i64)| json!({"event": "purchase", "timestamp": now_ms - ago_ms, "country_code": country, "user_id": 1, "value": 2});
+    let event = |(country, ago_ms): (&str, i64)| {
+        json!({
+            "event": "purchase",
+            "timestamp": now_ms - ago_ms,
+            "country_code": country,
+            "user_id": 1,
+            "value": 2
+        })
+    };
     assert_eq!(node.post_json("/v1/events", &json!(ago.map(event))).await.counts().1, 4);
     for expression in [
         "sum by (country_code) (increase(purchase[5m])) == 0",

@@ -9,7 +9,14 @@ const DAY_MS: i64 = 86_400_000;
 
 async fn count(node: &TestNode, time_ms: i64, events: usize, ids: &str) {
     let events: Vec<Value> = (0..events)
-        .map(|i| json!({"event": "page_view", "event_id": format!("{ids}{i}"), "timestamp": time_ms, "user_id": format!("u{i}")}))
+        .map(|i| {
+            json!({
+                "event": "page_view",
+                "event_id": format!("{ids}{i}"),
+                "timestamp": time_ms,
+                "user_id": format!("u{i}")
+            })
+        })
         .collect();
     assert_eq!(
         node.post_json("/v1/events", &json!(events)).await.counts(),

@@ -111,8 +111,10 @@ async fn several_queries_are_not_answered_as_arrow() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_schema_version_of_a_request_is_that_of_events_without_one() {
-    let by_version = serde_json::from_value(json!({"name": "versions", "event": ["page_view", "late"], "dimensions": ["schema_version"]}))
-        .expect("valid");
+    let by_version = serde_json::from_value(json!({
+        "name": "versions", "event": ["page_view", "late"], "dimensions": ["schema_version"]
+    }))
+    .expect("valid");
     let node = TestNode::start_with(|c| c.metrics = vec![by_version]).await;
     let send = async |headers: &[(&str, &str)], body: String| {
         let request =

@@ -23,7 +23,14 @@ async fn the_largest_groups_come_step_by_step_and_the_rest_has_each_user_once() 
     let visits = visits();
     let events: Vec<Value> = visits
         .iter()
-        .map(|(country, hour, user)| json!({"event": "visit", "country": country, "user_id": user, "timestamp": START_MS + hour * HOUR_MS}))
+        .map(|(country, hour, user)| {
+            json!({
+                "event": "visit",
+                "country": country,
+                "user_id": user,
+                "timestamp": START_MS + hour * HOUR_MS
+            })
+        })
         .collect();
     assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, visits.len() as u64);
 

@@ -11,7 +11,12 @@ async fn people_are_followed_in_sql_as_elsewhere() {
     let event = |n: u64| {
         let (user, name) =
             (n * 7 % 40, ["open", "look", "buy", "leave"][(n * 13 % 11 % 4) as usize]);
-        json!({"event": name, "event_id": n.to_string(), "user_id": format!("u{user}"), "timestamp": at(n * n % 9_000)})
+        json!({
+            "event": name,
+            "event_id": n.to_string(),
+            "user_id": format!("u{user}"),
+            "timestamp": at(n * n % 9_000)
+        })
     };
     let lines = (0..600).map(|n| event(n).to_string()).collect::<Vec<_>>().join("\n");
     assert_eq!(node.post_ndjson(lines).await.status, 200);

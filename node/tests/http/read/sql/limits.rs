@@ -23,7 +23,11 @@ fn tight(config: &mut Config) {
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_is_asked_the_node_goes_on() {
     let Some(node) = node(tight).await else { return };
-    let body = |n: usize| json!({"event": "open", "event_id": n.to_string(), "user_id": format!("u{}", n % 50)});
+    let body = |n: usize| {
+        json!({
+            "event": "open", "event_id": n.to_string(), "user_id": format!("u{}", n % 50)
+        })
+    };
     assert!(node.post_json("/v1/events", &(0..3_000).map(body).collect()).await.is_ok());
     assert_eq!(count(&node).await, 3_000);
 

@@ -97,7 +97,9 @@ fn question(random: &mut Random) -> String {
 
 fn event(n: i64) -> Value {
     let mut event = json!({"event": if n % 5 == 0 { "buy" } else { "open" }, "event_id": n.to_string(), "user_id": format!("u{}", n % 90),
-        "session_id": format!("s{}", n % 200), "timestamp": NEW_YEAR_MS + n % 5_000 * 60_000, "source": (["web", "app"][n as usize % 2]),
+        "session_id": format!("s{}", n % 200),
+        "timestamp": NEW_YEAR_MS + n % 5_000 * 60_000,
+        "source": (["web", "app"][n as usize % 2]),
         "properties": {"plan": (["pro", "free"][n as usize / 7 % 2])}});
     if n % 3 > 0 {
         event["country_code"] = json!(["DE", "US"][n as usize % 2]);
@@ -219,7 +221,14 @@ async fn events_are_counted_as_files_have_them() {
     let minute_ms = node.node().app().now_ms() / MINUTE_MS * MINUTE_MS - 2 * MINUTE_MS;
     let at = |second: i64| rfc3339(minute_ms + second * 1_000);
     let sent = json!([
-        {"event": "buy", "user_id": "ada", "value": 2, "weight": 10, "country_code": "DE", "timestamp": at(15)},
+        {
+            "event": "buy",
+            "user_id": "ada",
+            "value": 2,
+            "weight": 10,
+            "country_code": "DE",
+            "timestamp": at(15)
+        },
         {"event": "buy", "user_id": "bob", "value": 3, "timestamp": at(40)},
         {"event": "open", "user_id": "ada", "source": "web", "timestamp": at(41)},
     ]);

@@ -52,8 +52,15 @@ pub fn file(networks: &[(&str, Value)]) -> Vec<u8> {
     out.extend(data);
     out.extend(b"\xab\xcd\xefMaxMind.com");
     let metadata = json!({
-        "binary_format_major_version": 2, "binary_format_minor_version": 0, "build_epoch": 1_797_000_000, "database_type": "Test-City",
-        "description": {"en": "a test"}, "ip_version": 6, "languages": ["en"], "node_count": nodes.len(), "record_size": 32,
+        "binary_format_major_version": 2,
+        "binary_format_minor_version": 0,
+        "build_epoch": 1_797_000_000,
+        "database_type": "Test-City",
+        "description": {"en": "a test"},
+        "ip_version": 6,
+        "languages": ["en"],
+        "node_count": nodes.len(),
+        "record_size": 32,
     });
     put(&mut out, &metadata);
     out

@@ -102,7 +102,9 @@ proptest! {
 
     #[test]
     fn random_variation_causes_at_most_one_message_a_month(seed: u64, size in 0.0f64..4.0, growth in 1.0f64..1.5) {
-        let rate = |bucket: usize| 10f64.powf(size) * of_week(bucket) * growth.powf(bucket as f64 / (30 * BUCKETS_OF_DAY) as f64);
+        let rate = |bucket: usize| 10f64.powf(size) * of_week(bucket) * growth.powf(
+            bucket as f64 / (30 * BUCKETS_OF_DAY) as f64
+        );
         let totals = totals(seed, 14 * WEEK, rate);
         let found = incidents(&made(&totals), &totals, 10 * WEEK..14 * WEEK);
         prop_assert!(found.len() <= 1, "{found:?}");
@@ -114,7 +116,8 @@ proptest! {
     #[test]
     fn losing_half_of_many_events_is_found_within_a_quarter_of_an_hour(seed: u64, size in 2.3f64..4.0, day in 0usize..7, hour in 9usize..20) {
         let from = 10 * WEEK + day * BUCKETS_OF_DAY + hour * 12;
-        let rate = |bucket: usize| 10f64.powf(size) * of_week(bucket) * if (from..from + 6).contains(&bucket) { 0.5 } else { 1.0 };
+        let rate = |bucket: usize| 10f64.powf(size) * of_week(bucket) * if (from..from + 6)
+            .contains(&bucket) { 0.5 } else { 1.0 };
         let totals = totals(seed, from + 12, rate);
         let found = incidents(&made(&totals), &totals, from + 1..from + 7);
         prop_assert!(found.first().is_some_and(|after| *after < 3), "{found:?}");

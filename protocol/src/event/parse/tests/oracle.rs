@@ -246,7 +246,12 @@ fn json_string() -> impl Strategy<Value = String> {
     prop_oneof![
         4 => "[a-z_]{0,12}".prop_map(|s| format!("\"{s}\"")),
         2 => "\\PC{0,24}".prop_map(|s| serde_json::to_string(&s).expect("text")),
-        1 => proptest::collection::vec(any::<u16>(), 0..6).prop_map(|units| format!("\"{}\"", units.iter().map(|u| format!("\\u{u:04x}")).collect::<String>())),
+        1 => proptest::collection::vec(any::<u16>(), 0..6)
+            .prop_map(
+                |units| format!(
+                    "\"{}\"", units.iter().map(|u| format!("\\u{u:04x}")).collect::<String>()
+                )
+            ),
         1 => prop_oneof![Just("\\ud83e\\udd80"), Just("\\n\\\"\\\\"), Just("\\/\\b\\f\\r\\t"), Just("\\ud83e"), Just("é\u{7f}")].prop_map(|s| format!("\"{s}\"")),
         1 => (190usize..210).prop_map(|n| format!("\"{}\"", "x".repeat(n))),
         1 => (1_020usize..1_030).prop_map(|n| format!("\"{}\"", "y".repeat(n))),

@@ -23,7 +23,9 @@ pub fn fleet(silent: Option<&str>, orphans_led_by: Option<&str>) -> Cluster {
     };
     let (nodes, shards): (Vec<Value>, Vec<Value>) =
         ((0..3).map(node).collect(), (0..4).map(shard).collect());
-    let whole = json!({ "name": "demo", "replication": 3, "nodes": nodes, "shards": shards, "of_the_future": [] });
+    let whole = json!({
+        "name": "demo", "replication": 3, "nodes": nodes, "shards": shards, "of_the_future": []
+    });
     serde_json::from_value(whole).expect("read")
 }
 

@@ -145,12 +145,17 @@ proptest! {
     /// However rarely a client receives updates, it then has the current answer.
     #[test]
     fn applying_changes_yields_the_current_answer(
-        answers in prop::collection::vec(prop::collection::btree_map(0u8..12, 0u32..3, 0..12), 1..12),
+        answers in prop::collection::vec(
+            prop::collection::btree_map(0u8..12, 0u32..3, 0..12), 1..12
+        ),
         hears in prop::collection::vec(prop::collection::vec(any::<bool>(), 12), 1..4),
     ) {
-        let rows = |answer: &BTreeMap<u8, u32>| answer.iter().map(|(name, count)| (*name, *count)).collect::<Vec<_>>();
+        let rows = |answer: &BTreeMap<u8, u32>| answer.iter()
+            .map(|(name, count)| (*name, *count))
+            .collect::<Vec<_>>();
         let mut known = VersionedAnswer::new(answer(&rows(&answers[0])), 1).expect("JSON");
-        let mut clients: Vec<(Client, u64)> = hears.iter().map(|_| (Client::default(), 0)).collect();
+        let mut clients: Vec<(Client, u64)> =
+            hears.iter().map(|_| (Client::default(), 0)).collect();
         for (i, next) in answers.iter().enumerate() {
             known.take(answer(&rows(next)), i as u64 + 2).expect("JSON");
             let mut oracle = Client::default();

@@ -51,20 +51,41 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_weighted_event_equals_as_many_single_events(events in prop::collection::vec((-40i32..40, 1u64..6), 1..40), q in 0.0..=1.0f64) {
-            let events: Vec<(f64, u64)> = events.into_iter().map(|(value, weight)| (f64::from(value), weight)).collect();
-            let weighted = of(&events.iter().map(|(value, weight)| (*value, weight * WEIGHT_ONE)).collect::<Vec<_>>());
-            let repeated = of(&events.iter().flat_map(|(value, weight)| vec![(*value, WEIGHT_ONE); *weight as usize]).collect::<Vec<_>>());
+        fn a_weighted_event_equals_as_many_single_events(
+            events in prop::collection::vec((-40i32..40, 1u64..6), 1..40), q in 0.0..=1.0f64
+        ) {
+            let events: Vec<(f64, u64)> =
+                events.into_iter().map(|(value, weight)| (f64::from(value), weight)).collect();
+            let weighted = of(
+                &events.iter()
+                    .map(|(value, weight)| (*value, weight * WEIGHT_ONE))
+                    .collect::<Vec<_>>()
+            );
+            let repeated = of(
+                &events.iter()
+                    .flat_map(|(value, weight)| vec![(*value, WEIGHT_ONE); *weight as usize])
+                        .collect::<Vec<_>>()
+            );
             prop_assert_eq!(weighted.count as usize, events.len());
             prop_assert_eq!((weighted.weight(), weighted.sum), (repeated.weight(), repeated.sum));
-            prop_assert_eq!((weighted.quantile(q), weighted.avg()), (repeated.quantile(q), repeated.avg()));
+            prop_assert_eq!(
+                (weighted.quantile(q), weighted.avg()), (repeated.quantile(q), repeated.avg())
+            );
         }
 
         #[test]
-        fn equal_weights_do_not_change_quantiles(values in prop::collection::vec(-40i32..40, 1..40), weight in 1u64..WEIGHT_ONE, q in 0.0..=1.0f64) {
-            let with = |weight: u64| of(&values.iter().map(|value| (f64::from(*value), weight)).collect::<Vec<_>>());
+        fn equal_weights_do_not_change_quantiles(
+            values in prop::collection::vec(-40i32..40, 1..40),
+            weight in 1u64..WEIGHT_ONE,
+            q in 0.0..=1.0f64
+        ) {
+            let with = |weight: u64| of(
+                &values.iter().map(|value| (f64::from(*value), weight)).collect::<Vec<_>>()
+            );
             prop_assert_eq!(with(weight).quantile(q), with(WEIGHT_ONE).quantile(q));
-            prop_assert!((with(weight).weight() - values.len() as f64 * weight as f64 / 1e6).abs() < 1e-9);
+            prop_assert!(
+                (with(weight).weight() - values.len() as f64 * weight as f64 / 1e6).abs() < 1e-9
+            );
         }
     }
 
