@@ -346,13 +346,18 @@ impl Server {
     }
 }
 
-/// The SQL condition for events of a Tallymesh shard, by number.
+/// The SQL condition for events of a Tallymesh shard, by ranges of numbers that do not overlap.
+///
+/// A number is in a range if the nearest border below it is the beginning of one. With one
+/// condition for each range, ClickHouse would take seconds to plan each statement.
 fn of_events(shard: u16, numbers: &[(u64, u64)]) -> String {
-    let within: Vec<String> = numbers
-        .iter()
-        .map(|(first, end)| format!("number BETWEEN {first} AND {}", end - 1))
-        .collect();
-    format!("shard = {shard} AND ({})", within.join(" OR "))
+    let firsts: Vec<u64> = numbers.iter().map(|(first, _)| *first).collect();
+    let borders: Vec<u64> = numbers.iter().flat_map(|(first, end)| [*first, *end]).collect();
+    // `roundDown` gives the lowest border for numbers below it, too.
+    let lowest = firsts.iter().min().unwrap_or(&0);
+    format!(
+        "shard = {shard} AND number >= {lowest} AND roundDown(number, {borders:?}) IN {firsts:?}"
+    )
 }
 
 async fn within<T>(answer: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {

@@ -358,6 +358,29 @@ async fn events_inserted_after_their_deletion_are_found_and_deleted_again() {
     }
 }
 
+#[tokio::test]
+async fn exactly_the_events_in_thousands_of_ranges_are_deleted() {
+    const BEGIN: u64 = (1 << 53) + 1;
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    server.migrate().await.expect("the schema");
+    let insert = format!(
+        "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, \
+         properties_omitted, shard, number, version) SELECT 'default', 'buy', now64(3), now64(3), \
+         1, '{{}}', 0, 2, number, number FROM numbers({BEGIN}, 25010)"
+    );
+    server.run(&insert).await.expect("they are written");
+    let gone: Vec<(u64, u64)> =
+        (1..=2_500).map(|n| (BEGIN + 10 * n, BEGIN + 10 * n + 1 + n % 9)).collect();
+    server.delete_events(2, &gone).await.expect("they go");
+
+    let stays = |number: &u64| !gone.iter().any(|(first, end)| (first..end).contains(&number));
+    let expected: Vec<(u64,)> = (BEGIN..BEGIN + 25_010).filter(stays).map(|n| (n,)).collect();
+    let left = server.ask::<(u64,)>("SELECT number FROM analytics.events ORDER BY number").await;
+    assert!(left == Ok(expected));
+}
+
 /// Quantiles must be within 1 % of the true ones for all values. ClickHouse's own sketch is not
 /// used as a reference.
 #[tokio::test]
