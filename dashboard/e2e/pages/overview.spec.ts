@@ -117,7 +117,7 @@ test("names with HTML in them stay text", async ({ page, node }) => {
 
 test("a week is drawn minute by minute, soon and from a small answer; longer ranges say their step", async ({
   page,
-  node,
+  untouched: node,
 }) => {
   const wrong = complaints(page);
   const sizes: number[] = [];
