@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use tallymesh_chaos_tests::sim::{Options, Plan, Report, Weights, run};
 
-/// Number of seeds in every `make test`.
+/// Number of seeds that reach every kind of fault. `make test` runs fewer.
 const SEEDS: u64 = 200;
 /// Number of seeds for a test of one kind of fault.
 const MUTE_SEEDS: u64 = 12;

@@ -47,6 +47,7 @@ async fn three_nodes_keep_their_promises_through_kills_pauses_cuts_and_restarts(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes: make chaos"]
 async fn three_nodes_keep_their_promises_over_tls() -> Result<()> {
     let mut options = light_campaign(4)?;
     options.fleet.tls = true;

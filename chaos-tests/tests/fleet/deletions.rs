@@ -11,7 +11,7 @@ use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use super::test_cluster::{PATIENCE, SHARDS};
 
 /// Events per request.
 const EVENTS: u64 = 5_000;
@@ -141,7 +141,8 @@ async fn until_gone(fleet: &Fleet) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_taken_back_is_gone_whoever_is_lost_meanwhile_and_may_come_again() -> Result<()> {
-    let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
+    let fleet =
+        Fleet::start(FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) }).await?;
     post(
         &fleet,
         0,

@@ -11,7 +11,7 @@ use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use super::test_cluster::{PATIENCE, SHARDS};
 
 /// Events per request.
 const EVENTS: u64 = 5_000;
@@ -76,7 +76,8 @@ async fn sales(fleet: &Fleet, node: usize) -> Result<Option<Value>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_past_of_a_metric_is_whole_whoever_is_lost_while_it_is_counted() -> Result<()> {
-    let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
+    let fleet =
+        Fleet::start(FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) }).await?;
     let (now_ms, mut rounds) = (wall_ms(), 0);
     while rounds < 12 {
         buy(&fleet, rounds as usize, rounds, now_ms).await?;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use serde_json::json;
 use tallymesh_chaos_tests::fleet::node::http::{Asked, Http};
 
-use crate::test_cluster::{PATIENCE, TestCluster, options};
+use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options};
 
 /// Files in the shard directories of a node.
 fn shard_files(data_dir: &Path) -> std::io::Result<Vec<String>> {
@@ -81,7 +81,8 @@ async fn a_shard_that_went_elsewhere_leaves_no_bytes_and_comes_back_whole() -> R
     drain(&test, "n3", false).await?;
     let back = test.fleet.until("shards are on all nodes again", PATIENCE, async || {
         match replicas_on(&test, "n3").await? {
-            few if few < 10 => Err(format!("{few} replicas on n3")),
+            // Its share of two replicas of each shard.
+            few if few < usize::from(SHARDS) * 2 / 3 => Err(format!("{few} replicas on n3")),
             _ => whole(&test).await,
         }
     });
