@@ -43,7 +43,6 @@ quick: dashboard
 
 # Each step of the build has something beside it, so that no core waits.
 test: setup fmt dashboard ## Format check, lints with warnings denied, every test
-	ops/circles.py
 	$(MAKE) --no-print-directory -j test-tools dashboard-test test-binaries
 	$(MAKE) --no-print-directory -j dashboard-e2e lint
 	$(MAKE) --no-print-directory unit
@@ -62,7 +61,8 @@ test-tools:
 test-binaries: dashboard
 	cargo build $(ALL) --bins --test corpus
 
-lint: test-binaries ## Compile everything, with Clippy and rustdoc
+lint: test-binaries ## Compile everything, with Clippy and rustdoc; no circles between modules
+	ops/circles.py
 	nice -n 19 cargo build $(ALL) --all-targets
 
 dashboard-test: dashboard
@@ -79,8 +79,9 @@ unit: export TALLYMESH_DUCKDB = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh
 unit: export TALLYMESH_SQL = $(CARGO_TARGET_DIR)/debug/tallymesh-sql
 # `make sim` runs thousands of seeds, and checks that they reach every kind of fault.
 unit: export TALLYMESH_SIM_SEEDS ?= 40
-# nextest runs the tests of all crates side by side, which is quicker. Without it Cargo runs them.
-RUN_TESTS = $(if $(shell command -v cargo-nextest),cargo nextest run --config-file ops/nextest.toml,cargo test)
+# nextest runs the tests of all crates side by side, which is quicker; two to a core, because many wait for time-outs and elections. Without it Cargo runs them.
+NEXTEST = cargo nextest run --config-file ops/nextest.toml --test-threads $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+RUN_TESTS = $(if $(shell command -v cargo-nextest),$(NEXTEST),cargo test)
 unit: test-tools test-binaries ## The tests in Rust: make unit ONLY=funnel runs those with that word in their name
 	$(RUN_TESTS) $(ALL) --tests -- $(ONLY) $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
 
@@ -107,7 +108,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
-		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes --ignored --nocapture
+		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls --ignored --nocapture
 
 chaos-figures: build ## Failover figures; the machine must do nothing else: make chaos-figures TIMES=60
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh $(if $(TIMES),TALLYMESH_CHAOS_TIMES=$(TIMES)) \
