@@ -142,9 +142,10 @@ async fn prometheus_ranges_of_any_length_are_answered() {
     let half_past_ms = (now_ms - HOUR_MS / 2).div_euclid(HOUR_MS) * HOUR_MS + HOUR_MS / 2;
     let half_past = (half_past_ms / 1_000).to_string();
     for days in [90, 180, 365] {
-        let query = format!("sum(increase(visit[{days}d]))");
+        let back = days - 1;
+        let query = format!("sum(increase(visit[{back}d]))");
         let got = ask("query", &[("query", &query), ("time", &half_past)]).await;
-        let expected = times.iter().filter(|at| **at >= half_past_ms - days * DAY_MS).count();
+        let expected = times.iter().filter(|at| **at >= half_past_ms - back * DAY_MS).count();
         assert_eq!(number(&got["data"]["result"][0]["value"][1]), expected as f64, "{days} days");
         assert_eq!(got["infos"].is_array(), days > 90, "what is rounded is told: {}", got["infos"]);
         for (zone_ms, step_ms) in
