@@ -261,5 +261,6 @@ pub fn gather(
         nameless,
         has_read_files,
         is_cut,
+        is_by_session: asked.is_by_session,
     })
 }

@@ -221,6 +221,10 @@ fn decode_rows_remote<'a>(
                 }
                 Ok(all.found)
             }
+            Ok(found) if asked.is_by_session && !found.is_by_session => Err(unavailable(format!(
+                "the node that leads shard {shard} runs an older version, which cannot count \
+                 sessions by id: finish the upgrade"
+            ))),
             Ok(found) if !budget.take(found.rows.len() + found.links.len() + rows_kept(&found)) => {
                 Err(budget.exceeded())
             }

@@ -90,6 +90,9 @@ pub struct FoundRows {
     pub has_read_files: bool,
     /// Whether the query needs properties that were too long to be stored.
     pub is_cut: bool,
+    /// Confirms [`RowsAsked::is_by_session`] to another node. Older builds ignore that request, and
+    /// return rows by person.
+    pub is_by_session: bool,
 }
 
 /// The combined answers of several shards.

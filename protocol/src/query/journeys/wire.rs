@@ -32,6 +32,8 @@ struct Head {
     nameless: u64,
     has_read_files: bool,
     is_cut: bool,
+    #[serde(default)]
+    is_by_session: bool,
     /// The meanings of the kinds in each run.
     meanings: Vec<Arc<[Meaning]>>,
 }
@@ -64,6 +66,7 @@ pub fn encode_rows(found: Result<FoundRows, Problem>) -> Vec<u8> {
             nameless,
             has_read_files,
             is_cut,
+            is_by_session,
         }) => {
             let head = Head {
                 rows: rows.len() as u64,
@@ -75,6 +78,7 @@ pub fn encode_rows(found: Result<FoundRows, Problem>) -> Vec<u8> {
                 nameless,
                 has_read_files,
                 is_cut,
+                is_by_session,
                 meanings: kept.iter().map(|source| source.meanings.clone()).collect(),
             };
             (kept, rows, links, serde_json::to_vec(&Ok::<_, Problem>(head)))
@@ -150,5 +154,6 @@ pub fn decode_rows(bytes: &[u8]) -> Option<Result<FoundRows, Problem>> {
         nameless: head.nameless,
         has_read_files: head.has_read_files,
         is_cut: head.is_cut,
+        is_by_session: head.is_by_session,
     }))
 }
