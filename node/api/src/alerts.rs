@@ -11,17 +11,13 @@ mod trial;
 use std::sync::Arc;
 
 use axum::http::Uri;
-use tallymesh_cluster::meta::MetaCommand;
-use tallymesh_cluster::meta::documents::{CONFLICT, Document, DocumentChange};
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::{App, AppState};
 use crate::caller::Caller;
+use crate::documents::{self, check_name, find};
 use crate::request::{check_names, once, query_pairs};
-
-/// Longest name of a rule or a channel, in bytes.
-const NAME_BYTES_MAX: usize = 80;
 
 pub(super) fn router() -> OpenApiRouter<AppState> {
     rules::router()
@@ -33,25 +29,6 @@ pub(super) fn router() -> OpenApiRouter<AppState> {
 
 fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
-}
-
-/// # Errors
-/// 422 for a name that cannot be used in a URL and as a label.
-fn check_name(name: &str) -> Result<(), Problem> {
-    let is_good = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-    if !name.is_empty()
-        && name.len() <= NAME_BYTES_MAX
-        && !name.starts_with('.')
-        && name.bytes().all(is_good)
-    {
-        return Ok(());
-    }
-    Err(bad("name", format!("a name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"))
-        .limit(NAME_BYTES_MAX as u64))
-}
-
-fn find(app: &App, caller: &Caller, kind: &str, name: &str) -> Option<Arc<Document>> {
-    app.router.agreed().state().documents.get(caller.tenant.as_str(), kind, name).cloned()
 }
 
 fn no_such(app: &App, caller: &Caller, (kind, what): (&str, &str), name: &str) -> Problem {
@@ -90,28 +67,7 @@ async fn change(
     body: Option<Arc<str>>,
 ) -> Result<(), Problem> {
     let there = find(app, caller, kind, name).map_or(0, |document| document.newest.version);
-    let (author, from) = (caller.author(), seen.unwrap_or(there));
-    let change = DocumentChange {
-        tenant: caller.tenant.clone(),
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        from,
-        body,
-        by: author.key.clone(),
-        at_ms: app.now_ms(),
-    };
-    app.router.change(&author, MetaCommand::Document(change)).await.map_err(|why| {
-        let code =
-            if why.contains(CONFLICT) { ErrorCode::Conflict } else { ErrorCode::BadParameter };
-        Problem::new(code, why)
-    })?;
-    let version = |document: &Arc<Document>| document.newest.version;
-    app.router
-        .has_heard(|state| {
-            state.documents.get(caller.tenant.as_str(), kind, name).map_or(0, version) != from
-        })
-        .await;
-    Ok(())
+    documents::change(app, caller, (kind, name), seen.unwrap_or(there), body).await
 }
 
 fn text(value: &impl serde::Serialize) -> Result<Option<Arc<str>>, Problem> {

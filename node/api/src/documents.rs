@@ -45,7 +45,7 @@ pub(crate) fn may_write(caller: &Caller) -> Result<(), Problem> {
 
 /// # Errors
 /// 422 for a name that cannot be used in a URL and as a file name.
-fn check_name(name: &str) -> Result<(), Problem> {
+pub(crate) fn check_name(name: &str) -> Result<(), Problem> {
     let is_good = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name.is_empty()
         || name.len() > NAME_BYTES_MAX
@@ -54,7 +54,7 @@ fn check_name(name: &str) -> Result<(), Problem> {
     {
         let detail = format!(
             "a name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`: it is part of \
-             the URL and of a file name"
+             the URL"
         );
         return Err(Problem::new(ErrorCode::BadParameter, detail)
             .field("name")

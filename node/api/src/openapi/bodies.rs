@@ -13,7 +13,7 @@ use utoipa::openapi::schema::Schema;
 use utoipa::openapi::{Object, RefOr};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::parameters::{QUERY_PARAMETERS, described};
+use super::parameters::{described, query_parameters};
 use crate::limits::RETRY_IDS_MAX;
 
 type Schemas = Vec<(String, RefOr<Schema>)>;
@@ -430,7 +430,7 @@ fn query() -> Value {
         }
         (name.to_owned(), schema)
     };
-    let properties: Map<String, Value> = QUERY_PARAMETERS.iter().map(|name| one(name)).collect();
+    let properties: Map<String, Value> = query_parameters().into_iter().map(one).collect();
     json!({
         "type": "object",
         "description": "A query for the values of a metric or a formula.",

@@ -261,35 +261,9 @@ pub const AUDIT_PARAMETERS: [&str; 3] = ["range", "from", "to"];
 pub const USAGE_PARAMETERS: [&str; 5] = ["range", "from", "to", "step", "tz"];
 
 /// All parameters of `/v1/query`, in the order of the documentation.
-pub const QUERY_PARAMETERS: [&str; 27] = [
-    "metric",
-    "agg",
-    "formula",
-    "name",
-    "unit",
-    "range",
-    "from",
-    "to",
-    "step",
-    "running",
-    "group_by",
-    "top",
-    "filter",
-    "order",
-    "limit",
-    "cursor",
-    "tz",
-    "week_start",
-    "compare",
-    "partial",
-    "token",
-    "cache",
-    "fill",
-    "exact",
-    "as_of",
-    "timeout_ms",
-    "format",
-];
+pub fn query_parameters() -> Vec<&'static str> {
+    [&tallymesh_protocol::query::request::PARAMETERS[..], &["format"]].concat()
+}
 
 fn parameter(
     place: ParameterIn,
@@ -334,7 +308,7 @@ macro_rules! parameters {
 }
 
 parameters! {
-    QueryParameters: queried(&QUERY_PARAMETERS, &[]);
+    QueryParameters: queried(&query_parameters(), &[]);
     NamedParameters: queried(&NAMED_PARAMETERS, &[]);
     AnnotationParameters: queried(&["from", "to"], &[]);
     AuditParameters: queried(&AUDIT_PARAMETERS, &[]);
