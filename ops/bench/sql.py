@@ -9,6 +9,7 @@ The questions are in `questions/`. ClickHouse has a raw table (MergeTree) with p
 """
 import json
 import math
+import os
 import pathlib
 import re
 import subprocess
@@ -54,6 +55,8 @@ def stream(program, path, events):
             made = subprocess.run([program, "bench", "stream", "--events", str(events // DAYS), "--seed", str(day)], check=True, stdout=subprocess.PIPE).stdout
             earlier = lambda found: b'"timestamp":%d' % (int(found[1]) - day * DAY_MS)
             out.write(re.sub(rb'"timestamp":(\d+)', earlier, made))
+    # Otherwise the system writes this file half a minute later, in the middle of a measurement.
+    os.sync()
 
 
 def send(node, path):
@@ -100,10 +103,11 @@ def compare(program, directory, events=3_000_000):
         used = server.cpu_s()
         first = took(lambda: ask(node, "select count(page) from events"))
         print(f"{events} events over {DAYS} days. The first question to them: {first:.0f} ms, {server.cpu_s() - used:.1f} s of the node's CPU\n")
-        print(f"{'p50 of ' + str(TIMES) + ', ms':24} {'Tallymesh':>10} {'ClickHouse':>10} {'ratio':>6}")
+        print(f"{'p50 of ' + str(TIMES) + ', ms':24} {'Tallymesh':>10} {'ClickHouse':>10} {'ratio':>6} {'the first time':>16} {'ratio':>6}")
         worst = 0
         for name, ours, theirs, within in questions():
             there = lambda: json.loads("[" + ",".join(clickhouse.ask(f"{theirs} FORMAT JSONCompactEachRow").splitlines()) + "]")
+            first_here_ms, first_there_ms = took(lambda: ask(node, ours)), took(there)
             one, other = ask(node, ours)["rows"], there()
             if not is_same(one, other, within):
                 sys.exit(f"{name}: Tallymesh says {one[:12]}\nand ClickHouse {other[:12]}")
@@ -113,7 +117,7 @@ def compare(program, directory, events=3_000_000):
                 times[1].append(took(there))
             here_ms, there_ms = (sorted(each)[TIMES // 2] for each in times)
             worst = max(worst, here_ms / there_ms)
-            print(f"{name:24} {here_ms:10.1f} {there_ms:10.1f} {here_ms / there_ms:6.2f}", flush=True)
+            print(f"{name:24} {here_ms:10.1f} {there_ms:10.1f} {here_ms / there_ms:6.2f} {first_here_ms:16.1f} {first_here_ms / first_there_ms:6.2f}", flush=True)
         print(f"\nthe worst ratio is {worst:.2f}")
 
 

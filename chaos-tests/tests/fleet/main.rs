@@ -2,16 +2,12 @@
 
 mod alerts;
 mod all_faults;
-mod deletions;
-mod events;
 mod external;
 mod failover_times;
 mod flights;
 mod hot_events;
-mod journeys;
 mod machine;
 mod membership;
-mod profiles;
-mod promql;
-mod replays;
+mod read;
+mod recount;
 mod test_cluster;

@@ -33,6 +33,7 @@ use tallymesh_lake::open::OpenFiles;
 use tallymesh_lake::read::ParquetHistory;
 use tallymesh_lake::tiering::{Effect, Input, Tiering};
 use tallymesh_lake::write::{Written, write_leaving};
+use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies};
@@ -266,15 +267,7 @@ impl History {
         which: impl FnOnce(&ShardState) -> Option<LeavingShard> + Send + 'static,
     ) -> bool {
         let Some(mut leaving) = look(router, shard, which).await.flatten() else { return false };
-        for (tenant, record) in router
-            .agreed()
-            .state()
-            .tenants
-            .iter()
-            .filter(|(_, record)| !record.definitions.is_empty())
-        {
-            leaving.defined_by(tenant.as_str(), &record.definitions);
-        }
+        each_tenant(router, |tenant, definitions| leaving.defined_by(tenant, definitions));
         let written = tokio::task::spawn_blocking(move || {
             write_leaving(&leaving, shard).map(|written| (written, leaving))
         })
@@ -513,6 +506,17 @@ fn led(router: &ShardRouter) -> Vec<ShardId> {
         .filter(|shard| shard.leads && shard.stopped.is_none())
         .map(|shard| ShardId(shard.shard))
         .collect()
+}
+
+/// Passes the metric definitions of each tenant that has some to `see`. A shard knows only those of
+/// the default tenant.
+fn each_tenant(router: &ShardRouter, mut see: impl FnMut(&str, &[MetricDefinition])) {
+    let agreed = router.agreed();
+    for (tenant, record) in &agreed.state().tenants {
+        if !record.definitions.is_empty() {
+            see(tenant.as_str(), &record.definitions);
+        }
+    }
 }
 
 async fn look<T: Send + 'static>(

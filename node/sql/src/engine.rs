@@ -4,44 +4,52 @@ use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use datafusion::arrow::array::StringArray;
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::arrow::record_batch::RecordBatch;
+use datafusion::arrow::temporal_conversions::timestamp_ns_to_datetime;
 use datafusion::catalog::{
     CatalogProvider, CatalogProviderList, MemoryCatalogProvider, MemoryCatalogProviderList,
     MemorySchemaProvider, SchemaProvider,
 };
 use datafusion::common::metadata::ScalarAndMetadata;
-use datafusion::common::{DataFusionError, ParamValues, Result, plan_err};
-use datafusion::config::{ConfigExtension, Dialect};
+use datafusion::common::{DataFusionError, ParamValues, Result};
+use datafusion::config::Dialect;
 use datafusion::execution::SessionStateBuilder;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
-use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
+use datafusion::execution::memory_pool::TrackConsumersPool;
 use datafusion::execution::object_store::{DefaultObjectStoreRegistry, ObjectStoreUrl};
 use datafusion::execution::runtime_env::{RuntimeEnv, RuntimeEnvBuilder};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{AggregateUDF, LogicalPlan, ScalarUDF};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use datafusion::prelude::{SQLOptions, SessionConfig};
-use futures::StreamExt;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{Asked, EXIT_OVERRUN, METRIC_ENGINE, Setup, Table};
+use tallymesh_protocol::sql::{Asked, EXIT_OVERRUN, Setup, Table};
 use tokio::time::Instant;
 
 use crate::answer::{ANSWER_BYTES_MAX, Answer};
 use crate::budget;
-use crate::functions::date_trunc::DateTrunc;
-use crate::functions::journeys;
+use crate::fragments::{self, Pick, Split};
 use crate::functions::md5::Md5;
 use crate::functions::objects::JsonObject;
 use crate::functions::properties::{JsonText, Planner, literal};
+use crate::functions::quantiles::ShareSketches;
 use crate::functions::sketches::{Quantile, Users};
 use crate::functions::times::Age;
+use crate::functions::{journeys, utc};
+use crate::memory::Pool;
 use crate::metric_engine;
 use crate::node::Node;
 use crate::problem::{Names, problem};
+use crate::settings::Settings;
+use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
 use crate::table::files::{Files, Scans};
 use crate::table::store::{Store, URL};
@@ -53,6 +61,8 @@ const PLAN_TIME_MAX: Duration = Duration::from_secs(10);
 const ANSWER_GRACE: Duration = Duration::from_millis(300);
 /// Cache for the footers of Parquet files, in bytes.
 const FOOTERS_BYTES_MAX: usize = 64 << 20;
+/// The cache of columns takes one part in this many of the memory for queries, in addition to it.
+const CACHE_SHARE: u64 = 2;
 const CATALOG: &str = "tallymesh";
 const SCHEMA: &str = "public";
 
@@ -61,13 +71,25 @@ pub struct Engine {
     setup: Setup,
     base: SessionState,
     runtime: RuntimeEnv,
+    cache: ColumnCache,
+    /// Names of all functions, sorted.
+    functions: Arc<[String]>,
+}
+
+/// What a statement returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Output {
+    Rows,
+    /// `EXPLAIN`: the plan, without running it.
+    Plan,
+    /// `EXPLAIN ANALYZE`: the plan after it has run, with what each step did.
+    PlanAsRun,
 }
 
 /// A planned statement.
 struct Planned {
     plan: LogicalPlan,
-    /// Whether it is an `EXPLAIN`, which returns the plan without running it.
-    is_explained: bool,
+    output: Output,
     state: SessionState,
     scans: Arc<Scans>,
     names: Arc<Names>,
@@ -83,7 +105,7 @@ fn config() -> SessionConfig {
     options.sql_parser.dialect = Dialect::PostgreSQL;
     options.sql_parser.collect_spans = true;
     options.execution.time_zone = "UTC".parse().ok();
-    options.extensions.insert(metric_engine::Settings::default());
+    options.extensions.insert(Settings::default());
     config
 }
 
@@ -101,10 +123,11 @@ impl Engine {
         base.expr_planners()
             .get_or_insert_default()
             .insert(0, Arc::new(Planner::new(text.clone(), json.clone())));
+        base.expr_planners().get_or_insert_default().insert(0, Arc::new(utc::Extract));
         base.scalar_functions().get_or_insert_default().extend([text, json]);
+        base.scalar_functions().get_or_insert_default().extend(utc::functions());
         let own = [
             ScalarUDF::from(Age::default()),
-            ScalarUDF::from(DateTrunc::default()),
             ScalarUDF::from(JsonObject::default()),
             ScalarUDF::from(Md5::default()),
         ];
@@ -117,16 +140,25 @@ impl Engine {
             RuntimeEnvBuilder::new().with_metadata_cache_limit(FOOTERS_BYTES_MAX).build()?;
         let base = base.build();
         let planner = metric_engine::Planner(base.query_planner().clone());
+        let mut rules = base.physical_optimizers().to_vec();
+        rules.insert(0, Arc::new(Split));
         let base = SessionStateBuilder::new_from_existing(base)
+            .with_physical_optimizer_rules(rules)
             .with_query_planner(Arc::new(planner))
             .with_analyzer_rule(Arc::new(metric_engine::Tally))
+            .with_analyzer_rule(Arc::new(ShareSketches))
             .build();
-        Ok(Self { node, setup, base, runtime })
+        let cache = ColumnCache::new(setup.memory_bytes / CACHE_SHARE);
+        let functions = base.scalar_functions().keys().chain(base.aggregate_functions().keys());
+        let mut functions: Vec<String> =
+            functions.chain(base.window_functions().keys()).cloned().collect();
+        functions.sort_unstable();
+        Ok(Self { node, setup, base, runtime, cache, functions: functions.into() })
     }
 
     fn query_runtime(&self, store: Arc<Store>, spill_bytes_max: u64) -> Result<Arc<RuntimeEnv>> {
         let bytes = self.setup.memory_bytes as usize / self.setup.queries_max.max(1);
-        let pool = TrackConsumersPool::new(FairSpillPool::new(bytes), NonZeroUsize::MIN);
+        let pool = TrackConsumersPool::new(Pool::new(bytes), NonZeroUsize::MIN);
         let disk = DiskManagerBuilder::default()
             .with_mode(DiskManagerMode::Directories(vec![PathBuf::from(&self.setup.spill_dir)]))
             .with_max_temp_directory_size(spill_bytes_max);
@@ -143,6 +175,7 @@ impl Engine {
     fn session(&self, asked: &Asked, scans: &Arc<Scans>) -> Result<SessionState> {
         let store = Store::new(self.node.clone(), asked.number);
         let (tables, mut known) = (MemorySchemaProvider::new(), Vec::new());
+        let fragment = asked.fragment.clone().map(Arc::new);
         for table in &asked.tables {
             let columns = Arc::new(Columns::new(table)?);
             known.push((table.name.clone(), columns.clone()));
@@ -151,10 +184,13 @@ impl Engine {
                 columns,
                 node: self.node.clone(),
                 number: asked.number,
+                scope: asked.scope,
                 store: store.clone(),
+                cache: self.cache.clone(),
                 scans: scans.clone(),
                 bytes_max: asked.scan_bytes_max,
                 windows: table.windows,
+                fragment: fragment.clone(),
             };
             tables.register_table(table.name.clone(), Arc::new(files))?;
         }
@@ -162,19 +198,14 @@ impl Engine {
         catalog.register_schema(SCHEMA, Arc::new(tables))?;
         all.register_catalog(CATALOG.to_owned(), Arc::new(catalog));
         let mut config = self.base.config().clone();
-        for (name, value) in &asked.settings {
-            if name != METRIC_ENGINE || !value.is_boolean() {
-                return plan_err!(
-                    "`settings` has {name}: {value}; there is `{METRIC_ENGINE}`, which is true or \
-                     false"
-                );
-            }
-            config
-                .options_mut()
-                .set(&format!("{}.{name}", metric_engine::Settings::PREFIX), &value.to_string())?;
+        config.options_mut().extensions.insert(Settings::parse(&asked.settings)?);
+        let mut rules = self.base.physical_optimizers().to_vec();
+        if let Some(fragment) = &asked.fragment {
+            rules[0] = Arc::new(Pick(fragment.clone()));
         }
         let mut state = SessionStateBuilder::new_from_existing(self.base.clone())
             .with_config(config)
+            .with_physical_optimizer_rules(rules)
             .with_catalog_list(Arc::new(all))
             .with_runtime_env(self.query_runtime(store, asked.spill_bytes_max)?)
             .build();
@@ -183,20 +214,16 @@ impl Engine {
         }
         // Fixes the value of `now()`.
         state.mark_start_execution();
+        if let Some(fragment) = &asked.fragment {
+            let now = timestamp_ns_to_datetime(fragment.now_ns).map(|now| now.and_utc());
+            state.execution_props_mut().query_execution_start_time = now;
+        }
         Ok(state)
     }
 
     fn names(&self, tables: &[Table]) -> Names {
-        let mut functions: Vec<String> = self
-            .base
-            .scalar_functions()
-            .keys()
-            .chain(self.base.aggregate_functions().keys())
-            .cloned()
-            .collect();
-        functions.extend(self.base.window_functions().keys().cloned());
-        functions.sort_unstable();
-        Names { tables: tables.iter().map(|table| table.name.clone()).collect(), functions }
+        let tables = tables.iter().map(|table| table.name.clone()).collect();
+        Names { tables, functions: self.functions.clone() }
     }
 
     /// Plans a statement. This uses the CPU without pause, and may never end.
@@ -233,17 +260,20 @@ impl Engine {
                 values.insert(name.clone(), ScalarAndMetadata::from(value));
             }
             let plan = plan.with_param_values(ParamValues::Map(values))?;
-            let (plan, is_explained) = match plan {
+            let (plan, output) = match plan {
                 LogicalPlan::Explain(asked) if !asked.verbose => {
-                    (Arc::unwrap_or_clone(asked.plan), true)
+                    (Arc::unwrap_or_clone(asked.plan), Output::Plan)
                 }
-                plan => (plan, false),
+                LogicalPlan::Analyze(asked) if !asked.verbose => {
+                    (Arc::unwrap_or_clone(asked.input), Output::PlanAsRun)
+                }
+                plan => (plan, Output::Rows),
             };
             let plan = state.optimize(&plan)?;
-            Ok::<_, DataFusionError>((plan, is_explained, state, shape))
+            Ok::<_, DataFusionError>((plan, output, state, shape))
         };
-        let (plan, is_explained, state, shape) = make().map_err(|error| problem(&error, &names))?;
-        Ok(Planned { plan, is_explained, state, scans, names, shape })
+        let (plan, output, state, shape) = make().map_err(|error| problem(&error, &names))?;
+        Ok(Planned { plan, output, state, scans, names, shape })
     }
 
     /// Plans within [`PLAN_TIME_MAX`]. A plan that never ends cannot be stopped, so the process
@@ -293,20 +323,19 @@ impl Engine {
     pub async fn answer(self: Arc<Self>, asked: Asked) -> Result<Vec<u8>, Problem> {
         let until = Instant::now() + Duration::from_millis(asked.time_ms);
         let asked = Arc::new(asked);
-        let Planned { plan, is_explained, state, scans, names, shape } =
-            self.plan_in_time(asked.clone()).await?;
+        let mut planned = self.plan_in_time(asked.clone()).await?;
+        let names = planned.names.clone();
         let answered = async {
-            if let Some(client) = asked.client.as_ref().filter(|client| client.is_described) {
-                return postgres::described(&plan, is_explained, client, &shape);
+            let answered = planned.run(&asked).await;
+            if answered.is_ok() || !planned.scans.has_failed_fragment.load(Ordering::Relaxed) {
+                return answered;
             }
-            let plan = state.query_planner().create_physical_plan(&plan, &state).await?;
-            if is_explained {
-                return explained(&plan, &scans, &asked);
-            }
-            match &asked.client {
-                Some(client) => postgres::answered(plan, &state, &asked, client, &shape).await,
-                None => rows(plan, &state, &asked).await,
-            }
+            // The files are still lent. If the statement itself is at fault, it fails here, too.
+            let options = planned.state.config_mut().options_mut();
+            let settings = Settings::of(options).without_fragments();
+            options.extensions.insert(settings);
+            planned.scans.restart();
+            planned.run(&asked).await
         };
         match tokio::time::timeout_at(until, answered).await {
             Ok(answered) => answered.map_err(|error| problem(&error, &names)),
@@ -317,6 +346,49 @@ impl Engine {
                 );
                 Err(Problem::new(ErrorCode::QueryTimeout, detail).limit(asked.time_ms))
             }
+        }
+    }
+
+    /// Runs a fragment for another node, until the stream is dropped.
+    ///
+    /// # Errors
+    /// This build has another plan for the statement.
+    pub async fn fragment(
+        self: Arc<Self>,
+        asked: Asked,
+    ) -> Result<BoxStream<'static, Result<Bytes, Problem>>, Problem> {
+        let Planned { plan, state, names, .. } = self.plan_in_time(Arc::new(asked)).await?;
+        let started = async {
+            let plan = match &plan {
+                LogicalPlan::Analyze(analyzed) => &analyzed.input,
+                plan => plan,
+            };
+            let plan = state.query_planner().create_physical_plan(plan, &state).await?;
+            fragments::encode(execute_stream(plan, state.task_ctx())?)
+        };
+        let bytes = started.await.map_err(|error| problem(&error, &names))?;
+        Ok(bytes.map_err(move |error| problem(&error, &names)).boxed())
+    }
+}
+
+impl Planned {
+    async fn run(&self, asked: &Asked) -> Result<Vec<u8>> {
+        let Self { plan, output, state, scans, shape, .. } = self;
+        if let Some(client) = asked.client.as_ref().filter(|client| client.is_described) {
+            return postgres::described(plan, *output != Output::Rows, client, shape);
+        }
+        let plan = state.query_planner().create_physical_plan(plan, state).await?;
+        if *output == Output::PlanAsRun {
+            execute_stream(plan.clone(), state.task_ctx())?
+                .try_for_each(|_| std::future::ready(Ok(())))
+                .await?;
+        }
+        if *output != Output::Rows {
+            return explained(&plan, scans, asked);
+        }
+        match &asked.client {
+            Some(client) => postgres::answered(plan, state, asked, client, shape).await,
+            None => rows(plan, state, asked).await,
         }
     }
 }

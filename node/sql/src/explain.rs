@@ -1,4 +1,5 @@
-//! A short `EXPLAIN`: the steps of the plan, and the files that it reads.
+//! A short `EXPLAIN`: the steps of the plan, and the files that it reads. If the plan has run,
+//! also how many rows each step returned, and how many row groups were read.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -7,7 +8,10 @@ use datafusion::datasource::physical_plan::FileScanConfig;
 use datafusion::datasource::source::DataSourceExec;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::display::DisplayableExecutionPlan;
+use datafusion::physical_plan::metrics::{MetricValue, MetricsSet};
 
+use crate::leaf::Leaf;
+use crate::table::cache::CachedScan;
 use crate::table::files::Scans;
 
 /// Longest line, in characters.
@@ -20,22 +24,37 @@ pub fn lines(plan: &Arc<dyn ExecutionPlan>, scans: &Scans) -> Vec<String> {
     let (mut lines, mut steps) = (Vec::new(), vec![(plan.clone(), 0)]);
     while let Some((step, depth)) = steps.pop() {
         let indent = "  ".repeat(depth);
-        match step
+        let (first, details) = match step
             .downcast_ref::<DataSourceExec>()
             .and_then(|source| source.data_source().downcast_ref::<FileScanConfig>())
         {
-            Some(scan) => {
-                lines.extend(of_scan(scan, scans).into_iter().map(|line| format!("{indent}{line}")))
-            }
+            Some(scan) => of_scan(scan, scans),
             None => {
                 let said = DisplayableExecutionPlan::new(step.as_ref()).one_line().to_string();
-                lines.push(cut(format!("{indent}{}", said.trim_end())));
+                let cached = step.downcast_ref::<Leaf<CachedScan>>();
+                let why = cached.and_then(|scan| declined(&scan.source.about.table, scans));
+                (said.trim_end().to_owned(), why.into_iter().collect())
             }
-        }
+        };
+        let done = step.metrics().and_then(|metrics| done(&metrics)).unwrap_or_default();
+        lines.push(cut(format!("{indent}{first}")) + &done);
+        lines.extend(details.into_iter().map(|line| cut(format!("{indent}  {line}"))));
         // The stack returns the last child first, so they are reversed.
         steps.extend(step.children().into_iter().rev().map(|child| (child.clone(), depth + 1)));
     }
     lines
+}
+
+/// What a step did. `None` if it has not run.
+fn done(metrics: &MetricsSet) -> Option<String> {
+    let rows = metrics.output_rows()?;
+    Some(match metrics.sum_by_name("row_groups_pruned_statistics") {
+        Some(MetricValue::PruningMetrics { pruning_metrics: groups, .. }) => {
+            let (read, all) = (groups.matched(), groups.matched() + groups.pruned());
+            format!(" -> {rows} rows, from {read} of {all} row groups")
+        }
+        _ => format!(" -> {rows} rows"),
+    })
 }
 
 fn cut(line: String) -> String {
@@ -45,7 +64,15 @@ fn cut(line: String) -> String {
     }
 }
 
-fn of_scan(scan: &FileScanConfig, scans: &Scans) -> Vec<String> {
+/// Why the metric engine did not answer in place of a scan, if it was asked.
+fn declined(table: &str, scans: &Scans) -> Option<String> {
+    let declined = scans.declined.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let (_, why) = declined.iter().find(|(name, _)| name == table)?;
+    Some(format!("not by the metric engine: {why}"))
+}
+
+/// The line of a scan, and those below it.
+fn of_scan(scan: &FileScanConfig, scans: &Scans) -> (String, Vec<String>) {
     let files = || scan.file_groups.iter().flat_map(|group| group.files());
     let name = files()
         .next()
@@ -67,17 +94,11 @@ fn of_scan(scan: &FileScanConfig, scans: &Scans) -> Vec<String> {
         // Writing to a `String` cannot fail.
         let _ = write!(first, "; columns {columns}");
     }
-    let mut lines = vec![cut(first)];
-    let declined = scans.declined.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    if let Some((_, why)) = declined.iter().find(|(table, _)| *table == name) {
-        lines.push(cut(format!("  not by the metric engine: {why}")));
-    }
-    if let Some(filter) = scan.file_source.filter() {
-        lines.push(cut(format!("  where {filter}")));
-    }
-    lines.extend(paths.iter().take(FILES_SHOWN_MAX).map(|path| format!("  {path}")));
+    let mut lines: Vec<String> = declined(&name, scans).into_iter().collect();
+    lines.extend(scan.file_source.filter().map(|filter| format!("where {filter}")));
+    lines.extend(paths.iter().take(FILES_SHOWN_MAX).map(|path| (*path).to_owned()));
     if paths.len() > FILES_SHOWN_MAX {
-        lines.push(format!("  and {} more", paths.len() - FILES_SHOWN_MAX));
+        lines.push(format!("and {} more", paths.len() - FILES_SHOWN_MAX));
     }
-    lines
+    (first, lines)
 }

@@ -11,12 +11,16 @@ mod budget;
 mod describe;
 mod engine;
 mod explain;
+mod fragments;
 mod functions;
+mod leaf;
+mod memory;
 mod metric_engine;
 mod node;
 mod postgres;
 mod problem;
 mod serve;
+mod settings;
 mod table;
 mod types;
 
@@ -32,6 +36,11 @@ use tallymesh_protocol::sql::Setup;
 
 use engine::Engine;
 use node::Node;
+
+/// Batches are allocated on one thread and freed on another, which the system's allocator does
+/// slowly.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Planning is recursive and needs a large stack. It takes memory only as far as it is used.
 const STACK_BYTES: usize = 64 << 20;
@@ -66,7 +75,7 @@ fn run() -> Result<(), Box<dyn Error>> {
     limit_resources(
         setup
             .memory_bytes
-            .saturating_mul(2)
+            .saturating_mul(3)
             .saturating_add(BESIDES_BYTES + (threads * STACK_BYTES) as u64),
     );
     let runtime = tokio::runtime::Builder::new_multi_thread()

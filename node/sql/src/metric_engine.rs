@@ -21,37 +21,20 @@ use async_trait::async_trait;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::arrow::record_batch::RecordBatch;
 use datafusion::catalog::{Session, TableProvider};
-use datafusion::common::config::ConfigExtension;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
-use datafusion::common::{Result, extensions_options, project_schema};
+use datafusion::common::{Result, project_schema};
 use datafusion::datasource::{TableType, provider_as_source, source_as_provider};
 use datafusion::execution::TaskContext;
 use datafusion::execution::context::QueryPlanner;
 use datafusion::logical_expr::{Expr, LogicalPlan, TableProviderFilterPushDown};
-use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
-use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
 use datafusion::physical_plan::memory::MemoryStream;
-use datafusion::physical_plan::{
-    DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning, PlanProperties,
-    ReplaceChildrenOptions, SendableRecordBatchStream,
-};
+use datafusion::physical_plan::{ExecutionPlan, SendableRecordBatchStream};
 
+use crate::leaf::{Source, leaf};
+use crate::settings::Settings;
 use crate::table::files::Files;
 pub use events::Tally;
 use need::Need;
-
-extensions_options! {
-    /// Settings of a session, such as `tallymesh.metric_engine`.
-    pub struct Settings {
-        /// Whether to use the metric engine where possible. Otherwise, everything is read from
-        /// files.
-        pub metric_engine: bool, default = true
-    }
-}
-
-impl ConfigExtension for Settings {
-    const PREFIX: &'static str = "tallymesh";
-}
 
 /// Plans like the inner planner, but first looks for parts that the metric engine can answer.
 #[derive(Debug)]
@@ -64,12 +47,7 @@ impl QueryPlanner for Planner {
         plan: &LogicalPlan,
         session: &dyn Session,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        if session
-            .config_options()
-            .extensions
-            .get::<Settings>()
-            .is_some_and(|own| !own.metric_engine)
-        {
+        if !Settings::of(session.config_options()).metric_engine {
             return self.0.create_physical_plan(plan, session).await;
         }
         // If that fails for any reason, the files can still answer the query.
@@ -173,7 +151,7 @@ impl TableProvider for Counted {
             None => None,
         };
         match rows {
-            Some((rows, said)) => Ok(Arc::new(Windows::new(rows, said))),
+            Some((rows, said)) => Ok(Windows::plan(rows, said)),
             None => self.files.scan(state, projection, filters, limit).await,
         }
     }
@@ -185,64 +163,28 @@ struct Windows {
     rows: RecordBatch,
     /// Description for `EXPLAIN`.
     said: String,
-    properties: Arc<PlanProperties>,
 }
 
 impl Windows {
-    fn new(rows: RecordBatch, said: String) -> Self {
-        let known = EquivalenceProperties::new(rows.schema());
-        let properties = PlanProperties::new(
-            known,
-            Partitioning::UnknownPartitioning(1),
-            EmissionType::Incremental,
-            Boundedness::Bounded,
-        );
-        Self { rows, said, properties: Arc::new(properties) }
+    fn plan(rows: RecordBatch, said: String) -> Arc<dyn ExecutionPlan> {
+        let schema = rows.schema();
+        leaf(Self { rows, said }, schema)
     }
 }
 
-impl DisplayAs for Windows {
-    fn fmt_as(&self, _: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for Windows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.said)
     }
 }
 
-impl ExecutionPlan for Windows {
-    fn name(&self) -> &'static str {
-        "Counted"
-    }
-
-    fn properties(&self) -> &Arc<PlanProperties> {
-        &self.properties
-    }
-
-    fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
-        Vec::new()
-    }
-
-    fn apply_expressions(
+impl Source for Windows {
+    fn rows(
         &self,
-        _: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
-    ) -> Result<TreeNodeRecursion> {
-        Ok(TreeNodeRecursion::Continue)
-    }
-
-    fn replace_children(
-        self: Arc<Self>,
-        _: Vec<Arc<dyn ExecutionPlan>>,
-        _: ReplaceChildrenOptions,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(self)
-    }
-
-    fn with_new_children(
-        self: Arc<Self>,
-        _: Vec<Arc<dyn ExecutionPlan>>,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(self)
-    }
-
-    fn execute(&self, _: usize, _: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        Ok(Box::pin(MemoryStream::try_new(vec![self.rows.clone()], self.rows.schema(), None)?))
+        schema: SchemaRef,
+        _: usize,
+        _: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
+        Ok(Box::pin(MemoryStream::try_new(vec![self.rows.clone()], schema, None)?))
     }
 }

@@ -11,7 +11,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde::Serialize;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::PartialAnswer;
-use tallymesh_protocol::query::sql::{COUNT, Count, FIND, Find, Found, READ, Read};
+use tallymesh_protocol::query::sql::{
+    COUNT, Count, DELEGATE, Delegate, FETCH, FIND, Fetch, Find, Found, MORE_ROWS, READ, Read,
+};
 use tallymesh_protocol::query::wire::decode_answers;
 use tokio::net::UnixStream;
 
@@ -78,6 +80,24 @@ impl Node {
         let answered = self.ask(COUNT, count).await?;
         let answers = decode_answers(&answered).map_err(gone)?;
         answers.into_iter().next().ok_or_else(|| gone("there is no answer"))?.1
+    }
+
+    /// Starts a fragment on another node. Returns its number for [`Self::fetch`].
+    ///
+    /// # Errors
+    /// The reason why that node does not run it.
+    pub async fn delegate(&self, delegate: &Delegate) -> Result<usize, Problem> {
+        serde_json::from_slice(&self.ask(DELEGATE, delegate).await?).map_err(gone)
+    }
+
+    /// The next bytes of a fragment's answer, and whether there are more.
+    ///
+    /// # Errors
+    /// The fragment failed, or its node does not answer.
+    pub async fn fetch(&self, fetch: &Fetch) -> Result<(Bytes, bool), Problem> {
+        let bytes = self.ask(FETCH, fetch).await?;
+        let (last, rows) = bytes.split_last().ok_or_else(|| gone("there is no answer"))?;
+        Ok((bytes.slice(..rows.len()), *last == MORE_ROWS))
     }
 
     async fn ask(&self, path: &str, asked: &impl Serialize) -> Result<Bytes, Problem> {

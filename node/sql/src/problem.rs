@@ -1,6 +1,8 @@
 //! Converts errors of DataFusion to plain messages, with their position and a suggestion for
 //! misspelt names.
 
+use std::sync::Arc;
+
 use datafusion::common::{DataFusionError, SchemaError, Span};
 use datafusion::sql::sqlparser::parser::ParserError;
 use tallymesh_protocol::error::{ErrorCode, Position, Problem, nearest};
@@ -13,7 +15,7 @@ const NAMES_MAX: usize = 30;
 /// The existing names, for suggestions.
 pub struct Names {
     pub tables: Vec<String>,
-    pub functions: Vec<String>,
+    pub functions: Arc<[String]>,
 }
 
 fn bad(detail: impl Into<String>) -> Problem {

@@ -2,6 +2,7 @@
 //! that differ between files become those of the table ([`adapt`]).
 
 mod adapt;
+pub mod cache;
 pub mod columns;
 mod derived_column;
 pub mod files;

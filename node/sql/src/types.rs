@@ -1,6 +1,12 @@
 //! Types of columns that Arrow does not have: JSON, and the sketches of windows.
 
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, ListArray};
+use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::datatypes::{DataType, Field, Fields, TimeUnit};
+use datafusion::arrow::record_batch::RecordBatch;
+use datafusion::common::Result;
 
 /// Marks a text column that contains JSON.
 pub const JSON: &str = "tallymesh.json";
@@ -36,4 +42,32 @@ pub fn type_name(field: &Field) -> &'static str {
         Dictionary(_, values) => type_name(&Field::new("", (**values).clone(), true)),
         _ => "text",
     }
+}
+
+/// The same rows in memory of their own, which is no larger than they need.
+///
+/// # Errors
+/// The batch has no columns.
+pub fn compact(batch: RecordBatch) -> Result<RecordBatch> {
+    let (schema, columns, _) = batch.into_parts();
+    let columns = columns.into_iter().map(compact_array).collect::<Result<_>>()?;
+    Ok(RecordBatch::try_new(schema, columns)?)
+}
+
+fn compact_array(mut array: ArrayRef) -> Result<ArrayRef> {
+    Ok(match array.data_type() {
+        DataType::Utf8View => Arc::new(array.as_string_view().gc()),
+        DataType::BinaryView => Arc::new(array.as_binary_view().gc()),
+        DataType::List(_) => {
+            let (field, ends, values, nulls) = array.as_list::<i32>().clone().into_parts();
+            let (first, end) = (ends[0] as usize, ends[ends.len() - 1] as usize);
+            let values = compact_array(values.slice(first, end - first))?;
+            let ends = OffsetBuffer::from_lengths(ends.lengths());
+            Arc::new(ListArray::try_new(field, ends, values, nulls)?)
+        }
+        _ => {
+            array.shrink_to_fit();
+            array
+        }
+    })
 }

@@ -1,6 +1,7 @@
 //! Messages between a node and its SQL process, as JSON. The node sends [`Asked`]. While the
 //! process works on it, it requests the files of tables from the node ([`Find`], [`Read`]). Both
-//! sides always belong to the same build, so the messages have no version.
+//! sides always belong to the same build, so the messages have no version. Only an [`Asked`] with a
+//! [`Fragment`] may come from another build, which is refused unless its plan is the same.
 
 pub mod text;
 
@@ -13,10 +14,12 @@ use serde_json::Value;
 /// (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
-/// Paths at which the node answers [`Find`], [`Read`] and [`Count`].
+/// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`] and [`Fetch`].
 pub const FIND: &str = "/find";
 pub const READ: &str = "/read";
 pub const COUNT: &str = "/count";
+pub const DELEGATE: &str = "/delegate";
+pub const FETCH: &str = "/fetch";
 
 /// Beginning of the error message if a statement names a column that the table lacks.
 pub const NO_COLUMN: &str = "there is no column";
@@ -24,6 +27,9 @@ pub const NO_COLUMN: &str = "there is no column";
 /// Name of the setting by which a session chooses whether the metric engine answers what it can, or
 /// everything is read from files.
 pub const METRIC_ENGINE: &str = "metric_engine";
+/// Name of the setting by which a session chooses whether other nodes aggregate the files that they
+/// have, or send them.
+pub const REMOTE_AGGREGATION: &str = "remote_aggregation";
 
 /// HTTP/2 limit for streams that were reset before the other side accepted them. With the library's
 /// default of 20, a query that ends early and reads many files would close the connection.
@@ -43,8 +49,7 @@ pub struct Setup {
     pub spill_dir: String,
 }
 
-/// The last frame of an answer to a [`PgClient`]: there are no more rows, or more than there may
-/// be.
+/// The last byte of an answer to a [`PgClient`] or to [`Fetch`]: whether there are more rows.
 pub const ALL_ROWS: u8 = b'.';
 pub const MORE_ROWS: u8 = b'+';
 
@@ -105,6 +110,8 @@ pub enum Format {
 pub struct Asked {
     /// Identifies the statement when the process requests files.
     pub number: u64,
+    /// The same for all statements of a tenant. Only they share what the process caches.
+    pub scope: u64,
     pub sql: String,
     /// Parameters by name, without the `$`.
     pub parameters: BTreeMap<String, Value>,
@@ -122,6 +129,40 @@ pub struct Asked {
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,
+    /// Set if only this part of the statement is to run, for another node. The answer is an Arrow
+    /// stream of the aggregates' states.
+    pub fragment: Option<Fragment>,
+}
+
+/// The part of a plan that runs on a node with the data: a partial aggregate, with the filters and
+/// the scan below it. That node plans the statement by itself, and picks this part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fragment {
+    /// Index among the partial aggregates of the plan, from the root down.
+    pub index: usize,
+    /// Describes the part and the build. Both nodes must arrive at the same text.
+    pub plan: String,
+    /// The value of `now()`, UTC nanoseconds.
+    pub now_ns: i64,
+    pub table: String,
+    /// Names of the files to read.
+    pub files: Vec<String>,
+}
+
+/// Requests that another node starts a fragment. The answer is a number for [`Fetch`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delegate {
+    pub number: u64,
+    pub member: u64,
+    pub fragment: Fragment,
+}
+
+/// Requests the next bytes of a fragment's answer. There may be none yet. They are followed by
+/// [`MORE_ROWS`] or [`ALL_ROWS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fetch {
+    pub number: u64,
+    pub fragment: usize,
 }
 
 /// The files of a table.
@@ -199,6 +240,8 @@ pub struct File {
     pub arrived_from_ms: i64,
     /// Path on this machine. If there is none, the node is asked for the content.
     pub path: Option<String>,
+    /// The member of the cluster that has the file, unless this node does.
+    pub member: Option<u64>,
 }
 
 /// Requests a part of a file. The answer is its plain content.

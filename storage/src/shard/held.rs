@@ -48,13 +48,16 @@ pub enum Copying<'a> {
 impl ShardState {
     /// Captures everything for a table. Large data is shared; only open rows and keys are copied.
     pub fn held(&self, of: TableOf) -> HeldShard {
-        let keys = if of == TableOf::Events { KeyList::default() } else { self.keys.copy() };
+        let (keys, windows) = match of {
+            TableOf::Events => (KeyList::default(), self.windows.files_alone()),
+            TableOf::Windows(_) => (self.keys.copy(), self.windows.save_plan()),
+        };
         HeldShard {
             applied_index: self.applied_index,
             watermark_ms: self.watermark_ms(),
             counters: self.counters,
             of,
-            windows: self.windows.save_plan(),
+            windows,
             raw: self.raw.held(),
             keys: Arc::new(keys),
             definitions: BTreeMap::from([(

@@ -189,11 +189,17 @@ impl WindowStore {
                 .map(move |(&start_ms, p)| (grain, start_ms, p.last_write_ms, p.blocks.clone()))
         });
         let active_hours = self.active_hour_of.values().map(|&t| &self.active_hours[t]);
+        let (partitions, open) = (partitions.collect(), active_hours.map(OpenHour::of).collect());
+        WindowsSave { partitions, open, ..self.files_alone() }
+    }
+
+    /// Captures the history files without any window, which copies next to nothing.
+    pub(crate) fn files_alone(&self) -> WindowsSave {
         WindowsSave {
             stamp_ms: self.stamp_ms,
             watermark_min_ms: self.watermark_min_ms,
-            partitions: partitions.collect(),
-            open: active_hours.map(OpenHour::of).collect(),
+            partitions: Vec::new(),
+            open: Vec::new(),
             history: self.history.clone(),
         }
     }

@@ -5914,7 +5914,8 @@ export interface components {
             query: string;
             /**
              * @description Settings of the statement. `{"metric_engine": false}` reads everything from files, even what
-             *     the metric engine could compute.
+             *     the metric engine could compute. `{"remote_aggregation": false}` has other nodes send their
+             *     files instead of aggregating them.
              */
             settings?: Record<string, never>;
         };

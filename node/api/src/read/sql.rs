@@ -46,7 +46,8 @@ pub struct SqlBody {
     #[schema(value_type = Object)]
     parameters: BTreeMap<String, Value>,
     /// Settings of the statement. `{"metric_engine": false}` reads everything from files, even what
-    /// the metric engine could compute.
+    /// the metric engine could compute. `{"remote_aggregation": false}` has other nodes send their
+    /// files instead of aggregating them.
     #[serde(default)]
     #[schema(value_type = Object)]
     settings: BTreeMap<String, Value>,

@@ -7,11 +7,12 @@
 mod remote;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,8 +30,8 @@ use tallymesh_storage::windows::KeptFile;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::History;
 use super::tables::part::written;
+use super::{History, each_tenant};
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
 use remote::{Loan, REMOTE_READS_MAX};
@@ -41,6 +42,8 @@ const FOLDER: &str = "sql";
 const SHARDS_AT_ONCE: usize = 2;
 /// Copies that no query used for this long are deleted.
 const KEPT_TIME: Duration = Duration::from_secs(1_800);
+/// Size of the steps in which a copy is written, in bytes.
+const WRITE_STEP_BYTES: usize = 512 << 10;
 /// Most file names to remember as verified.
 const CHECKED_MAX: usize = 100_000;
 
@@ -51,6 +54,8 @@ struct Copied {
     asked: Instant,
     /// The same by the cluster's clock, UTC milliseconds.
     asked_ms: i64,
+    /// The snapshot that was taken at `asked`, while a query uses it.
+    last: Weak<TableSnapshot>,
 }
 
 /// A copy on this node's disk. Deleted when nobody uses it any more.
@@ -70,6 +75,7 @@ impl Drop for CopyFile {
 }
 
 /// Where to read a file of a table.
+#[derive(Clone)]
 pub enum FileSource {
     Copy(Arc<CopyFile>),
     History(Arc<KeptFile>),
@@ -88,6 +94,14 @@ pub struct TableSnapshot {
     pub shards: u32,
     /// The lowest watermark of all shards. `None` if nothing was ever written.
     pub watermark_ms: Option<i64>,
+    /// The snapshots of single shards, kept so that other queries can share them.
+    _parts: Vec<Arc<TableSnapshot>>,
+}
+
+impl TableSnapshot {
+    fn of_shard(files: Vec<(HistoryFile, FileSource)>, watermark_ms: Option<i64>) -> Self {
+        Self { files, shards: 1, watermark_ms, _parts: Vec::new() }
+    }
 }
 
 type OfShard = Arc<tokio::sync::Mutex<Copied>>;
@@ -109,6 +123,19 @@ pub struct Current {
 
 fn unavailable(why: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000)
+}
+
+/// Writes a copy to the disk in small steps. It need not be durable, but the system would write all
+/// copies of half a minute at once, and acknowledgements would wait behind them.
+fn write_steadily(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    for step in bytes.chunks(WRITE_STEP_BYTES) {
+        file.write_all(step)?;
+        if step.len() == WRITE_STEP_BYTES {
+            file.sync_data()?;
+        }
+    }
+    Ok(())
 }
 
 /// Folder for copies and for what the SQL process spills to disk.
@@ -140,21 +167,29 @@ impl Current {
         self.history.disk_budget.spare_bytes()
     }
 
+    /// The table as it was at some moment after `since`.
+    ///
     /// # Errors
     /// Why the table cannot be read completely.
-    pub async fn table(&self, name: &TableName, until: Instant) -> Result<TableSnapshot, Problem> {
+    pub async fn table(
+        &self,
+        name: &TableName,
+        since: Instant,
+        until: Instant,
+    ) -> Result<TableSnapshot, Problem> {
         if !self.has_room() {
             return Err(unavailable(
                 "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and \
                  has no room for SQL",
             ));
         }
-        let shards = (0..self.router.shards()).map(|shard| self.shard(name, ShardId(shard), until));
-        let parts: Vec<TableSnapshot> =
+        let shards =
+            (0..self.router.shards()).map(|shard| self.shard(name, ShardId(shard), since, until));
+        let parts: Vec<Arc<TableSnapshot>> =
             futures::stream::iter(shards).buffer_unordered(SHARDS_AT_ONCE).try_collect().await?;
         let mut all = TableSnapshot::default();
-        for part in parts {
-            all.files.extend(part.files);
+        for part in &parts {
+            all.files.extend_from_slice(&part.files);
             all.shards += part.shards;
             all.watermark_ms = match (all.watermark_ms, part.watermark_ms) {
                 (Some(one), Some(other)) => Some(one.min(other)),
@@ -162,7 +197,7 @@ impl Current {
             };
         }
         all.files.sort_unstable_by(|(one, _), (other, _)| one.name.cmp(&other.name));
-        Ok(all)
+        Ok(TableSnapshot { _parts: parts, ..all })
     }
 
     fn has_room(&self) -> bool {
@@ -189,13 +224,16 @@ impl Current {
         &self,
         name: &TableName,
         shard: ShardId,
+        since: Instant,
         until: Instant,
-    ) -> Result<TableSnapshot, Problem> {
+    ) -> Result<Arc<TableSnapshot>, Problem> {
         match self.router.who_has(shard) {
-            Some(member) => {
-                self.remote_shard(member, name, shard, until).await.map_err(unavailable)
-            }
-            None => self.local_shard(name, shard, until).await,
+            Some(member) => self
+                .remote_shard(member, name, shard, until)
+                .await
+                .map(Arc::new)
+                .map_err(unavailable),
+            None => self.local_shard(name, shard, since, until).await,
         }
     }
 
@@ -208,8 +246,9 @@ impl Current {
         &self,
         name: &TableName,
         shard: ShardId,
+        since: Instant,
         until: Instant,
-    ) -> Result<TableSnapshot, Problem> {
+    ) -> Result<Arc<TableSnapshot>, Problem> {
         let new = || {
             let (copies, files) = (Copies::default(), HashMap::new());
             OfShard::new(tokio::sync::Mutex::new(Copied {
@@ -217,6 +256,7 @@ impl Current {
                 files,
                 asked: Instant::now(),
                 asked_ms: self.router.clock().wall_ms(),
+                last: Weak::new(),
             }))
         };
         let copied = self.shards.lock().entry((name.clone(), shard)).or_insert_with(new).clone();
@@ -228,19 +268,15 @@ impl Current {
         };
         // Later queries reuse the copies that this one makes.
         let mut copied = tokio::time::timeout_at(until, copied.lock()).await.map_err(late)?;
+        // While events arrive, each query would otherwise copy the newest ones for itself.
+        if let Some(last) = copied.last.upgrade().filter(|_| copied.asked > since) {
+            return Ok(last);
+        }
+        copied.last = Weak::new();
         (copied.asked, copied.asked_ms) = (Instant::now(), self.router.clock().wall_ms());
         let of = name.of;
         let mut held = self.router.look_here(shard, until, move |state| state.held(of)).await?;
-        for (tenant, record) in self
-            .router
-            .agreed()
-            .state()
-            .tenants
-            .iter()
-            .filter(|(_, record)| !record.definitions.is_empty())
-        {
-            held.defined_by(tenant.as_str(), &record.definitions);
-        }
+        each_tenant(&self.router, |tenant, definitions| held.defined_by(tenant, definitions));
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             return Err(unavailable(format!(
@@ -259,11 +295,10 @@ impl Current {
         files.extend(copies.files().filter_map(|file| {
             Some((file.clone(), FileSource::Copy(written.get(&file.name)?.clone())))
         }));
-        Ok(TableSnapshot {
-            files,
-            shards: 1,
-            watermark_ms: Some(held.watermark_ms).filter(|at_ms| *at_ms > i64::MIN),
-        })
+        let watermark_ms = Some(held.watermark_ms).filter(|at_ms| *at_ms > i64::MIN);
+        let found = Arc::new(TableSnapshot::of_shard(files, watermark_ms));
+        copied.last = Arc::downgrade(&found);
+        Ok(found)
     }
 
     /// Copies what is not in files yet. If this is interrupted, the copies made so far are reused.
@@ -307,7 +342,7 @@ impl Current {
             let copy = CopyFile(self.dir.join(self.next().to_string()));
             let write = move || {
                 copy.0.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-                std::fs::write(&copy.0, &bytes)?;
+                write_steadily(&copy.0, &bytes)?;
                 std::io::Result::Ok(copy)
             };
             let written =

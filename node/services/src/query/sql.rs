@@ -11,11 +11,14 @@
 //! only files of that query's tenant.
 
 mod count;
+mod fragments;
+mod peers;
 mod process;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,6 +55,7 @@ use crate::query::{Ended, Gate, QueryService};
 use crate::replay::days::ahead_ms;
 use crate::request::caller::Caller;
 use count::CountReceipt;
+use fragments::Fragments;
 use process::{Process, ProcessExited};
 
 /// The process stops a query at its deadline by itself. If it has not done so after this time, it
@@ -110,13 +114,19 @@ pub struct Answer {
 /// Entitles the process to the files of one query.
 struct Lease {
     tenant: Tenant,
+    /// The query sees every write that was acknowledged before this.
+    since: Instant,
     until: Instant,
     found: tokio::sync::Mutex<BTreeMap<String, Arc<TableSnapshot>>>,
     /// By table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
+    /// The statement as the process has it.
+    asked: Mutex<Option<Asked>>,
+    /// The fragments that other nodes run for it: member, and number there.
+    delegated: Mutex<Vec<(u64, u64)>>,
 }
 
-/// Removes the lease when dropped, and with it the query's files.
+/// Removes the lease when dropped, and with it the query's files and fragments.
 pub struct LeaseGuard {
     sql: Arc<Sql>,
     number: u64,
@@ -124,7 +134,8 @@ pub struct LeaseGuard {
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        self.sql.leases.lock().remove(&self.number);
+        let lease = self.sql.leases.lock().remove(&self.number);
+        lease.into_iter().for_each(|lease| self.sql.cancel_fragments(&lease));
     }
 }
 
@@ -140,6 +151,9 @@ pub struct Sql {
     isolation: RwLock<()>,
     number: AtomicU64,
     leases: Mutex<HashMap<u64, Arc<Lease>>>,
+    fragments: Fragments,
+    /// Makes numbers that nobody can predict, and that differ after a restart.
+    hasher: RandomState,
 }
 
 impl Sql {
@@ -153,6 +167,7 @@ impl Sql {
         Arc::new(Self {
             process: Process::new(&config, data_dir),
             gate: Gate::new(config.concurrency, WAITERS_MAX),
+            fragments: Fragments::new(config.concurrency),
             config,
             router,
             current,
@@ -160,17 +175,18 @@ impl Sql {
             isolation: RwLock::default(),
             number: AtomicU64::new(1),
             leases: Mutex::default(),
+            hasher: RandomState::new(),
         })
     }
 
-    /// Runs the process from the first query on, lends tables to other nodes, and deletes copies of
+    /// Runs the process from the first query on, answers other nodes, and deletes copies of
     /// tables that no query needs any more.
     pub async fn run(self: Arc<Self>, context: tallymesh_supervision::Context) {
         let sql = Arc::downgrade(&self);
         tokio::select! {
             () = self.process.run(context, move |stream| requests::serve(sql.clone(), stream)) => {}
             () = self.remove_unused_copies() => {}
-            () = self.current.serve_peers() => {}
+            () = self.serve_peers() => {}
         }
     }
 
@@ -244,15 +260,7 @@ impl Sql {
         };
         let time = self.config.timeout.duration();
         let until = Instant::now() + time;
-        let number = self.number.fetch_add(1, Ordering::Relaxed);
-        let lease = Arc::new(Lease {
-            tenant: tenant.clone(),
-            until,
-            found: tokio::sync::Mutex::default(),
-            counted: Mutex::default(),
-        });
-        self.leases.lock().insert(number, lease.clone());
-        let held = LeaseGuard { sql: self.clone(), number };
+        let (lease, held) = self.lease(tenant, until);
         let (reads_events, mut tables) = (reads_events(&question.sql), self.tables(tenant));
         // Properties get their columns when events are copied. So copy them before the statement is
         // planned for the first time.
@@ -263,7 +271,8 @@ impl Sql {
             tables = self.tables(tenant);
         }
         let mut asked = Asked {
-            number,
+            number: held.number,
+            scope: self.hasher.hash_one(tenant.as_str()),
             sql: question.sql.clone(),
             parameters: question.parameters.clone(),
             settings: question.settings.clone(),
@@ -272,15 +281,16 @@ impl Sql {
             is_whole: question.format != Format::Json && question.rows_max.is_none(),
             time_ms: 0,
             scan_bytes_max: self.config.scan_max.0,
-            spill_bytes_max: self.config.spill_max.0.min(self.current.spare_bytes())
-                / self.config.concurrency.max(1) as u64,
+            spill_bytes_max: self.spill_bytes_max(),
             tables,
             client: question.client.clone(),
+            fragment: None,
         };
         progress.asked.fetch_add(u32::from(self.router.shards()), Ordering::Relaxed);
         let answered = loop {
             asked.time_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
             let body = serde_json::to_vec(&asked).unwrap_or_default();
+            *lease.asked.lock() = Some(asked.clone());
             let answered = match tokio::time::timeout_at(
                 until + KILL_DELAY,
                 running.ask(ASK, Full::from(body)),
@@ -319,6 +329,28 @@ impl Sql {
         };
         let receipt = self.receipt(&lease).await;
         Ok(Ok(Answer { rows: answered, receipt, held }))
+    }
+
+    /// Begins a lease, which ends when the guard is dropped.
+    fn lease(self: &Arc<Self>, tenant: &Tenant, until: Instant) -> (Arc<Lease>, LeaseGuard) {
+        let number = self.number.fetch_add(1, Ordering::Relaxed);
+        let lease = Arc::new(Lease {
+            tenant: tenant.clone(),
+            since: Instant::now(),
+            until,
+            found: tokio::sync::Mutex::default(),
+            counted: Mutex::default(),
+            asked: Mutex::default(),
+            delegated: Mutex::default(),
+        });
+        self.leases.lock().insert(number, lease.clone());
+        (lease, LeaseGuard { sql: self.clone(), number })
+    }
+
+    /// One query's share of the disk.
+    fn spill_bytes_max(&self) -> u64 {
+        self.config.spill_max.0.min(self.current.spare_bytes())
+            / self.config.concurrency.max(1) as u64
     }
 
     async fn receipt(&self, lease: &Lease) -> Receipt {
@@ -372,7 +404,7 @@ impl Sql {
         let name = TableName::new(&lease.tenant, table).ok_or_else(|| {
             Problem::new(ErrorCode::NotFound, format!("there is no table {table}"))
         })?;
-        let found = Arc::new(self.current.table(&name, lease.until).await?);
+        let found = Arc::new(self.current.table(&name, lease.since, lease.until).await?);
         all.insert(table.to_owned(), found.clone());
         Ok(found)
     }

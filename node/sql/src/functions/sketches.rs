@@ -15,6 +15,7 @@ use datafusion::logical_expr::function::{
     AccumulatorArgs, AggregateFunctionSimplification, StateFieldsArgs,
 };
 use datafusion::logical_expr::{Accumulator, AggregateUDFImpl, Expr, Signature, Volatility};
+use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
 use tallymesh_protocol::aggregate::{Distinct, Members, Quantiles, Registers, bin_of};
 use tallymesh_protocol::hash::text_hash;
@@ -29,7 +30,11 @@ const MILLION: f64 = 1e6;
 pub struct Users(Signature);
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct Quantile(Signature);
+pub struct Quantile {
+    signature: Signature,
+    /// Whether it takes several ranks and returns a list. No statement can call that one.
+    is_several: bool,
+}
 
 impl Default for Users {
     fn default() -> Self {
@@ -39,7 +44,13 @@ impl Default for Users {
 
 impl Default for Quantile {
     fn default() -> Self {
-        Self(Signature::any(2, Volatility::Immutable))
+        Self { signature: Signature::any(2, Volatility::Immutable), is_several: false }
+    }
+}
+
+impl Quantile {
+    pub fn several() -> Self {
+        Self { signature: Signature::variadic_any(Volatility::Immutable), is_several: true }
     }
 }
 
@@ -110,15 +121,16 @@ impl AggregateUDFImpl for Users {
 
 impl AggregateUDFImpl for Quantile {
     fn name(&self) -> &'static str {
-        "quantile"
+        if self.is_several { "quantiles" } else { "quantile" }
     }
 
     fn signature(&self) -> &Signature {
-        &self.0
+        &self.signature
     }
 
     fn return_type(&self, args: &[DataType]) -> Result<DataType> {
         match args {
+            _ if self.is_several => Ok(DataType::new_list(DataType::Float64, true)),
             [DataType::Struct(fields), _] if !is_sketch(fields, &VALUES) => {
                 plan_err!(
                     "quantile() takes values: quantile(value, 0.95), of rollups and of events"
@@ -132,23 +144,20 @@ impl AggregateUDFImpl for Quantile {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        let rank = args
-            .exprs
-            .get(1)
-            .and_then(|rank| rank.downcast_ref::<Literal>())
-            .map(|rank| rank.value().cast_to(&DataType::Float64));
-        match rank.transpose()? {
-            Some(ScalarValue::Float64(Some(rank))) if (0.0..=1.0).contains(&rank) => {
-                Ok(Box::new(Values { rank, ..Values::default() }))
-            }
-            _ => {
-                exec_err!("the second argument of quantile() is a number from 0 to 1, such as 0.95")
-            }
-        }
+        let ranks = args.exprs.iter().skip(1).map(rank).collect::<Result<_>>()?;
+        Ok(Box::new(Values { ranks, ..Values::default() }))
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
         Ok(state(&args))
+    }
+}
+
+fn rank(expr: &Arc<dyn PhysicalExpr>) -> Result<f64> {
+    let rank = expr.downcast_ref::<Literal>().map(|rank| rank.value().cast_to(&DataType::Float64));
+    match rank.transpose()? {
+        Some(ScalarValue::Float64(Some(rank))) if (0.0..=1.0).contains(&rank) => Ok(rank),
+        _ => exec_err!("the second argument of quantile() is a number from 0 to 1, such as 0.95"),
     }
 }
 
@@ -250,7 +259,8 @@ impl Accumulator for DistinctPeople {
 /// Values in bins, which are accurate to 1%.
 #[derive(Debug)]
 struct Values {
-    rank: f64,
+    /// With more than one, the result is a list.
+    ranks: Vec<f64>,
     bins: Quantiles,
     least: f64,
     most: f64,
@@ -259,7 +269,7 @@ struct Values {
 impl Default for Values {
     fn default() -> Self {
         Self {
-            rank: 0.5,
+            ranks: Vec::new(),
             bins: Quantiles::default(),
             least: f64::INFINITY,
             most: f64::NEG_INFINITY,
@@ -297,8 +307,8 @@ impl Values {
         }
     }
 
-    fn value(&self) -> Option<f64> {
-        let value = match self.rank {
+    fn value(&self, rank: f64) -> Option<f64> {
+        let value = match rank {
             0.0 if self.least.is_finite() => self.least,
             1.0 if self.most.is_finite() => self.most,
             rank => self.bins.quantile(rank)?,
@@ -329,7 +339,12 @@ impl Accumulator for Values {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        Ok(ScalarValue::Float64(self.value()))
+        if let [rank] = self.ranks[..] {
+            return Ok(ScalarValue::Float64(self.value(rank)));
+        }
+        let values = self.ranks.iter().map(|rank| self.value(*rank));
+        let list = ListArray::from_iter_primitive::<Float64Type, _, _>([Some(values)]);
+        Ok(ScalarValue::List(Arc::new(list)))
     }
 
     fn size(&self) -> usize {
@@ -380,7 +395,7 @@ pub fn shown(column: &ArrayRef) -> Option<ArrayRef> {
         let of = |row| {
             let mut values = Values::default();
             values.add_window(sketches, row);
-            values.value()
+            values.value(0.5)
         };
         Arc::new(Float64Array::from_iter((0..sketches.len()).map(of))) as ArrayRef
     })
@@ -417,15 +432,14 @@ mod tests {
 
     #[test]
     fn quantiles_are_within_one_percent_and_their_ends_exact() {
-        let mut values = Values { rank: 0.95, ..Values::default() };
+        let mut values = Values::default();
         let numbers: ArrayRef =
             Arc::new(Float64Array::from_iter_values((1..=1_000).map(f64::from)));
         values.update_batch(&[numbers]).expect("numbers");
-        let merged = Values { rank: 0.95, ..through_state(values) };
-        let found = merged.value().expect("a value");
+        let merged = through_state(values);
+        let found = merged.value(0.95).expect("a value");
         assert!((found - 950.0).abs() < 10.0, "{found}");
-        let end = |rank| Values { rank, bins: merged.bins.clone(), ..merged }.value();
-        assert_eq!((end(0.0), end(1.0)), (Some(1.0), Some(1_000.0)));
-        assert_eq!(Values::default().value(), None, "of nothing there is none");
+        assert_eq!((merged.value(0.0), merged.value(1.0)), (Some(1.0), Some(1_000.0)));
+        assert_eq!(Values::default().value(0.5), None, "of nothing there is none");
     }
 }

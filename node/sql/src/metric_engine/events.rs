@@ -28,7 +28,8 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::projection::ProjectionExec;
 
 use super::need::{ExprAnalysis, Need, resolved};
-use super::{Settings, Windows, is_read_once, name_of, rows, table_of};
+use super::{Windows, is_read_once, name_of, rows, table_of};
+use crate::settings::Settings;
 use crate::table::columns::EVENTS;
 use crate::table::files::Files;
 
@@ -53,9 +54,7 @@ impl AnalyzerRule for Tally {
     }
 
     fn analyze(&self, plan: LogicalPlan, options: &ConfigOptions) -> Result<LogicalPlan> {
-        if options.extensions.get::<Settings>().is_some_and(|own| !own.metric_engine)
-            || !is_read_once(&plan, EVENTS)?
-        {
+        if !Settings::of(options).metric_engine || !is_read_once(&plan, EVENTS)? {
             return Ok(plan);
         }
         let made = plan.transform_up_with_subqueries(|node| match &node {
@@ -315,7 +314,7 @@ impl TableProvider for Tallies {
         if let Some(files) = self.files.downcast_ref::<Files>() {
             let schema = project_schema(&self.schema, Some(&wanted))?;
             if let Ok(Some((rows, said))) = rows::ask(files, &self.need, schema, state).await {
-                return Ok(Arc::new(Windows::new(rows, said)));
+                return Ok(Windows::plan(rows, said));
             }
         }
         self.one_by_one(state, &wanted, filters, limit).await

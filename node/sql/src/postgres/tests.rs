@@ -76,6 +76,7 @@ impl Bench {
     async fn frames(&self, sql: &str, client: PgClient) -> Result<Vec<(u8, Vec<u8>)>, Problem> {
         let asked = Asked {
             number: 1,
+            scope: 0,
             sql: sql.to_owned(),
             parameters: BTreeMap::new(),
             settings: BTreeMap::new(),
@@ -87,6 +88,7 @@ impl Bench {
             spill_bytes_max: 1 << 20,
             tables: vec![events()],
             client: Some(client),
+            fragment: None,
         };
         let answer = self.engine.clone().answer(asked).await?;
         let (mut rest, mut frames) = (&answer[..], Vec::new());

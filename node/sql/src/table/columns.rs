@@ -1,13 +1,14 @@
 //! The columns of tables, and what each is derived from in the files.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::parquet::arrow::parquet_to_arrow_schema;
 use datafusion::parquet::schema::parser::parse_message_type;
 use datafusion::parquet::schema::types::SchemaDescriptor;
+use moka::sync::Cache;
 use tallymesh_protocol::sql::{Kind, Table};
 
 use crate::types::{IDENTITIES, JSON, VALUES};
@@ -18,7 +19,7 @@ pub const EVENTS: &str = "events";
 pub const PROPERTIES: &str = "properties";
 
 /// What a column is derived from.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
     /// The column of the files with this name.
     Same(&'static str),
@@ -124,11 +125,16 @@ pub fn type_of(kind: Kind) -> DataType {
 }
 
 /// The columns that all files of a table have.
-fn in_files(columns: &str) -> Result<Schema> {
-    let message = parse_message_type(columns)
-        .map_err(|error| DataFusionError::ParquetError(Box::new(error)))?;
-    let schema = parquet_to_arrow_schema(&SchemaDescriptor::new(Arc::new(message)), None);
-    schema.map_err(|error| DataFusionError::ParquetError(Box::new(error)))
+fn in_files(columns: &str) -> Result<SchemaRef> {
+    /// A node has two such texts, and sends them with every query.
+    static PARSED: LazyLock<Cache<String, SchemaRef>> = LazyLock::new(|| Cache::new(8));
+    if let Some(schema) = PARSED.get(columns) {
+        return Ok(schema);
+    }
+    let failed = |error| DataFusionError::ParquetError(Box::new(error));
+    let message = Arc::new(parse_message_type(columns).map_err(failed)?);
+    let schema = parquet_to_arrow_schema(&SchemaDescriptor::new(message), None).map_err(failed)?;
+    Ok(PARSED.get_with_by_ref(columns, || Arc::new(schema)))
 }
 
 fn field(name: &str, source: &Source, files: &Schema) -> Result<Field> {

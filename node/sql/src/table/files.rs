@@ -1,18 +1,18 @@
 //! A table made of files. They are looked up again for each query, and those that cannot contain
 //! matching rows are skipped. Expired events may still be in files, but never in an answer.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use datafusion::arrow::array::{ArrayRef, BooleanArray, TimestampMicrosecondArray};
-use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::datatypes::{FieldRef, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::stats::Precision;
 use datafusion::common::{
-    Column, DFSchema, DataFusionError, Result, ScalarValue, Statistics, project_schema,
+    Column, DFSchema, DataFusionError, Result, ScalarValue, Statistics, plan_err,
 };
 use datafusion::datasource::TableType;
 use datafusion::datasource::physical_plan::parquet::CachedParquetFileReaderFactory;
@@ -21,21 +21,50 @@ use datafusion::datasource::source::DataSourceExec;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, case, col, lit};
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_expr::utils::{Guarantee, LiteralGuarantee};
 use datafusion::physical_optimizer::pruning::{PruningPredicateBuilder, PruningStatistics};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::filter::FilterExecBuilder;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{File, Found, Kept, Windows};
+use tallymesh_protocol::sql::{File, Found, Fragment, Kept, Windows};
 
+use crate::fragments::Scattered;
+use crate::leaf::leaf;
 use crate::node::Node;
+use crate::settings::Settings;
 use crate::table::adapt::Adapters;
-use crate::table::columns::{Columns, EVENTS};
+use crate::table::cache::{self, About, ColumnCache, Names};
+use crate::table::columns::{Columns, EVENTS, Source};
 use crate::table::store::{Store, URL};
 
 /// The columns that decide whether an event has expired.
 const EVENT: &str = "event";
 const RECEIVED: &str = "received";
+
+type Filter = Arc<dyn PhysicalExpr>;
+
+/// What a scan has to return.
+struct Wanted<'s> {
+    state: &'s dyn Session,
+    /// Indexes of the columns.
+    projection: Vec<usize>,
+    /// Events with other names may be left out.
+    names: Names,
+    /// Further rows may be left out.
+    limit: Option<usize>,
+}
+
+/// The names of the only events that can pass a filter.
+fn names_in(filter: &Filter) -> Names {
+    let of_names =
+        |one: &LiteralGuarantee| one.column.name == EVENT && one.guarantee == Guarantee::In;
+    let named = LiteralGuarantee::analyze(filter).into_iter().find(of_names)?;
+    let name = |name: &ScalarValue| Some(name.try_as_str()??.to_owned());
+    let names: BTreeSet<String> = named.literals.iter().map(name).collect::<Option<_>>()?;
+    (!names.is_empty()).then(|| Arc::new(names))
+}
 
 /// What a query reads from all its tables.
 #[derive(Debug, Default)]
@@ -45,6 +74,15 @@ pub struct Scans {
     pub found: Mutex<Vec<(String, usize)>>,
     /// Why the metric engine did not answer in place of a scan, by table.
     pub declined: Mutex<Vec<(String, String)>>,
+    /// Whether another node did not deliver its [fragment](crate::fragments).
+    pub has_failed_fragment: AtomicBool,
+}
+
+impl Scans {
+    /// Forgets how much was to be read, before the query runs again.
+    pub fn restart(&self) {
+        self.bytes.store(0, Ordering::Relaxed);
+    }
 }
 
 pub struct Files {
@@ -52,11 +90,15 @@ pub struct Files {
     pub columns: Arc<Columns>,
     pub node: Node,
     pub number: u64,
+    pub scope: u64,
     pub store: Arc<Store>,
+    pub cache: ColumnCache,
     pub scans: Arc<Scans>,
     pub bytes_max: u64,
     /// The range of windows, if it is a table of windows.
     pub windows: Option<Windows>,
+    /// Set if only the files of this fragment are read.
+    pub fragment: Option<Arc<Fragment>>,
 }
 
 impl fmt::Debug for Files {
@@ -65,7 +107,7 @@ impl fmt::Debug for Files {
     }
 }
 
-fn outer(problem: Problem) -> DataFusionError {
+pub fn outer(problem: Problem) -> DataFusionError {
     DataFusionError::External(Box::new(problem))
 }
 
@@ -79,13 +121,32 @@ fn size(bytes: u64) -> String {
 }
 
 impl Files {
+    /// The files of the table; in a fragment, only those that it names.
+    async fn find(&self) -> Result<Found> {
+        let fragment = self.fragment.as_deref();
+        if fragment.is_some_and(|fragment| fragment.table != self.name) {
+            return Ok(Found::default());
+        }
+        let mut found = self.node.find(self.number, &self.name).await.map_err(outer)?;
+        let Some(fragment) = fragment else { return Ok(found) };
+        let names: HashSet<&String> = fragment.files.iter().collect();
+        found.files.retain(|file| names.contains(&file.name));
+        if found.files.len() != fragment.files.len() {
+            return plan_err!("this node lacks files of the fragment");
+        }
+        Ok(found)
+    }
+
+    /// A condition over all columns of the table.
+    fn filter(&self, state: &dyn Session, filter: Expr) -> Result<Filter> {
+        state.create_physical_expr(filter, &DFSchema::try_from(self.columns.schema.clone())?)
+    }
+
     /// Skips files whose bounds exclude all matching rows. If that cannot be decided, all files are
     /// kept.
-    fn kept(&self, state: &dyn Session, filters: &[Expr], files: Vec<File>) -> Vec<File> {
+    fn kept(&self, filter: Option<&Filter>, files: Vec<File>) -> Vec<File> {
         let judge = || {
-            let filter = conjunction(filters.iter().cloned())?;
-            let schema = DFSchema::try_from(self.columns.schema.clone()).ok()?;
-            let filter = state.create_physical_expr(filter, &schema).ok()?;
+            let filter = filter?.clone();
             PruningPredicateBuilder::new()
                 .with_file_schema(self.columns.schema.clone())
                 .build(filter)?
@@ -145,41 +206,95 @@ impl TableProvider for Files {
         filters: &[Expr],
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let Found { files, kept } = self.node.find(self.number, &self.name).await.map_err(outer)?;
+        let Found { files, kept } = self.find().await?;
         let of = files.len();
-        let files = self.kept(state, filters, files);
+        let filter =
+            conjunction(filters.iter().cloned()).and_then(|all| self.filter(state, all).ok());
+        let files = self.kept(filter.as_ref(), files);
         self.admit(&files).map_err(outer)?;
         self.scans
             .found
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
             .push((self.name.clone(), of));
-        let schema = &self.columns.schema;
-        let projection = projection.map(<[usize]>::to_vec);
-        if files.is_empty() {
-            return Ok(Arc::new(EmptyExec::new(project_schema(schema, projection.as_ref())?)));
+        let all = || (0..self.columns.schema.fields().len()).collect();
+        let wanted = Wanted {
+            state,
+            projection: projection.map_or_else(all, <[usize]>::to_vec),
+            names: filter.as_ref().and_then(names_in),
+            limit: limit.filter(|_| filters.is_empty()),
+        };
+        let read = |files: &[File]| self.unexpired(&wanted, files, kept.as_ref());
+        let (whole, mut remote) = (read(&files)?, BTreeMap::<u64, Vec<String>>::new());
+        let mut local = Vec::with_capacity(files.len());
+        for file in files {
+            match file.member {
+                Some(member) => remote.entry(member).or_default().push(file.name),
+                None => local.push(file),
+            }
         }
-        let has_past = |kept: &Kept| {
+        let is_scattered =
+            !remote.is_empty() && Settings::of(state.config_options()).remote_aggregation;
+        if !is_scattered && self.fragment.is_none() {
+            return Ok(whole);
+        }
+        let now = state.execution_props().query_execution_start_time;
+        let schema = whole.schema();
+        let scattered = Scattered {
+            table: self.name.clone(),
+            whole,
+            local: read(&local)?,
+            remote,
+            node: self.node.clone(),
+            number: self.number,
+            now_ns: now.and_then(|now| now.timestamp_nanos_opt()).unwrap_or_default(),
+            scans: self.scans.clone(),
+        };
+        Ok(leaf(scattered, schema))
+    }
+}
+
+impl Files {
+    /// Reads the rows of some files whose retention is not over.
+    fn unexpired(
+        &self,
+        wanted: &Wanted<'_>,
+        files: &[File],
+        kept: Option<&Kept>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        if files.is_empty() {
+            let schema = self.columns.schema.project(&wanted.projection)?;
+            return Ok(Arc::new(EmptyExec::new(Arc::new(schema))));
+        }
+        let has_past = |kept: &&Kept| {
             let latest_ms = kept.events.values().copied().fold(kept.since_ms, i64::max);
             files.iter().any(|file| file.arrived_from_ms < latest_ms)
         };
-        let Some(kept) = kept.filter(has_past) else {
-            return self.read(state, projection, &files, limit.filter(|_| filters.is_empty()));
-        };
-        // Also read the columns that decide about expiry, and remove them afterwards.
-        let wanted = projection.unwrap_or_else(|| (0..schema.fields().len()).collect());
-        let mut read = wanted.clone();
-        for column in [EVENT, RECEIVED] {
-            let at = schema.index_of(column)?;
-            if !read.contains(&at) {
-                read.push(at);
+        let Some(kept) = kept.filter(has_past) else { return self.read(wanted, files) };
+        let read = |wider: &Wanted<'_>| self.read(wider, files);
+        self.filtered(wanted, &[EVENT, RECEIVED], is_kept(kept)?, read)
+    }
+
+    /// Filters the rows of a scan by a condition on some columns, which need not be wanted.
+    fn filtered(
+        &self,
+        wanted: &Wanted<'_>,
+        columns: &[&str],
+        condition: Expr,
+        read: impl FnOnce(&Wanted<'_>) -> Result<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let (state, mut projection) = (wanted.state, wanted.projection.clone());
+        for column in columns {
+            let at = self.columns.schema.index_of(column)?;
+            if !projection.contains(&at) {
+                projection.push(at);
             }
         }
-        let input = self.read(state, Some(read), &files, None)?;
-        let is_kept =
-            state.create_physical_expr(is_kept(&kept)?, &DFSchema::try_from(input.schema())?)?;
-        let filter = FilterExecBuilder::new(is_kept, input)
-            .apply_projection(Some((0..wanted.len()).collect()))?;
+        let input = read(&Wanted { state, projection, names: wanted.names.clone(), limit: None })?;
+        let condition =
+            state.create_physical_expr(condition, &DFSchema::try_from(input.schema())?)?;
+        let filter = FilterExecBuilder::new(condition, input)
+            .apply_projection(Some((0..wanted.projection.len()).collect()))?;
         Ok(Arc::new(filter.build()?))
     }
 }
@@ -208,12 +323,48 @@ fn is_kept(kept: &Kept) -> Result<Expr> {
 }
 
 impl Files {
-    fn read(
+    /// Reads files, through the cache if that pays.
+    fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
+        let schema = Arc::new(self.columns.schema.project(&wanted.projection)?);
+        // Single properties are read without building all of them, unless they pass the cache.
+        let column = |field: &FieldRef| {
+            let source =
+                self.columns.source(field.name()).filter(|of| **of != Source::Properties)?;
+            Some(cache::Column {
+                scope: self.scope,
+                names: wanted.names.clone(),
+                source: source.clone(),
+            })
+        };
+        let columns: Option<Vec<_>> = schema.fields().iter().map(column).collect();
+        let may_cache = self.name == EVENTS && wanted.limit.is_none();
+        let Some(columns) =
+            columns.filter(|of| may_cache && self.cache.admits(self.number, of, files))
+        else {
+            return self.decode(wanted, files, None);
+        };
+        let named = wanted.names.as_deref().map(|names| {
+            let name = |name: &String| lit(ScalarValue::Utf8View(Some(name.clone())));
+            col(EVENT).in_list(names.iter().map(name).collect(), false)
+        });
+        let one = |file: &File| {
+            let file = std::slice::from_ref(file);
+            let Some(named) = &named else { return self.decode(wanted, file, None) };
+            let skip = self.filter(wanted.state, named.clone())?;
+            let read = |wider: &Wanted<'_>| self.decode(wider, file, Some(skip));
+            self.filtered(wanted, &[EVENT], named.clone(), read)
+        };
+        let rows = files.iter().map(|file| file.rows as usize).sum();
+        let about = About { table: self.name.clone(), schema, rows };
+        self.cache.scan(about, columns, files, wanted.state.config().target_partitions(), one)
+    }
+
+    /// Reads Parquet. Rows that do not pass `filter` may be skipped.
+    fn decode(
         &self,
-        state: &dyn Session,
-        projection: Option<Vec<usize>>,
+        &Wanted { state, ref projection, limit, .. }: &Wanted<'_>,
         files: &[File],
-        limit: Option<usize>,
+        filter: Option<Filter>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let schema = &self.columns.schema;
         let rows: u64 = files.iter().map(|file| file.rows).sum();
@@ -231,10 +382,11 @@ impl Files {
             // columns. Columns of windows may be built from lists, which does not support this.
             .with_pushdown_filters(self.name == EVENTS)
             .with_parquet_file_reader_factory(Arc::new(readers));
+        let source = filter.map(|filter| source.with_predicate(filter)).unwrap_or(source);
         let config = FileScanConfigBuilder::new(ObjectStoreUrl::parse(URL)?, Arc::new(source))
             .with_file_groups(groups)
             .with_statistics(statistics)
-            .with_projection_indices(projection)?
+            .with_projection_indices(Some(projection.clone()))?
             .with_limit(limit)
             .with_expr_adapter(Some(Arc::new(Adapters(self.columns.clone()))))
             .build();

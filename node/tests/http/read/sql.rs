@@ -1,5 +1,6 @@
 //! SQL over events and counts: correct answers, clear errors and effective limits.
 
+mod cache;
 mod journeys;
 mod limits;
 mod metric_engine;
@@ -293,6 +294,8 @@ async fn what_was_counted_is_what_the_metrics_say() {
     .await
     .to_string();
     assert!(plan.contains("Read rollups_1h: ") && plan.lines().count() < 40, "{plan}");
+    let run = rows(&node, "explain analyze select time, events from rollups_1h").await.to_string();
+    assert!(run.contains(" row groups") && !plan.contains(" row groups"), "{run}");
 }
 
 /// Runs the same query in DuckDB, over the events as they were sent.
@@ -366,6 +369,24 @@ fn is_same(one: &Value, other: &Value) -> bool {
             (one - other).abs() <= other.abs() * 1e-9
         }
         _ => one == other,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_quantiles_are_those_that_each_has_alone() {
+    let Some(node) = node(|_| {}).await else { return };
+    let event = |n: u32| json!({"event": format!("e{}", n % 3), "value": (n % 3 > 0).then_some(n)});
+    assert!(node.post_json("/v1/events", &(0..300).map(event).collect()).await.is_ok());
+    let by_name = async |columns: &str| {
+        let sql = format!("select {columns} from events group by rollup (event) order by event");
+        rows(&node, &sql).await.as_array().cloned().expect("rows")
+    };
+    let columns =
+        ["quantile(value, 0.9)", "count(*)", "quantile(-value, 0.9)", "quantile(value, 0.25)"];
+    let together = by_name(&columns.join(", ")).await;
+    for (at, column) in columns.into_iter().enumerate() {
+        let own: Vec<Value> = together.iter().map(|row| json!([row[at]])).collect();
+        assert_eq!(own, by_name(column).await, "{column}");
     }
 }
 

@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tallymesh_cluster::services::TableRequest;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::tenant::Tenant;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{Current, FileSource, TableSnapshot};
@@ -76,7 +74,7 @@ impl Current {
             let source = FileSource::Remote { member, loan, name: file.name.clone() };
             (file, source)
         };
-        Ok(TableSnapshot { files: files.into_iter().map(there).collect(), shards: 1, watermark_ms })
+        Ok(TableSnapshot::of_shard(files.into_iter().map(there).collect(), watermark_ms))
     }
 
     pub(super) async fn read_remote(
@@ -115,10 +113,10 @@ impl Current {
     ) -> Result<Bytes, String> {
         let name = TableName::new(&Tenant::new(tenant), table)
             .ok_or_else(|| format!("there is no table {table}"))?;
-        let until = Instant::now() + time.min(LENT_TIME_MAX);
-        let found = Arc::new(
-            self.local_shard(&name, shard, until).await.map_err(|problem| problem.detail)?,
-        );
+        let since = Instant::now();
+        let until = since + time.min(LENT_TIME_MAX);
+        let found =
+            self.local_shard(&name, shard, since, until).await.map_err(|problem| problem.detail)?;
         let loan = self.next();
         let files = found.files.iter().map(|(file, _)| file.clone()).collect();
         let part = Part { loan, files, watermark_ms: found.watermark_ms };
@@ -126,29 +124,34 @@ impl Current {
         serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
     }
 
-    /// Answers requests of other nodes until it is dropped. Peers limit how many they send at once.
-    pub async fn serve_peers(self: &Arc<Self>) {
-        let (mut requests, mut running) = (self.router.services().table_requests(), JoinSet::new());
-        while let Some(TableRequest { asked, mut reply }) = requests.recv().await {
-            while running.try_join_next().is_some() {}
-            let current = self.clone();
-            running.spawn(async move {
-                tokio::select! {
-                    answer = current.answer(&asked) => drop(reply.send(answer)),
-                    () = reply.closed() => {}
-                }
-            });
+    /// The files of some loans together.
+    ///
+    /// # Errors
+    /// A loan has expired.
+    pub fn lent(&self, loans: &[u64]) -> Result<TableSnapshot, String> {
+        let mut all = TableSnapshot::default();
+        for loan in loans {
+            all.files.extend_from_slice(&self.loan(*loan)?.files);
         }
+        Ok(all)
     }
 
-    async fn answer(&self, asked: &str) -> Result<Bytes, String> {
+    fn loan(&self, loan: u64) -> Result<Arc<TableSnapshot>, &'static str> {
+        let found = self.loans.lock().get(&loan).map(|loan| loan.found.clone());
+        found.ok_or("the loan of these files has expired")
+    }
+
+    /// Answers another node's request for files.
+    ///
+    /// # Errors
+    /// Why they cannot be lent or read.
+    pub async fn answer(&self, asked: &str) -> Result<Bytes, String> {
         match serde_json::from_str(asked).map_err(|error| error.to_string())? {
             Asked::Part { tenant, table, shard, time_ms } => {
                 self.lend(&tenant, &table, ShardId(shard), Duration::from_millis(time_ms)).await
             }
             Asked::Read { loan, name, from, to } => {
-                let found = self.loans.lock().get(&loan).map(|loan| loan.found.clone());
-                let found = found.ok_or("the loan of these files has expired")?;
+                let found = self.loan(loan)?;
                 let file = found.files.iter().find(|(file, _)| file.name == name);
                 let (_, source) = file.ok_or_else(|| format!("{name} is not part of the loan"))?;
                 self.read(source, from..to).await

@@ -17,7 +17,7 @@ use tallymesh_storage::shard::held::{HeldShard, TableOf};
 use tokio::time::Instant;
 
 use super::super::low_priority::at_low_priority;
-use super::super::{SHARD_TIMEOUT, columns};
+use super::super::{SHARD_TIMEOUT, columns, each_tenant};
 use super::{PublishError, PublisherState, Tables};
 use crate::config::tables::TableName;
 
@@ -46,16 +46,7 @@ impl Tables {
             self.router.look_here(shard, until, move |state| state.held(of)).await
         };
         let mut held = looked.map_err(|problem| problem.detail)?;
-        for (tenant, record) in self
-            .router
-            .agreed()
-            .state()
-            .tenants
-            .iter()
-            .filter(|(_, record)| !record.definitions.is_empty())
-        {
-            held.defined_by(tenant.as_str(), &record.definitions);
-        }
+        each_tenant(&self.router, |tenant, definitions| held.defined_by(tenant, definitions));
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             // Clients would read the replaced windows as well.

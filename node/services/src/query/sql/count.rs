@@ -28,6 +28,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::held::TableOf;
 use tokio::time::Instant;
 
+use super::peers::PeerRequest;
 use super::{EVENTS, Lease, Sql};
 use crate::config::tables::TableName;
 use crate::replay::days::ahead_ms;
@@ -357,29 +358,15 @@ impl Sql {
     /// The event time since which all counted events are kept, and the time of the oldest event
     /// that may exist.
     async fn complete_since_ms(&self, lease: &Lease) -> Result<(i64, i64), Problem> {
-        let nothing = EventsAsked {
-            tenant: lease.tenant.as_str().to_owned(),
-            names: None,
-            filters: Vec::new(),
-            user: None,
-            search: None,
-            from_ms: i64::MAX,
-            before: Place { time_ms: i64::MIN, shard: 0, number: 0 },
-            limit: 0,
+        let times = async |shard| match self.router.who_has(shard) {
+            None => self.kept_times(&lease.tenant, shard, lease.until).await,
+            Some(member) => {
+                let asked =
+                    PeerRequest::KeptTimes { tenant: lease.tenant.to_string(), shard: shard.0 };
+                self.ask_peer_for(member, &asked, lease.until).await
+            }
         };
-        let shards = || (0..self.router.shards()).map(ShardId);
-        if shards().any(|shard| self.router.who_has(shard).is_some()) {
-            return Err(needs_files("some events are on other nodes"));
-        }
-        let times = |shard| {
-            let nothing = nothing.clone();
-            self.router.look_here(shard, lease.until, move |state| {
-                // Forgotten people stay in the counts, although their events are deleted.
-                let since_ms = state.pin_raw(&nothing).kept_since_ms().max(state.forgot_ms());
-                (since_ms, state.oldest_raw_event_ms(&nothing.tenant))
-            })
-        };
-        let all = join_all(shards().map(times)).await;
+        let all = join_all((0..self.router.shards()).map(|shard| times(ShardId(shard)))).await;
         // Shards learn of a shorter retention with a delay, so the settings count as well.
         let kept = self.kept(&lease.tenant);
         let (mut latest_ms, mut oldest_ms) =
@@ -391,6 +378,32 @@ impl Sql {
         }
         // Events may arrive shortly before their own time.
         Ok((latest_ms.saturating_add(ahead_ms(&self.router)), oldest_ms))
+    }
+
+    /// For a shard on this node: the time of arrival since which it has all counted events, and the
+    /// time of its oldest event.
+    pub(super) async fn kept_times(
+        &self,
+        tenant: &Tenant,
+        shard: ShardId,
+        until: Instant,
+    ) -> Result<(Option<i64>, Option<i64>), Problem> {
+        let nothing = EventsAsked {
+            tenant: tenant.as_str().to_owned(),
+            names: None,
+            filters: Vec::new(),
+            user: None,
+            search: None,
+            from_ms: i64::MAX,
+            before: Place { time_ms: i64::MIN, shard: 0, number: 0 },
+            limit: 0,
+        };
+        let times = self.router.look_here(shard, until, move |state| {
+            // Forgotten people stay in the counts, although their events are deleted.
+            let since_ms = state.pin_raw(&nothing).kept_since_ms().max(state.forgot_ms());
+            (since_ms, state.oldest_raw_event_ms(&nothing.tenant))
+        });
+        times.await
     }
 }
 

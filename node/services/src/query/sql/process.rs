@@ -270,8 +270,7 @@ impl Running {
         let Ok(request) = Request::post(format!("http://sql{path}")).body(body) else {
             return Err(ProcessExited::CauseUnknown);
         };
-        self.open.fetch_add(1, Ordering::Relaxed);
-        let open = PendingGuard(&self.open);
+        let open = self.pending();
         let asked = async {
             sender.ready().await?;
             sender.send_request(request).await
@@ -293,6 +292,12 @@ impl Running {
                 Err(exited)
             }
         }
+    }
+
+    /// Counts a query as unanswered until the guard is dropped.
+    pub fn pending(&self) -> PendingGuard<'_> {
+        self.open.fetch_add(1, Ordering::Relaxed);
+        PendingGuard(&self.open)
     }
 
     /// Kills the process, because it does not react any more.
@@ -317,7 +322,7 @@ impl Running {
 }
 
 /// Counts a query as unanswered until dropped.
-struct PendingGuard<'a>(&'a AtomicUsize);
+pub struct PendingGuard<'a>(&'a AtomicUsize);
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {

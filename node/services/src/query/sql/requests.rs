@@ -14,7 +14,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde::de::DeserializeOwned;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_protocol::sql::{COUNT, Count, DROPPED_MAX, FIND, File, Find, Found, READ, Read};
+use tallymesh_protocol::sql::{
+    COUNT, Count, DELEGATE, DROPPED_MAX, Delegate, FETCH, FIND, Fetch, File, Find, Found, READ,
+    Read,
+};
 use tokio::net::UnixStream;
 
 use super::{EVENTS, Lease, Sql};
@@ -85,6 +88,10 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
                     FileSource::Copy(copy) => copy.path().to_str().map(str::to_owned),
                     FileSource::History(_) | FileSource::Remote { .. } => None,
                 },
+                member: match source {
+                    FileSource::Remote { member, .. } => Some(*member),
+                    FileSource::Copy(_) | FileSource::History(_) => None,
+                },
             };
             let kept = (asked.table == EVENTS).then(|| sql.kept(&lease.tenant));
             let found = Found { files: found.files.iter().map(file).collect(), kept };
@@ -125,6 +132,15 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
         COUNT => {
             let asked: Count = parse(&body)?;
             sql.count(&*lease(sql, asked.number)?, &asked).await
+        }
+        DELEGATE => {
+            let asked: Delegate = parse(&body)?;
+            let started = sql.delegate(&*lease(sql, asked.number)?, asked).await?;
+            Ok(started.to_string().into())
+        }
+        FETCH => {
+            let asked: Fetch = parse(&body)?;
+            sql.fetch(&*lease(sql, asked.number)?, asked.fragment).await
         }
         other => Err(Problem::new(ErrorCode::NotFound, format!("there is nothing at {other}"))),
     }

@@ -1,5 +1,5 @@
-//! `date_trunc` for times in UTC, which all times of the tables are. DataFusion's own goes through
-//! the calendar for each row as soon as there is a time zone, even if it is UTC.
+//! `date_trunc` and `date_part` for times in UTC, which all times of the tables are. DataFusion's
+//! own look up the time zone for each row as soon as there is one, even if it is UTC.
 
 use std::sync::Arc;
 
@@ -8,24 +8,40 @@ use datafusion::arrow::datatypes::{
     DataType, FieldRef, TimeUnit, TimestampMicrosecondType as Micros,
 };
 use datafusion::common::Result;
-use datafusion::functions::datetime::date_trunc::DateTruncFunc;
+use datafusion::functions::datetime::{date_part, date_trunc};
+use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult};
 use datafusion::logical_expr::preimage::PreimageResult;
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::sort_properties::{ExprProperties, SortProperties};
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDFImpl, Signature,
+    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
 };
 
 const UTC: &str = "UTC";
 
 /// DataFusion's function, to which everything but the computation is left.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct DateTrunc(DateTruncFunc);
+struct InUtc(Arc<ScalarUDF>);
 
-impl Default for DateTrunc {
-    fn default() -> Self {
-        Self(DateTruncFunc::new())
+/// The functions that replace those of DataFusion.
+pub fn functions() -> [Arc<ScalarUDF>; 2] {
+    [date_trunc(), date_part()].map(|function| Arc::new(ScalarUDF::from(InUtc(function))))
+}
+
+/// Plans `extract(hour from time)`, for which DataFusion would take its own `date_part`.
+#[derive(Debug)]
+pub struct Extract;
+
+impl ExprPlanner for Extract {
+    fn plan_extract(&self, args: Vec<Expr>) -> Result<PlannerResult<Vec<Expr>>> {
+        Ok(PlannerResult::Planned(ScalarUDF::from(InUtc(date_part())).call(args)))
     }
+}
+
+/// Whether the first argument names a part of the time zone itself.
+fn is_about_zone(unit: &ColumnarValue) -> bool {
+    let ColumnarValue::Scalar(unit) = unit else { return false };
+    unit.try_as_str().flatten().is_some_and(|unit| unit.to_lowercase().contains("timezone"))
 }
 
 /// The same times with another time zone.
@@ -33,7 +49,7 @@ fn with_zone(times: &ArrayRef, zone: Option<&str>) -> ArrayRef {
     Arc::new(times.as_primitive::<Micros>().clone().with_timezone_opt(zone))
 }
 
-impl ScalarUDFImpl for DateTrunc {
+impl ScalarUDFImpl for InUtc {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -56,14 +72,18 @@ impl ScalarUDFImpl for DateTrunc {
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let utc = DataType::Timestamp(TimeUnit::Microsecond, Some(UTC.into()));
-        let times = match args.args.get_mut(1) {
-            Some(ColumnarValue::Array(times)) if *times.data_type() == utc => times,
-            _ => return self.0.invoke_with_args(args),
+        let times = match &mut args.args[..] {
+            [unit, ColumnarValue::Array(times)]
+                if *times.data_type() == utc && !is_about_zone(unit) =>
+            {
+                times
+            }
+            _ => return self.0.inner().invoke_with_args(args),
         };
         *times = with_zone(times, None);
-        let rows = args.number_rows;
-        let begins = self.0.invoke_with_args(args)?.into_array(rows)?;
-        Ok(ColumnarValue::Array(with_zone(&begins, Some(UTC))))
+        let (rows, is_time) = (args.number_rows, *args.return_type() == utc);
+        let made = self.0.inner().invoke_with_args(args)?.into_array(rows)?;
+        Ok(ColumnarValue::Array(if is_time { with_zone(&made, Some(UTC)) } else { made }))
     }
 
     fn preimage(
@@ -90,12 +110,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_in_utc_begin_when_datafusion_says() {
+    fn times_in_utc_have_the_beginnings_and_parts_that_datafusion_says() {
         let times: TimestampMicrosecondArray =
             (-40..40).map(|n: i64| (n % 7 != 0).then_some(n * 123_456_789_012_345)).collect();
         let times: ArrayRef = Arc::new(times.with_timezone(UTC));
         let field = Arc::new(Field::new("time", times.data_type().clone(), true));
-        for unit in ["second", "minute", "hour", "day", "week", "month", "quarter", "year"] {
+        let units = ["second", "minute", "hour", "day", "week", "month", "quarter", "year"];
+        let parts = units.into_iter().chain(["dow", "epoch", "timezone_hour"]);
+        let number = Arc::new(Field::new("part", DataType::Int32, true));
+        let beginnings = units.map(|unit| (date_trunc(), unit, &field));
+        for (function, unit, returned) in
+            beginnings.into_iter().chain(parts.map(|unit| (date_part(), unit, &number)))
+        {
             let args = || ScalarFunctionArgs {
                 args: vec![
                     ColumnarValue::Scalar(ScalarValue::from(unit)),
@@ -103,16 +129,16 @@ mod tests {
                 ],
                 arg_fields: vec![field.clone(), field.clone()],
                 number_rows: times.len(),
-                return_field: field.clone(),
+                return_field: returned.clone(),
                 config_options: Arc::new(ConfigOptions::default()),
             };
-            let own = DateTrunc::default();
+            let own = InUtc(function);
             let begins = |made: Result<ColumnarValue>| {
                 made.and_then(|made| made.into_array(times.len())).expect("computes")
             };
             assert_eq!(
                 &begins(own.invoke_with_args(args())),
-                &begins(own.0.invoke_with_args(args())),
+                &begins(own.0.inner().invoke_with_args(args())),
                 "{unit}"
             );
         }

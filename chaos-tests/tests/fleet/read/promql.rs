@@ -13,7 +13,7 @@ use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
 use tallymesh_chaos_tests::patience::Patience;
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use crate::test_cluster::PATIENCE;
 
 const STEP_MS: i64 = 5 * 60_000;
 const STEPS: i64 = 4;

@@ -1,37 +1,18 @@
 //! A new metric is computed for past events while events arrive and the nodes computing it are
 //! killed: each event counts once, and a partial result is never visible.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::Asked;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::{PATIENCE, SHARDS};
+use super::{post, sales};
+use crate::test_cluster::{PATIENCE, SHARDS};
 
 /// Events per request.
 const EVENTS: u64 = 5_000;
 const KEEP: &str = "/v1/query/keep?metric=buy&range=1h&group_by=plan&agg=sum(amount)&as=sales";
-
-/// Sends a request until it is acked, to any node that is up.
-async fn post(fleet: &Fleet, node: usize, path: &str, body: &Value) -> Result<Value> {
-    let acked = async {
-        for node in (0..fleet.nodes.len()).cycle().skip(node) {
-            if let Asked::Answered(ack) =
-                fleet.http.post(&fleet.nodes[node], path, body, SEND_TIME_MAX).await
-            {
-                return Ok(ack);
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        anyhow::bail!("there are no nodes")
-    };
-    tokio::time::timeout(PATIENCE, acked).await.with_context(|| format!("{path} at node {node}"))?
-}
 
 /// Sends one round of events, spread over two days. A round always has the same events.
 async fn buy(fleet: &Fleet, node: usize, round: u64, now_ms: i64) -> Result<()> {
@@ -47,31 +28,8 @@ async fn buy(fleet: &Fleet, node: usize, round: u64, now_ms: i64) -> Result<()> 
 /// The expected counts after this many rounds.
 fn expected(rounds: u64) -> Value {
     let half = rounds * EVENTS / 2;
-    let row =
-        |plan: &str| json!({"group": {"plan": plan}, "values": {"events": half, "sum": half * 3}});
+    let row = |plan: &str| json!({"group": plan, "events": half, "sum": half * 3});
     json!([row("free"), row("pro")])
-}
-
-async fn sales(fleet: &Fleet, node: usize) -> Result<Option<Value>> {
-    let asked = [("metric", "sales"), ("range", "7d"), ("agg", "events,sum"), ("group_by", "plan")];
-    let Ok(answer) = fleet.http.get_ok(&fleet.nodes[node], "/v1/query", &asked).await else {
-        return Ok(None);
-    };
-    if answer["receipt"]["complete"] != true {
-        return Ok(None);
-    }
-    let mut rows = answer["data"].as_array().context("rows")?.clone();
-    rows.sort_by_key(|row| row["group"]["plan"].to_string());
-    let plain = |row: &Value| {
-        json!({
-            "group": row["group"],
-            "values": {
-                "events": row["values"]["events"],
-                "sum": row["values"]["sum"].as_f64().map(|sum| sum as u64)
-            }
-        })
-    };
-    Ok(Some(rows.iter().map(plain).collect()))
 }
 
 #[tokio::test(flavor = "multi_thread")]

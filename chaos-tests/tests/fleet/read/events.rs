@@ -6,11 +6,11 @@ use std::fmt::Write;
 
 use anyhow::{Context, Result, ensure};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Body, Http, Sent};
+use tallymesh_chaos_tests::fleet::node::http::{Body, Sent};
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use crate::test_cluster::PATIENCE;
 
 /// Events from many sources, so that they are spread over all shards.
 fn lines(ids: std::ops::Range<usize>) -> Result<Vec<u8>> {
@@ -28,7 +28,7 @@ fn lines(ids: std::ops::Range<usize>) -> Result<Vec<u8>> {
 }
 
 /// Sends events until they are acked. Returns how many were new.
-async fn send(fleet: &Fleet, node: usize, ids: std::ops::Range<usize>) -> Result<u64> {
+pub async fn send(fleet: &Fleet, node: usize, ids: std::ops::Range<usize>) -> Result<u64> {
     let bytes = lines(ids)?;
     let acked = async {
         loop {
@@ -85,21 +85,5 @@ async fn every_acked_event_is_kept_once_whoever_was_lost() -> Result<()> {
     }
     let of_plan = found(&fleet, 0, "plan:p3").await?;
     ensure!(of_plan.keys().copied().eq((3..sent).step_by(5)), "{of_plan:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sql_reads_the_events_of_shards_that_only_other_nodes_have() -> Result<()> {
-    let mut options = FleetOptions::new(2, binary()?);
-    (options.shards, options.replication) = (4, "1".to_owned());
-    let fleet = Fleet::start(options).await?;
-    send(&fleet, 0, 0..200).await?;
-    let query = serde_json::json!({"query": "select count(distinct event_id) from events"});
-    for node in &fleet.nodes {
-        let asked = Http::again(async || fleet.http.post(node, "/v1/sql", &query, PATIENCE).await);
-        let asked = asked.await;
-        let is_all = matches!(&asked, Asked::Answered(answer) if answer["rows"][0][0] == 200);
-        ensure!(is_all, "{}: {asked:?}\n{}", node.name, fleet.logs());
-    }
     Ok(())
 }

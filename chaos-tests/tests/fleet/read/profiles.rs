@@ -10,7 +10,7 @@ use tallymesh_chaos_tests::fleet::node::http::Asked;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use crate::test_cluster::PATIENCE;
 
 /// Enough users to have some in every shard.
 const USERS: u64 = 60;

@@ -11,7 +11,7 @@ use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use super::test_cluster::PATIENCE;
+use crate::test_cluster::PATIENCE;
 
 const PEOPLE: u64 = 90;
 const STEPS: &str = "page_view,signup_started,purchase";

@@ -1,0 +1,113 @@
+//! Sends and receives the answer of a fragment, as an Arrow stream. It ends with a batch without
+//! rows, so that an answer that was cut off is never taken for a whole one.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use datafusion::arrow::buffer::Buffer;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::ipc::reader::StreamDecoder;
+use datafusion::arrow::ipc::writer::StreamWriter;
+use datafusion::arrow::record_batch::RecordBatch;
+use datafusion::common::{DataFusionError, Result, exec_err};
+use datafusion::execution::TaskContext;
+use datafusion::physical_plan::SendableRecordBatchStream;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use tallymesh_protocol::sql::{Delegate, Fetch};
+
+use crate::leaf::Source;
+use crate::node::Node;
+use crate::table::files::{Scans, outer};
+use crate::types::compact;
+
+/// Encodes the rows of a fragment.
+///
+/// # Errors
+/// They have a type that Arrow cannot encode.
+pub fn encode(batches: SendableRecordBatchStream) -> Result<impl Stream<Item = Result<Bytes>>> {
+    let mut writer = StreamWriter::try_new(Vec::new(), &batches.schema())?;
+    let end = stream::iter([Ok(RecordBatch::new_empty(batches.schema()))]);
+    let batches = batches.try_filter(|batch| std::future::ready(batch.num_rows() > 0));
+    Ok(batches.chain(end).map(move |batch| {
+        // Batches of an aggregate share the texts of all groups.
+        writer.write(&compact(batch?)?)?;
+        Ok(Bytes::from(std::mem::take(writer.get_mut())))
+    }))
+}
+
+/// A fragment that another node runs.
+#[derive(Debug)]
+pub struct Remote {
+    pub node: Node,
+    pub request: Delegate,
+    pub scans: Arc<Scans>,
+}
+
+impl fmt::Display for Remote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Delegate { member, fragment, .. } = &self.request;
+        let (files, table) = (fragment.files.len(), &fragment.table);
+        write!(f, "Aggregated by another node: {files} files of {table}, on member {member}")
+    }
+}
+
+impl Source for Remote {
+    fn rows(
+        &self,
+        schema: SchemaRef,
+        _: usize,
+        _: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
+        let (node, request, scans) = (self.node.clone(), self.request.clone(), self.scans.clone());
+        let started = async move {
+            let fragment = node.delegate(&request).await.map_err(outer)?;
+            let receiver = Receiver {
+                node,
+                fetch: Fetch { number: request.number, fragment },
+                decoder: StreamDecoder::new(),
+                received: Buffer::default(),
+                has_more: true,
+                is_whole: false,
+            };
+            Ok::<_, DataFusionError>(stream::try_unfold(receiver, Receiver::next))
+        };
+        let expected = schema.clone();
+        let batches = stream::once(started)
+            .try_flatten()
+            .map(move |batch| Ok(RecordBatch::try_new(expected.clone(), batch?.into_parts().1)?))
+            .inspect_err(move |_: &DataFusionError| {
+                scans.has_failed_fragment.store(true, Ordering::Relaxed);
+            });
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, batches)))
+    }
+}
+
+struct Receiver {
+    node: Node,
+    fetch: Fetch,
+    decoder: StreamDecoder,
+    /// Bytes that are not decoded yet.
+    received: Buffer,
+    has_more: bool,
+    /// Whether the last batch has come.
+    is_whole: bool,
+}
+
+impl Receiver {
+    async fn next(mut self) -> Result<Option<(RecordBatch, Self)>> {
+        loop {
+            if let Some(batch) = self.decoder.decode(&mut self.received)? {
+                self.is_whole = batch.num_rows() == 0;
+                return Ok(Some((batch, self)));
+            }
+            if !self.has_more {
+                return if self.is_whole { Ok(None) } else { exec_err!("a fragment was cut off") };
+            }
+            let (bytes, has_more) = self.node.fetch(&self.fetch).await.map_err(outer)?;
+            (self.received, self.has_more) = (Buffer::from(bytes), has_more);
+        }
+    }
+}
