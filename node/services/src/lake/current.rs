@@ -30,6 +30,7 @@ use tallymesh_storage::windows::KeptFile;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::low_priority::at_low_priority;
 use super::tables::part::written;
 use super::{History, each_tenant};
 use crate::config::tables::TableName;
@@ -38,7 +39,8 @@ use remote::{Loan, REMOTE_READS_MAX};
 
 /// Folder in the data directory.
 const FOLDER: &str = "sql";
-/// How many shards are copied at once. More would take the CPU from ingest.
+/// How many shards are copied at once, for all queries together. More would take the CPU from
+/// ingest.
 const SHARDS_AT_ONCE: usize = 2;
 /// Copies that no query used for this long are deleted.
 const KEPT_TIME: Duration = Duration::from_secs(1_800);
@@ -119,6 +121,8 @@ pub struct Current {
     loans: Mutex<HashMap<u64, Loan>>,
     /// Limits concurrent reads from other nodes.
     remote_reads: Semaphore,
+    /// Limits how many copies are made at once.
+    copiers: Semaphore,
 }
 
 fn unavailable(why: impl Into<String>) -> Problem {
@@ -159,6 +163,7 @@ impl Current {
             checked: Mutex::default(),
             loans: Mutex::default(),
             remote_reads: Semaphore::new(REMOTE_READS_MAX),
+            copiers: Semaphore::new(SHARDS_AT_ONCE),
         })
     }
 
@@ -310,6 +315,8 @@ impl Current {
         shard: ShardId,
     ) -> Result<(), String> {
         for due in copied.copies.due(&held.pieces()) {
+            // The semaphore is never closed.
+            let _copier = self.copiers.acquire().await;
             let all =
                 written(&self.router, held, shard, name, Some(due.pieces.clone()), Packing::Quick)
                     .await?;
@@ -318,6 +325,7 @@ impl Current {
         }
         let mark = held.rest_mark();
         if copied.copies.is_rest_due(mark) {
+            let _copier = self.copiers.acquire().await;
             let all = written(&self.router, held, shard, name, None, Packing::Quick).await?;
             let files = self.write(copied, all).await?;
             copied.copies.set_rest(mark, files);
@@ -345,9 +353,8 @@ impl Current {
                 write_steadily(&copy.0, &bytes)?;
                 std::io::Result::Ok(copy)
             };
-            let written =
-                tokio::task::spawn_blocking(write).await.map_err(|error| error.to_string())?;
-            let written = written
+            let written = at_low_priority(write)
+                .await?
                 .map_err(|error| format!("the latest data cannot be written for SQL: {error}"))?;
             copied.files.insert(file.name.clone(), Arc::new(written));
             files.push(file);
