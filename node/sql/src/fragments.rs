@@ -29,6 +29,7 @@ use datafusion::physical_expr::scalar_subquery::ScalarSubqueryExpr;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use datafusion::physical_plan::filter::FilterExec;
+use datafusion::physical_plan::limit::{GlobalLimitExec, LocalLimitExec};
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::union::UnionExec;
 use datafusion::physical_plan::{ExecutionPlan, SendableRecordBatchStream, displayable};
@@ -117,6 +118,16 @@ fn scan_below(partial: &Plan) -> Option<&Scattered> {
     as_scattered(step)
 }
 
+/// Whether a step is the limit of `select distinct … limit 100`. One node stops reading when it has
+/// enough values, while fragments would read everything.
+fn ends_distinct_early(step: &Plan) -> bool {
+    let is_distinct = |input: &&Plan| {
+        input.downcast_ref::<AggregateExec>().is_some_and(|found| found.aggr_expr().is_empty())
+    };
+    (step.is::<LocalLimitExec>() || step.is::<GlobalLimitExec>())
+        && step.children().iter().any(is_distinct)
+}
+
 /// Replaces the placeholders of a plan.
 fn resolve(plan: Plan, choose: fn(&Scattered) -> &Plan) -> Result<Plan> {
     plan.transform_up(|step| match as_scattered(&step) {
@@ -139,11 +150,15 @@ pub struct Split;
 
 impl PhysicalOptimizerRule for Split {
     fn optimize(&self, plan: Plan, _: &ConfigOptions) -> Result<Plan> {
-        let mut partials = 0;
+        let (mut partials, mut stays) = (0, None);
         let split = plan.transform_down(|step| {
             let index = partials;
             partials += usize::from(as_partial(&step).is_some());
-            let Some(scan) = scan_below(&step).filter(|scan| !scan.remote.is_empty()) else {
+            if ends_distinct_early(&step) {
+                stays = Some(index);
+            }
+            let is_split = |scan: &&Scattered| !scan.remote.is_empty() && stays != Some(index);
+            let Some(scan) = scan_below(&step).filter(is_split) else {
                 return Ok(Transformed::no(step));
             };
             let remote = |(member, files): (&u64, &Vec<String>)| {
@@ -158,8 +173,9 @@ impl PhysicalOptimizerRule for Split {
                 let remote = Remote { node: scan.node.clone(), request, scans: scan.scans.clone() };
                 leaf(remote, step.schema())
             };
-            let mut parts = vec![resolve(step.clone(), |scan| &scan.local)?];
-            parts.extend(scan.remote.iter().map(remote));
+            // The other nodes come first, so that they begin before this one is busy.
+            let mut parts: Vec<Plan> = scan.remote.iter().map(remote).collect();
+            parts.push(resolve(step.clone(), |scan| &scan.local)?);
             Ok(Transformed::new(UnionExec::try_new(parts)?, true, TreeNodeRecursion::Jump))
         });
         resolve(split.data()?, |scan| &scan.whole)

@@ -98,6 +98,9 @@ async fn other_nodes_aggregate_their_own_files_or_else_send_them() -> Result<()>
         ensure!(is_same, "{sql}: {found}, not {plain:?}");
     }
 
+    let some = plan_run(&fleet, 0, "select distinct event_id from events limit 3").await?;
+    ensure!(!some.contains(ELSEWHERE), "reading a few rows is quicker: {some}");
+
     let counts = "select event, count(*) from events group by event";
     ensure!(rows(&fleet, 0, counts).await? == json!([["buy", EVENTS]]));
     let plan = plan_run(&fleet, 0, counts).await?;

@@ -16,7 +16,7 @@ use datafusion::execution::TaskContext;
 use datafusion::physical_plan::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use tallymesh_protocol::sql::{Delegate, Fetch};
+use tallymesh_protocol::sql::{Delegate, Fetch, Fragment};
 
 use crate::leaf::Source;
 use crate::node::Node;
@@ -48,9 +48,8 @@ pub struct Remote {
 
 impl fmt::Display for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Delegate { member, fragment, .. } = &self.request;
-        let (files, table) = (fragment.files.len(), &fragment.table);
-        write!(f, "Aggregated by another node: {files} files of {table}, on member {member}")
+        let Fragment { files, table, .. } = &self.request.fragment;
+        write!(f, "Aggregated by another node: {} files of {table}", files.len())
     }
 }
 

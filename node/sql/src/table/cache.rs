@@ -241,7 +241,11 @@ impl Source for CachedScan {
             })
         };
         let parts = self.parts.get(partition).cloned().unwrap_or_default();
-        let batches = stream::iter(parts).map(of_part).try_flatten();
+        // Nothing here ever waits, so other queries and fragments would not get the thread.
+        let batches = stream::iter(parts).map(of_part).try_flatten().then(|batch| async {
+            tokio::task::yield_now().await;
+            batch
+        });
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, batches)))
     }
 }

@@ -135,7 +135,11 @@ impl ObjectStore for Store {
     /// Reads the requested parts only, and not the columns between them.
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         match self.known(location)?.path {
-            Some(path) => read_here(&path, ranges).map_err(failed),
+            Some(path) => {
+                // Reading does not wait, so other queries and fragments would not get the thread.
+                tokio::task::yield_now().await;
+                read_here(&path, ranges).map_err(failed)
+            }
             None => coalesce_ranges(ranges, |range| self.ask(location, range), GAP_BYTES_MAX).await,
         }
     }
