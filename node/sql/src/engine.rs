@@ -48,10 +48,11 @@ use crate::memory::Pool;
 use crate::metric_engine;
 use crate::node::Node;
 use crate::problem::{Names, problem};
+use crate::scans::Scans;
 use crate::settings::Settings;
 use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
-use crate::table::files::{Files, Scans};
+use crate::table::files::Files;
 use crate::table::store::{Store, URL};
 use crate::{describe, explain, postgres};
 

@@ -11,8 +11,8 @@ use datafusion::physical_plan::display::DisplayableExecutionPlan;
 use datafusion::physical_plan::metrics::{MetricValue, MetricsSet};
 
 use crate::leaf::Leaf;
+use crate::scans::Scans;
 use crate::table::cache::CachedScan;
-use crate::table::files::Scans;
 
 /// Longest line, in characters.
 const LINE_CHARS_MAX: usize = 160;

@@ -37,7 +37,7 @@ use tallymesh_protocol::sql::{Delegate, Fragment};
 
 use crate::leaf::{Leaf, Source, leaf};
 use crate::node::Node;
-use crate::table::files::Scans;
+use crate::scans::Scans;
 use transfer::Remote;
 pub use transfer::encode;
 

@@ -19,6 +19,7 @@ mod metric_engine;
 mod node;
 mod postgres;
 mod problem;
+mod scans;
 mod serve;
 mod settings;
 mod table;

@@ -18,9 +18,10 @@ use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tallymesh_protocol::sql::{Delegate, Fetch, Fragment};
 
+use crate::functions::value::outer;
 use crate::leaf::Source;
 use crate::node::Node;
-use crate::table::files::{Scans, outer};
+use crate::scans::Scans;
 use crate::types::compact;
 
 /// Encodes the rows of a fragment.

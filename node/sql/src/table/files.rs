@@ -3,17 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use datafusion::arrow::array::{ArrayRef, BooleanArray, TimestampMicrosecondArray};
 use datafusion::arrow::datatypes::{FieldRef, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::stats::Precision;
-use datafusion::common::{
-    Column, DFSchema, DataFusionError, Result, ScalarValue, Statistics, plan_err,
-};
+use datafusion::common::{Column, DFSchema, Result, ScalarValue, Statistics, plan_err};
 use datafusion::datasource::TableType;
 use datafusion::datasource::physical_plan::parquet::CachedParquetFileReaderFactory;
 use datafusion::datasource::physical_plan::{FileGroup, FileScanConfigBuilder, ParquetSource};
@@ -31,8 +28,10 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::sql::{File, Found, Fragment, Kept, Windows};
 
 use crate::fragments::Scattered;
+use crate::functions::value::outer;
 use crate::leaf::leaf;
 use crate::node::Node;
+use crate::scans::Scans;
 use crate::settings::Settings;
 use crate::table::adapt::Adapters;
 use crate::table::cache::{self, About, ColumnCache, Names};
@@ -66,25 +65,6 @@ fn names_in(filter: &Filter) -> Names {
     (!names.is_empty()).then(|| Arc::new(names))
 }
 
-/// What a query reads from all its tables.
-#[derive(Debug, Default)]
-pub struct Scans {
-    bytes: AtomicU64,
-    /// For each scan, its table and the number of files that the table has.
-    pub found: Mutex<Vec<(String, usize)>>,
-    /// Why the metric engine did not answer in place of a scan, by table.
-    pub declined: Mutex<Vec<(String, String)>>,
-    /// Whether another node did not deliver its [fragment](crate::fragments).
-    pub has_failed_fragment: AtomicBool,
-}
-
-impl Scans {
-    /// Forgets how much was to be read, before the query runs again.
-    pub fn restart(&self) {
-        self.bytes.store(0, Ordering::Relaxed);
-    }
-}
-
 pub struct Files {
     pub name: String,
     pub columns: Arc<Columns>,
@@ -105,10 +85,6 @@ impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Files({})", self.name)
     }
-}
-
-pub fn outer(problem: Problem) -> DataFusionError {
-    DataFusionError::External(Box::new(problem))
 }
 
 /// Formats a size for people.
@@ -167,7 +143,7 @@ impl Files {
     /// Refuses the query before anything is read, if it would read too much.
     fn admit(&self, files: &[File]) -> Result<(), Problem> {
         let bytes: u64 = files.iter().map(|file| file.bytes).sum();
-        let all = self.scans.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let all = self.scans.add(bytes);
         if all <= self.bytes_max {
             return Ok(());
         }

@@ -375,7 +375,7 @@ fn is_same(one: &Value, other: &Value) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn several_quantiles_are_those_that_each_has_alone() {
     let Some(node) = node(|_| {}).await else { return };
-    let event = |n: u32| json!({"event": format!("e{}", n % 3), "value": (n % 3 > 0).then_some(n)});
+    let event = |n: u32| json!({"event": format!("e{}", n % 3), "value": (n % 3 < 2).then_some(n)});
     assert!(node.post_json("/v1/events", &(0..300).map(event).collect()).await.is_ok());
     let by_name = async |columns: &str| {
         let sql = format!("select {columns} from events group by rollup (event) order by event");
