@@ -106,8 +106,11 @@ test("the description of a chart has the figures that are drawn", async ({ page,
   expect(described).toContain(", the last of which is not over yet");
 });
 
-test("the overview is read as panels with their figures, and the light with its reason", async ({ page, node }) => {
-  await isThere(page, node.url);
+test("the overview is read as panels with their figures, and the light with its reason", async ({
+  page,
+  untouched,
+}) => {
+  await isThere(page, untouched.url);
   for (const name of ["Active users now", "Sign-up funnel", "Top features", "Error rate"]) {
     await expect(page.getByRole("region", { name })).toBeVisible();
   }
