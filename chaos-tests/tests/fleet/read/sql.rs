@@ -44,12 +44,12 @@ fn aggregates() -> [(&'static str, Value); 5] {
         ),
         (
             "select avg(event_id::int), quantile(event_id::int, 1.0) from events",
-            json!([[(EVENTS - 1) as f64 / 2.0, (EVENTS - 1) as f64]]),
+            json!([[(EVENTS - 1) as f64 / 2.0, EVENTS - 1]]),
         ),
         // Two fragments that differ only in their filter.
         (
-            "select (select count(*) from events where plan = 'p1'),
-                    (select count(*) from events where user_id = 'u1')",
+            "select (select count(*) from events where plan = 'p1') as of_plan,
+                    (select count(*) from events where user_id = 'u1') as of_user",
             json!([[EVENTS / 5, EVENTS / 7]]),
         ),
         // The inner aggregate is a fragment. The outer one needs its result, and stays here.
