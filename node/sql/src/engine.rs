@@ -34,8 +34,6 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::sql::{Asked, EXIT_OVERRUN, Setup, Table};
 use tokio::time::Instant;
 
-use crate::answer::{ANSWER_BYTES_MAX, Answer};
-use crate::budget;
 use crate::fragments::{self, Pick, Split};
 use crate::functions::md5::Md5;
 use crate::functions::objects::JsonObject;
@@ -44,17 +42,20 @@ use crate::functions::quantiles::ShareSketches;
 use crate::functions::sketches::{Quantile, Users};
 use crate::functions::times::Age;
 use crate::functions::{journeys, utc};
-use crate::memory::Pool;
+use crate::limits::budget;
+use crate::limits::memory::Pool;
 use crate::metric_engine;
 use crate::node::Node;
+use crate::output::answer::{ANSWER_BYTES_MAX, Answer};
+use crate::output::{describe, explain};
+use crate::plan::scans::Scans;
+use crate::plan::settings::Settings;
+use crate::postgres;
 use crate::problem::{Names, problem};
-use crate::scans::Scans;
-use crate::settings::Settings;
 use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
 use crate::table::files::Files;
 use crate::table::store::{Store, URL};
-use crate::{describe, explain, postgres};
 
 /// Longest time to plan a statement. A plan that takes longer does not end by itself.
 const PLAN_TIME_MAX: Duration = Duration::from_secs(10);

@@ -35,9 +35,9 @@ use datafusion::physical_plan::union::UnionExec;
 use datafusion::physical_plan::{ExecutionPlan, SendableRecordBatchStream, displayable};
 use tallymesh_protocol::sql::{Delegate, Fragment};
 
-use crate::leaf::{Leaf, Source, leaf};
 use crate::node::Node;
-use crate::scans::Scans;
+use crate::plan::leaf::{Leaf, Source, leaf};
+use crate::plan::scans::Scans;
 use transfer::Remote;
 pub use transfer::encode;
 

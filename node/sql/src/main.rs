@@ -6,22 +6,17 @@
 //! It exits when the node does. Otherwise it needs only a directory for data that does not fit in
 //! memory.
 
-mod answer;
-mod budget;
-mod describe;
 mod engine;
-mod explain;
 mod fragments;
 mod functions;
-mod leaf;
-mod memory;
+mod limits;
 mod metric_engine;
 mod node;
+mod output;
+mod plan;
 mod postgres;
 mod problem;
-mod scans;
 mod serve;
-mod settings;
 mod table;
 mod types;
 

@@ -30,8 +30,8 @@ use datafusion::logical_expr::{Expr, LogicalPlan, TableProviderFilterPushDown};
 use datafusion::physical_plan::memory::MemoryStream;
 use datafusion::physical_plan::{ExecutionPlan, SendableRecordBatchStream};
 
-use crate::leaf::{Source, leaf};
-use crate::settings::Settings;
+use crate::plan::leaf::{Source, leaf};
+use crate::plan::settings::Settings;
 use crate::table::files::Files;
 pub use events::Tally;
 use need::Need;

@@ -38,7 +38,7 @@ use futures::StreamExt;
 use tallymesh_protocol::sql::{Asked, PgClient};
 use tokio::runtime::Handle;
 
-use crate::answer::ANSWER_BYTES_MAX;
+use crate::output::answer::ANSWER_BYTES_MAX;
 use crate::table::columns::Columns;
 use catalog::Catalog;
 use dialect::ImpliedTypes;

@@ -19,9 +19,9 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tallymesh_protocol::sql::{Delegate, Fetch, Fragment};
 
 use crate::functions::value::outer;
-use crate::leaf::Source;
 use crate::node::Node;
-use crate::scans::Scans;
+use crate::plan::leaf::Source;
+use crate::plan::scans::Scans;
 use crate::types::compact;
 
 /// Encodes the rows of a fragment.

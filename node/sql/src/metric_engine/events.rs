@@ -29,7 +29,7 @@ use datafusion::physical_plan::projection::ProjectionExec;
 
 use super::need::{ExprAnalysis, Need, resolved};
 use super::{Windows, is_read_once, name_of, rows, table_of};
-use crate::settings::Settings;
+use crate::plan::settings::Settings;
 use crate::table::columns::EVENTS;
 use crate::table::files::Files;
 

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::known::Known;
 use super::{PUBLIC, types};
-use crate::describe::about_of;
+use crate::output::describe::about_of;
 
 pub const SYSTEM: &str = "pg_catalog";
 pub const INFORMATION: &str = "information_schema";

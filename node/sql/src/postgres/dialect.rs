@@ -25,7 +25,7 @@ use super::names::{self, folded};
 use super::{PUBLIC, empty, values};
 pub use parameters::{ImpliedTypes, placeholders};
 
-/// Patterns of `LIKE ANY` in a statement. Each becomes an operator, after [`crate::budget`] has
+/// Patterns of `LIKE ANY` in a statement. Each becomes an operator, after [`crate::limits::budget`] has
 /// counted those that are written.
 const PATTERNS_MAX: usize = 100;
 

@@ -16,7 +16,7 @@ use datafusion::logical_expr::{
 use super::catalog::Relation;
 use super::known::Known;
 use super::{PUBLIC, types};
-use crate::describe::about_of;
+use crate::output::describe::about_of;
 
 /// Type name by OID.
 pub const FORMAT_TYPE: &str = "format_type";

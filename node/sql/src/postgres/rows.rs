@@ -10,7 +10,7 @@ use tallymesh_protocol::sql::{ALL_ROWS, CopyText, MORE_ROWS, PgClient};
 
 use super::names::NUMBERED;
 use super::types::{self, Type};
-use crate::answer::named;
+use crate::output::answer::named;
 use cells::Cells;
 
 const PARAMETERS: u8 = b't';

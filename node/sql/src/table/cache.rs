@@ -24,7 +24,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use moka::sync::Cache;
 use tallymesh_protocol::sql::File;
 
-use crate::leaf::{Source, leaf};
+use crate::plan::leaf::{Source, leaf};
 use crate::table::columns;
 use crate::types::compact;
 

@@ -29,10 +29,10 @@ use tallymesh_protocol::sql::{File, Found, Fragment, Kept, Windows};
 
 use crate::fragments::Scattered;
 use crate::functions::value::outer;
-use crate::leaf::leaf;
 use crate::node::Node;
-use crate::scans::Scans;
-use crate::settings::Settings;
+use crate::plan::leaf::leaf;
+use crate::plan::scans::Scans;
+use crate::plan::settings::Settings;
 use crate::table::adapt::Adapters;
 use crate::table::cache::{self, About, ColumnCache, Names};
 use crate::table::columns::{Columns, EVENTS, Source};

@@ -10,8 +10,8 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::display::DisplayableExecutionPlan;
 use datafusion::physical_plan::metrics::{MetricValue, MetricsSet};
 
-use crate::leaf::Leaf;
-use crate::scans::Scans;
+use crate::plan::leaf::Leaf;
+use crate::plan::scans::Scans;
 use crate::table::cache::CachedScan;
 
 /// Longest line, in characters.
