@@ -65,3 +65,22 @@ impl MemoryPool for Pool {
         self.fair.memory_limit()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn one_step_may_take_half_of_the_pool_and_then_has_to_spill() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_000));
+        let step =
+            |n| MemoryConsumer::new(format!("step {n}")).with_can_spill(true).register(&pool);
+        let steps: Vec<MemoryReservation> = (0..10).map(step).collect();
+        assert!(steps[0].try_grow(500).is_ok(), "five times its equal share");
+        assert!(steps[0].try_grow(1).is_err());
+        assert!(steps[1].try_grow(100).is_ok(), "the others still get theirs");
+        assert!(steps[1].try_grow(1).is_err());
+    }
+}
