@@ -123,6 +123,10 @@ fn of_root(error: &DataFusionError, names: &Names) -> Problem {
 /// Rewrites the most frequent errors, and says what to do.
 fn plain_problem(text: &str) -> Problem {
     let has = |part: &str| text.contains(part);
+    // If the footer of a file cannot be read, DataFusion keeps only the text of the node's problem.
+    if let Some((_, why)) = text.split_once("Generic tables error: a shard cannot be reached: ") {
+        return Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000);
+    }
     // The last message is that for `copy` if the file name does not end in a format.
     if has("not supported: ") || has("COPY not supported") || has("Format not explicitly set") {
         return bad(
@@ -208,4 +212,22 @@ fn plain(error: &DataFusionError) -> String {
         "This feature is not implemented: ",
     ];
     prefixes.iter().fold(text, |text, prefix| text.strip_prefix(prefix).unwrap_or(text)).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::object_store;
+    use datafusion::parquet::errors::ParquetError;
+
+    use super::*;
+
+    #[test]
+    fn a_footer_on_a_node_that_hangs_is_not_the_fault_of_the_statement() {
+        let cause = Problem::new(ErrorCode::ShardUnavailable, "a file cannot be read now");
+        let store = object_store::Error::Generic { store: "tables", source: Box::new(cause) };
+        let footer = ParquetError::General(format!("Failed to fetch metadata: {store}"));
+        let names = Names { tables: Vec::new(), functions: Arc::default() };
+        let told = problem(&footer.into(), &names);
+        assert_eq!((told.status, &told.detail[..]), (503, "a file cannot be read now"));
+    }
 }
