@@ -108,7 +108,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
-		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls --ignored --nocapture
+		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls under_faults --ignored --nocapture
 
 chaos-figures: build ## Failover figures; the machine must do nothing else: make chaos-figures TIMES=60
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh $(if $(TIMES),TALLYMESH_CHAOS_TIMES=$(TIMES)) \

@@ -7,11 +7,13 @@
 
 The questions are in `questions/`. ClickHouse has a raw table (MergeTree) with properties as they came; `page` is read out of them. `tallymesh-sql` is expected beside `tallymesh`.
 """
+import concurrent.futures
 import json
 import math
 import os
 import pathlib
 import re
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -31,6 +33,8 @@ TIMES = 15
 BATCH_BYTES = 3 << 20
 OFFER = 100_000
 SECONDS = 20
+ROUNDS = 5
+ASKED_BESIDE = ("top-pages", "users-by-page", "percentiles", "daily-users")
 TABLE = """CREATE TABLE events (event_id UUID, event LowCardinality(String), time DateTime64(3, 'UTC'), session_id String, user_id Nullable(String),
     device_type LowCardinality(String), country_code LowCardinality(String), source LowCardinality(String), value Float64, properties String,
     page String ALIAS JSONExtractString(properties, 'page')) ENGINE = MergeTree ORDER BY (event, time)"""
@@ -127,31 +131,48 @@ def ingest(program, node, seed):
     return rows
 
 
-def beside(program, directory, events=700_000):
-    path, node = directory / "events.ndjson", Node(program, directory, Lake("directory", directory))
-    stream(program, path, events)
-    asked = ("top-pages", "users-by-page", "percentiles", "daily-users")
-    texts = [ours for name, ours, *_ in questions() if name in asked]
-    with node.start():
+def one_round(program, directory, path, texts):
+    """The figures of ingest on a new node while `texts` are asked, and the times of the answers."""
+    node = Node(program, directory, Lake("directory", directory))
+    is_over, answered = threading.Event(), []
+
+    def analyst(sql):
+        while not is_over.is_set():
+            answered.append(took(lambda: ask(node, sql)))
+
+    with node.start(), concurrent.futures.ThreadPoolExecutor(len(ASKED_BESIDE)) as pool:
         send(node, path)
         ask(node, "select count(page) from events")
-        alone = ingest(program, node, 100)
-        is_over, answered = threading.Event(), []
+        os.sync()
+        analysts = [pool.submit(analyst, sql) for sql in texts]
+        try:
+            figures = ingest(program, node, 100)
+        finally:
+            is_over.set()
+        # A question that failed ends the bench.
+        [analyst.result() for analyst in analysts]
+    return figures, answered
 
-        def analyst(sql):
-            while not is_over.is_set():
-                answered.append(took(lambda: ask(node, sql)))
 
-        analysts = [threading.Thread(target=analyst, args=(sql,)) for sql in texts]
-        [analyst.start() for analyst in analysts]
-        together = ingest(program, node, 101)
-        is_over.set()
-        [analyst.join() for analyst in analysts]
-    print(f"{'':32} {'alone':>12} {'beside SQL':>12}")
-    for name, value in alone.items():
-        print(f"{name:32} {value:12,.1f} {together[name]:12,.1f}")
-    answered.sort()
-    print(f"{len(answered)} answers meanwhile, p50 {answered[len(answered) // 2]:.0f} ms, longest {answered[-1]:.0f} ms")
+def beside(program, directory, events=700_000):
+    """Each round has a new node: one that has taken more events acknowledges later, with or without SQL."""
+    path = directory / "events.ndjson"
+    stream(program, path, events)
+    texts = [ours for name, ours, *_ in questions() if name in ASKED_BESIDE]
+    alone, together, answered = [], [], []
+    for _ in range(ROUNDS):
+        for rounds, asked in ((alone, []), (together, texts)):
+            with tempfile.TemporaryDirectory(dir=directory) as own:
+                figures, times = one_round(program, pathlib.Path(own), path, asked)
+            rounds.append(figures)
+            answered += times
+    print(f"{'median of ' + str(ROUNDS) + ' rounds':32} {'alone':>12} {'beside SQL':>12} {'ratio':>6}   each round")
+    for name in alone[0]:
+        one, other = ([figures[name] for figures in rounds] for rounds in (alone, together))
+        before, after = statistics.median(one), statistics.median(other)
+        each = " ".join(f"{a:.4g}/{b:.4g}" for a, b in zip(one, other))
+        print(f"{name:32} {before:12,.1f} {after:12,.1f} {f'{after / before:.2f}' if before else '':>6}   {each}")
+    print(f"{len(answered)} answers meanwhile, p50 {statistics.median(answered):.0f} ms, longest {max(answered):.0f} ms")
 
 
 def main():

@@ -72,7 +72,8 @@ test("a question waits for SQL, is drawn, and is in the link; an error has its p
 
   await editor.click();
   await page.keyboard.press("Control+a");
-  await page.keyboard.type("select country");
+  await page.keyboard.type("select events.country");
+  await expect(page.getByRole("option", { name: /^country_code/ })).toBeVisible();
   await page.keyboard.press("Control+Enter");
   await expect(page.getByRole("list", { name: "events" }).getByRole("listitem")).toHaveText(["DE7", "–3"]);
   const { violations } = await new AxeBuilder({ page }).analyze();

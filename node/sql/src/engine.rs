@@ -19,12 +19,12 @@ use datafusion::catalog::{
 use datafusion::common::metadata::ScalarAndMetadata;
 use datafusion::common::{DataFusionError, ParamValues, Result};
 use datafusion::config::Dialect;
-use datafusion::execution::SessionStateBuilder;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::memory_pool::TrackConsumersPool;
 use datafusion::execution::object_store::{DefaultObjectStoreRegistry, ObjectStoreUrl};
 use datafusion::execution::runtime_env::{RuntimeEnv, RuntimeEnvBuilder};
 use datafusion::execution::session_state::SessionState;
+use datafusion::execution::{FunctionRegistry, SessionStateBuilder};
 use datafusion::logical_expr::{AggregateUDF, LogicalPlan, ScalarUDF};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use datafusion::prelude::{SQLOptions, SessionConfig};
@@ -36,6 +36,7 @@ use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
 use crate::functions::md5::Md5;
+use crate::functions::numbers::TextAsNumber;
 use crate::functions::objects::JsonObject;
 use crate::functions::properties::{JsonText, Planner, literal};
 use crate::functions::quantiles::ShareSketches;
@@ -140,7 +141,8 @@ impl Engine {
         base.aggregate_functions().get_or_insert_default().extend(journeys::functions());
         let runtime =
             RuntimeEnvBuilder::new().with_metadata_cache_limit(FOOTERS_BYTES_MAX).build()?;
-        let base = base.build();
+        let mut base = base.build();
+        base.register_function_rewrite(Arc::new(TextAsNumber))?;
         let planner = metric_engine::Planner(base.query_planner().clone());
         let mut rules = base.physical_optimizers().to_vec();
         rules.insert(0, Arc::new(Split));

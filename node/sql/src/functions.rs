@@ -3,6 +3,7 @@
 pub mod journeys;
 pub mod json;
 pub mod md5;
+pub mod numbers;
 pub mod objects;
 pub mod properties;
 pub mod quantiles;

@@ -157,6 +157,19 @@ fn plain_problem(text: &str) -> Problem {
         return bad("`value` of rollups is for `quantile(value, 0.95)`; there are `sum`, `min`, \
                     `max` and `value_count`, too");
     }
+    if let Some(value) = text.split_once("Cannot cast string ").and_then(|(_, rest)| quoted(rest))
+        && (has("of Int") || has("of Float") || has("of Decimal"))
+    {
+        return bad(format!(
+            "'{value}' is not a number of this type: `try_cast(price as double)` gives null for \
+             such values"
+        ));
+    }
+    let needs_number = ["sum", "avg"].iter().any(|name| has(&format!("unction '{name}'")));
+    if (needs_number || has("arithmetic expression")) && has("Utf8View") {
+        return bad("this needs numbers, and properties are text: convert them, as in \
+             `sum(try_cast(price as double))`");
+    }
     if let Some(zone) = text
         .split_once("Invalid timezone")
         .and_then(|(_, rest)| rest.split(['"', '\\']).find(|part| !part.trim().is_empty()))

@@ -380,6 +380,24 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn rollups_follow_when_events_are_taken_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let node = TestNode::start_with(often(clickhouse.url())).await;
+    assert_eq!(node.post_ndjson(events(0, 600)).await.status, 200);
+    until_equal(&node, &server, "at first").await;
+    let which = serde_json::json!({
+        "event": "buy", "from": "2026-01-01", "to": "2026-01-02", "filter": ["country_code:GB"]
+    });
+    // Every 15th of the 240 events of that day.
+    assert_eq!(node.take_back("/v1/events/delete", which).await["events"], 16);
+    let left: f64 = of_the_node(&node).await.values().map(|[events, ..]| events).sum();
+    assert_eq!(left, 584.0);
+    until_equal(&node, &server, "after the deletion").await;
+}
+
 fn copy_all(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in

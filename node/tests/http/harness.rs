@@ -138,6 +138,27 @@ impl TestNode {
         .await
     }
 
+    /// Starts a deletion and waits until it has ended.
+    pub async fn take_back(&self, path: &str, which: Value) -> Value {
+        let begun = self.post_json(path, &which).await;
+        assert!(begun.is_ok(), "{begun:?}");
+        in_time("a deletion", async {
+            loop {
+                let all = self.get("/v1/events/deletions").await.body;
+                let of = all["data"]
+                    .as_array()
+                    .and_then(|all| all.iter().find(|one| one["name"] == begun.body["name"]))
+                    .cloned();
+                let of = of.expect("it was begun");
+                if of["state"] != "running" {
+                    return of;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+    }
+
     /// Runs an audit and waits for the result.
     pub async fn audit(&self, range: &str) -> Value {
         let begun = answer(self.request(Method::POST, &format!("/v1/audit?{range}"))).await;

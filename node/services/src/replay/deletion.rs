@@ -21,7 +21,7 @@ use tallymesh_protocol::replay::{Days, stretches_of};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 
-use super::days::survey;
+use super::days::{LeftOut, survey};
 use super::order::EventDeletion;
 
 /// Longest wait for shards to count the events.
@@ -109,6 +109,19 @@ async fn count_within(
     Ok(by_day)
 }
 
+/// Names the days of `left` that a deletion touches, with the reason. `None` if there are none.
+fn refused_days(left: &LeftOut, touched: &BTreeSet<i64>) -> Option<String> {
+    let date = |day_ms: i64| rfc3339(day_ms)[..10].to_owned();
+    let named = |days: Days| match days.to_ms - DAY_MS {
+        last_ms if last_ms == days.from_ms => date(last_ms),
+        last_ms => format!("{} to {}", date(days.from_ms), date(last_ms)),
+    };
+    let refused = touched.range(left.days.from_ms..left.days.to_ms).copied().collect();
+    let names: Vec<String> = stretches_of(&refused).into_iter().map(named).collect();
+    (!names.is_empty())
+        .then(|| format!("{} cannot be counted again without them: {}", names.join(", "), left.why))
+}
+
 fn bad(detail: String) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail)
 }
@@ -144,22 +157,10 @@ pub async fn plan(
         .collect();
     let looked =
         survey(router, tenant, &names, Days { from_ms: *first, to_ms: last + DAY_MS }).await?;
-    let lacks = looked
-        .left_out
-        .iter()
-        .find(|left| touched.iter().any(|day_ms| left.days.contains(*day_ms)));
-    if let Some(left) = lacks {
-        let day_ms = touched
-            .iter()
-            .find(|day_ms| left.days.contains(**day_ms))
-            .copied()
-            .unwrap_or(left.days.from_ms);
-        let detail = format!(
-            "{} cannot be counted again without them: {}. Delete only events of other days",
-            &rfc3339(day_ms)[..10],
-            left.why
-        );
-        return Err(bad(detail));
+    let incomplete: Vec<String> =
+        looked.left_out.iter().filter_map(|left| refused_days(left, &touched)).collect();
+    if !incomplete.is_empty() {
+        return Err(bad(format!("{}. Delete only events of other days", incomplete.join(". "))));
     }
     let of = |metric: String, is_defined: bool| OfMetric {
         tenant: tenant.as_str().to_owned(),
@@ -185,4 +186,24 @@ pub async fn plan(
         names: names.into_iter().collect(),
         to_read: looked.events,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_day_that_is_refused_is_named() {
+        let days = Days { from_ms: DAY_MS, to_ms: 9 * DAY_MS };
+        let left = LeftOut { days, why: "they expired".to_owned() };
+        let touched = |days: &[i64]| days.iter().map(|day| day * DAY_MS).collect();
+        assert_eq!(
+            refused_days(&left, &touched(&[0, 1, 2, 3, 6, 9])).as_deref(),
+            Some(
+                "1970-01-02 to 1970-01-04, 1970-01-07 cannot be counted again without them: they \
+                 expired"
+            )
+        );
+        assert_eq!(refused_days(&left, &touched(&[0, 9])), None);
+    }
 }

@@ -116,7 +116,7 @@ impl Planner {
     }
 }
 
-fn is_text(expr: &Expr, schema: &DFSchema) -> bool {
+pub fn is_text(expr: &Expr, schema: &DFSchema) -> bool {
     expr.get_type(schema)
         .is_ok_and(|of| matches!(of, DataType::Utf8View | DataType::Utf8 | DataType::LargeUtf8))
 }

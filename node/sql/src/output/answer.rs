@@ -35,6 +35,8 @@ enum Out {
 /// need instead.
 const WRITTEN: [(&str, &str, &str); 4] =
     [("Utf8(\"", "\")", "'"), ("Int64(", ")", ""), ("Float64(", ")", ""), ("Boolean(", ")", "")];
+/// The beginning and the end of an interval in a column name.
+const INTERVAL: [&str; 2] = ["IntervalMonthDayNano(\"", "}\")"];
 const TABLES: [&str; 4] = ["events.", "rollups_1m.", "rollups_1h.", "rollups_1d."];
 
 /// Simplifies a column name: `sum(value)` instead of `sum(events.value)`, and `page` for
@@ -48,6 +50,10 @@ pub fn named(name: &str) -> String {
         return property.to_owned();
     }
     let mut name = TABLES.iter().fold(name.to_owned(), |name, table| name.replace(table, ""));
+    while let Some(at) = name.find(INTERVAL[0]) {
+        let Some(length) = name[at..].find(INTERVAL[1]) else { break };
+        name.replace_range(at..at + length + INTERVAL[1].len(), "interval");
+    }
     for (begin, end, quote) in WRITTEN {
         while let Some(at) = name.find(begin) {
             let value = &name[at + begin.len()..];

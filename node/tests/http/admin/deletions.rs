@@ -39,26 +39,6 @@ async fn send(node: &TestNode, label: Option<&str>, events: &Value) -> u64 {
     answer(request).await.body["count"].as_u64().expect("a count")
 }
 
-async fn take_back(node: &TestNode, path: &str, which: Value) -> Value {
-    let begun = node.post_json(path, &which).await;
-    assert!(begun.is_ok(), "{begun:?}");
-    in_time("a deletion", async {
-        loop {
-            let all = node.get("/v1/events/deletions").await.body;
-            let of = all["data"]
-                .as_array()
-                .and_then(|all| all.iter().find(|one| one["name"] == begun.body["name"]))
-                .cloned();
-            let of = of.expect("it was begun");
-            if of["state"] != "running" {
-                return of;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_with_wrong_times_is_taken_back_and_sent_again() {
     let (mut node, right) =
@@ -87,7 +67,7 @@ async fn an_import_with_wrong_times_is_taken_back_and_sent_again() {
         "{dry:?}"
     );
     assert_eq!(dry.body["days"].as_array().map(Vec::len), Some(3), "{dry:?}");
-    let done = take_back(&node, "/v1/events/delete", json!({"import": "march"})).await;
+    let done = node.take_back("/v1/events/delete", json!({"import": "march"})).await;
     assert_eq!((&done["state"], &done["failure"]), (&json!("done"), &Value::Null), "{done}");
     assert_eq!(numbers(&node).await, before);
     let left = node.get("/v1/events?filter=import_label:march").await;
@@ -300,7 +280,7 @@ async fn somebody_who_is_forgotten_is_nowhere_but_in_the_counts_and_does_not_com
         begun.is_ok() && begun.body["keeps"].to_string().contains("What was counted stays"),
         "{begun:?}"
     );
-    let done = take_back(&node, "/v1/events/forget", json!({"users": ["u3"]})).await;
+    let done = node.take_back("/v1/events/forget", json!({"users": ["u3"]})).await;
     assert_eq!((&done["state"], &done["failure"]), (&json!("done"), &Value::Null), "{done}");
     let of = async |node: &TestNode, user: &str| {
         node.get(&format!("/v1/events?user={user}&from=2020-01-01&limit=1000")).await.body["data"]

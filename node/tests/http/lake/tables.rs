@@ -111,6 +111,16 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
             node.restart_with(|config| config.lake.hot = ByteSize::mib(64)).await;
         }
     }
+    // The tables follow when events are taken back.
+    let which = json!({"event": "sampled", "from": "2026-01-01"});
+    assert_eq!(node.take_back("/v1/events/delete", which).await["state"], "done");
+    let left = "SELECT (SELECT count(*) FROM tm.default.events), (SELECT sum(events)::BIGINT FROM \
+                tm.default.rollups_1h)";
+    for table in ["events", "rollups_1h"] {
+        let path = format!("/iceberg/v1/namespaces/default/tables/{table}");
+        in_time("files are rewritten", async { while !node.get(&path).await.is_ok() {} }).await;
+    }
+    assert_eq!(ask(&program, &node, left).await, json!([[12_500, 12_500]]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

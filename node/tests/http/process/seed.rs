@@ -32,6 +32,14 @@ impl Seeding {
         (status.code().expect("no signal"), text(stdout), text(stderr))
     }
 
+    /// Runs a command that must succeed, and returns its output.
+    fn tell(&self, words: &[&str]) -> String {
+        let output = program().args(words).env("TALLYMESH_URL", &self.node.url).output();
+        let Output { status, stdout, stderr } = output.expect("runs");
+        assert!(status.success(), "{words:?}: {}", String::from_utf8_lossy(&stderr));
+        String::from_utf8_lossy(&stdout).into_owned()
+    }
+
     /// `None` if the metric does not exist yet.
     fn count(&self, range: &[&str]) -> Option<u64> {
         let mut command = program();
@@ -98,4 +106,37 @@ fn history_is_counted_on_its_own_day_or_asked_about() {
     );
     let (code, said, _) = seeding.seed("{\"event\":\"other\"}\n", &["--time-field", "date"]);
     assert!(code == 1 && said.contains("1 lines without the time field"), "{code} {said}");
+}
+
+/// The example of `docs/taking-events-back.md`, then the other commands that mend data.
+#[test]
+fn an_import_in_the_wrong_time_zone_is_mended_in_two_commands() {
+    let seeding = Seeding::new();
+    let day = (jiff::Timestamp::now() - jiff::SignedDuration::from_hours(72)).strftime("%F");
+    let line =
+        |n| format!("{{\"event\":\"seeded\",\"event_id\":\"{n}\",\"date\":\"{day} 12:30:00\"}}\n");
+    let text: String = (0..50).map(line).collect();
+    let import = |zone: &str, label: &str| {
+        let (code, said, error) =
+            seeding.seed(&text, &["--time-field", "date", "--time-zone", zone, "--import", label]);
+        assert_eq!(code, 0, "{said} {error}");
+    };
+    let [morning, noon, evening] = [0, 12, 23].map(|hour| format!("{day}T{hour:02}:00:00Z"));
+    let counts = || {
+        [[&morning, &noon], [&noon, &evening]]
+            .map(|[from, to]| seeding.count(&["--from", from, "--to", to]).unwrap_or_default())
+    };
+    import("UTC", "march");
+    assert_eq!(counts(), [0, 50]);
+    let delete = |last| seeding.tell(&["events", "delete", "--import", "march", last]);
+    assert!(delete("--dry-run").ends_with("50 events would be deleted.\n"));
+    assert!(delete("--yes").ends_with("50 events were deleted.\n"));
+    import("Europe/Berlin", "march-2");
+    assert_eq!(counts(), [50, 0]);
+
+    seeding.tell(&["replay", "--metric", "seeded", "--from", &morning, "--to", &evening]);
+    assert_eq!(counts(), [50, 0]);
+    let backups = seeding.dir.path().join("backups").display().to_string();
+    assert!(seeding.tell(&["backup", &backups]).contains("is complete: 50 events"));
+    assert!(seeding.tell(&["backup", "verify", &backups]).contains("is intact"));
 }

@@ -286,16 +286,81 @@ async fn what_was_counted_is_what_the_metrics_say() {
             }
         }
     }
-    // Only files that may contain such times are read.
-    let plan = rows(
-        &node,
-        "explain select count(*) from rollups_1h where time < '2020-01-01' or time > '2026-01-09'",
-    )
-    .await
-    .to_string();
-    assert!(plan.contains("Read rollups_1h: ") && plan.lines().count() < 40, "{plan}");
-    let run = rows(&node, "explain analyze select time, events from rollups_1h").await.to_string();
-    assert!(run.contains(" row groups") && !plan.contains(" row groups"), "{run}");
+}
+
+/// The lines of a plan.
+async fn plan(node: &TestNode, sql: &str) -> String {
+    let lines = rows(node, sql).await;
+    let lines = lines.as_array().expect("rows").iter().map(|row| row[0].as_str().expect("text"));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_fits_a_screen_and_shows_that_files_of_other_times_are_not_read() {
+    let Some(node) = node(|config| config.cluster.shards = 1).await else { return };
+    let event =
+        |month| json!({"event": "open", "timestamp": format!("2025-{month:02}-05T00:00:00Z")});
+    assert!(node.post_json("/v1/events", &(1..=12).map(event).collect()).await.is_ok());
+    let sql = "select user_id, count(*) from events where time >= '2025-11-01' group by 1";
+    let planned = plan(&node, &format!("explain {sql}")).await;
+    assert!(planned.contains("Read events: 2 of 12 files"), "{planned}");
+    let run = plan(&node, &format!("explain analyze {sql}")).await;
+    assert!(run.contains(" row groups") && !planned.contains(" row groups"), "{run}");
+    let all = plan(&node, "explain analyze select user_id, count(*) from events group by 1").await;
+    assert!(all.contains("12 of 12 files") && all.lines().count() <= 24, "{all}");
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn memory_and_the_store_are_one_table() {
+    use tallymesh_node::config::units::ByteSize;
+
+    let lake = tempfile::tempdir().expect("a directory");
+    let Some(mut node) = node(crowded).await else { return };
+    send(&node, 0, 20_000).await;
+    node.restart_with(|config| {
+        config.lake.url = lake.path().display().to_string();
+        (config.lake.hot, config.lake.raw) = (ByteSize(0), ByteSize(0));
+    })
+    .await;
+    node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
+    send(&node, 19_000, 21_000).await;
+    let events = "select count(*), sum(event_id::bigint) from events";
+    assert_eq!(rows(&node, events).await, json!([[21_000, 21_000 * 20_999 / 2]]));
+    let from_files = json!({"query": "select sum(events) from rollups_1m", "settings": {"metric_engine": false}});
+    assert_eq!(node.post_json("/v1/sql", &from_files).await.body["rows"], json!([[21_000]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn properties_are_compared_with_numbers_whatever_else_was_sent() {
+    let Some(node) = node(|_| {}).await else { return };
+    let long = 9_007_199_254_740_993_u64;
+    let sent = [json!(200), json!("200"), json!(1000), json!(2.5), json!("n/a")]
+        .into_iter()
+        .chain([long, long - 1].map(|id| json!(id.to_string())));
+    let events = sent.map(|status| json!({"event": "call", "properties": {"status": status}}));
+    assert!(node.post_json("/v1/events", &events.collect()).await.is_ok());
+    for (condition, count) in [
+        ("status = 200", 2),
+        ("properties->>'status' > 90", 5),
+        ("3 > properties['status']", 1),
+        ("status <> 200", 4),
+        ("status in (200, 1000)", 3),
+        ("status between 2 and 200", 3),
+        ("status = 9007199254740993", 1),
+        ("status = 'n/a'", 1),
+    ] {
+        let sql = format!("select count(*) from events where {condition}");
+        assert_eq!(rows(&node, &sql).await, json!([[count]]), "{condition}");
+    }
+    for value in ["sum(status)", "avg(status)", "status * 2", "status::float"] {
+        let refused = ask(&node, &format!("select {value} from events")).await;
+        let detail = refused.body["detail"].as_str().unwrap_or_default();
+        assert!(detail.contains("try_cast(price as double)"), "{value}: {refused:?}");
+    }
+    let binned = ask(&node, "select date_bin(interval '1 hour', time) from events").await;
+    assert_eq!(binned.body["columns"][0]["name"], "date_bin(interval,time)");
 }
 
 /// Runs the same query in DuckDB, over the events as they were sent.

@@ -51,7 +51,7 @@ pub struct DeleteArgs {
         allow_hyphen_values = true
     )]
     from: Option<String>,
-    /// End of the range, exclusive [default: now]
+    /// End of the range, exclusive [default: none, so events from clocks that are ahead go too]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
     /// dimension:value, as for `tallymesh events`; repeatable, and all must match
@@ -111,16 +111,13 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
             return show(&planned);
         }
         eprint!("{}", describe(&planned));
-        let events = grouped(&planned["events"].to_string());
+        let events = event_count(&planned["events"]);
         let of = args
             .import
             .as_ref()
             .map(|label| format!(" from the import `{label}`"))
             .unwrap_or_default();
-        confirm(&format!(
-            "These {events} events{of} will be deleted for good, and all metrics recomputed \
-             without them."
-        ))?;
+        confirm(&format!("{events}{of} will be deleted for good, and all metrics recomputed."))?;
     }
     let begun = post("/v1/events/delete", asked(false)).await?;
     let days = begun["days"].clone();
@@ -171,6 +168,11 @@ async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
     }
 }
 
+/// Formats a count: `1 event`, `1,200 events`.
+fn event_count(count: &Value) -> String {
+    format!("{} event{}", grouped(&count.to_string()), if *count == 1 { "" } else { "s" })
+}
+
 /// Describes what is removed, by day and name.
 fn describe(deletion: &Value) -> String {
     let (mut out, days) =
@@ -187,14 +189,16 @@ fn describe(deletion: &Value) -> String {
     if days.len() > LINES_MAX {
         out += &format!("… and {} more lines: see -o json\n", days.len() - LINES_MAX);
     }
-    let events = grouped(&deletion["events"].to_string());
+    let events = event_count(&deletion["events"]);
     if let Some(keeps) = deletion["keeps"].as_str() {
-        return format!("Deleted {events} events and the profiles of their users. {keeps}\n");
+        return format!("Deleted {events} and the profiles of their users. {keeps}\n");
     }
-    out += &format!(
-        "{events} events {}.\n",
-        if deletion["state"] == "done" { "were deleted" } else { "would be deleted" }
-    );
+    let verb = match (deletion["state"] == "done", deletion["events"] == 1) {
+        (false, _) => "would be",
+        (true, true) => "was",
+        (true, false) => "were",
+    };
+    out += &format!("{events} {verb} deleted.\n");
     let stays: Vec<&str> =
         deletion["stays"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if !stays.is_empty() {

@@ -14,6 +14,21 @@ async fn count(node: &TestNode) -> u64 {
     rows(node, "select count(*) from events").await[0][0].as_u64().expect("a number")
 }
 
+fn later(number: u64) -> Value {
+    json!({"event": "later", "event_id": format!("later-{number}")})
+}
+
+/// Sends one event after the other, and counts those that were acknowledged.
+async fn keep_sending(node: &TestNode, sent: &mut u64) {
+    let mut ticks = tokio::time::interval(Duration::from_millis(50));
+    loop {
+        ticks.tick().await;
+        let ack = node.post_json("/v1/events", &later(*sent)).await;
+        assert!(ack.is_ok(), "{ack:?}");
+        *sent += 1;
+    }
+}
+
 fn tight(config: &mut Config) {
     config.sql.timeout = Period::seconds(4);
     config.sql.memory = ByteSize::mib(64);
@@ -65,10 +80,14 @@ async fn whatever_is_asked_the_node_goes_on() {
         // Planning never finishes, and the planning thread cannot be cancelled.
         (doubled, 504, "had to be killed"),
     ];
+    let mut sent = 0;
     for (sql, status, says) in hostile {
         let shown: String = sql.chars().take(80).collect();
         let began = tokio::time::Instant::now();
-        let refused = ask(&node, &sql).await;
+        let refused = tokio::select! {
+            refused = ask(&node, &sql) => refused,
+            () = keep_sending(&node, &mut sent) => unreachable!("it never ends"),
+        };
         assert_eq!(refused.status, status, "{shown}: {refused:?}");
         assert!(
             refused.body["detail"]
@@ -77,8 +96,6 @@ async fn whatever_is_asked_the_node_goes_on() {
             "{shown}: {refused:?}"
         );
         assert!(began.elapsed() < Duration::from_secs(30), "{shown}");
-        // Events are accepted meanwhile, and the next query is answered.
-        assert!(node.post_json("/v1/events", &json!({"event": "later"})).await.is_ok());
         assert_eq!(rows(&node, "select 1").await, json!([[1]]), "after {shown}");
     }
     let cut = ask(&node, "select * from events").await;
@@ -90,7 +107,39 @@ async fn whatever_is_asked_the_node_goes_on() {
         .await
         .expect("answered");
     assert_eq!(whole.status(), 422, "a table is not cut off without a word");
-    assert_eq!(count(&node).await, 3_012);
+    // The last event may or may not have arrived before its request was dropped.
+    assert!(node.post_json("/v1/events", &later(sent)).await.is_ok());
+    assert!(sent > 0);
+    assert_eq!(count(&node).await, 3_001 + sent);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_answers_are_cut_and_deep_statements_are_answered() {
+    let Some(node) = node(|_| {}).await else { return };
+    let hundred_megabytes = "select repeat('x', 200000) from generate_series(1, 500)";
+    let whole = node.post_json("/v1/sql?format=csv", &json!({"query": hundred_megabytes})).await;
+    assert_eq!(whole.status, 422, "{:.200}", whole.body.to_string());
+    assert!(whole.body["detail"].as_str().is_some_and(|detail| detail.contains("64 MiB")));
+    // This overflows a stack of the usual size.
+    assert_eq!(rows(&node, &format!("select {}1 as x", "1+".repeat(300))).await, json!([[301]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_does_not_fit_into_memory_goes_to_the_disk_up_to_a_limit() {
+    let little = |config: &mut Config| config.sql.memory = ByteSize::mib(80);
+    let Some(mut node) = node(little).await else { return };
+    // The rows take 50 MB, and a query has a quarter of the memory.
+    let sorted = "select count(text) from (select text, row_number() over (order by text) as place \
+                  from (select lpad(n::text, 500, 'x') as text from generate_series(1, 100000) \
+                  t(n))) where place % 1000 = 0";
+    assert_eq!(rows(&node, sorted).await, json!([[100]]));
+    node.restart_with(|config| config.sql.spill_max = ByteSize::mib(1)).await;
+    let refused = ask(&node, sorted).await;
+    assert_eq!(refused.status, 422, "{refused:?}");
+    assert!(
+        refused.body["detail"].as_str().is_some_and(|why| why.contains("`sql.")),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
