@@ -1,7 +1,7 @@
 //! Admission control: limits the bytes of all requests that are being processed on a node.
 //!
 //! A request takes permits for memory *before* it uses the memory. If there are not enough, it
-//! waits shortly in a bounded queue, and is then refused. Permits are granted in order, so that
+//! waits briefly in a bounded queue, and is then refused. Permits are granted in order, so that
 //! small requests do not starve large ones. Tenants take turns ([`tenant_queues`]), so that a busy
 //! tenant does not delay the others.
 
@@ -20,9 +20,9 @@ use tenant_queues::TenantQueues;
 pub struct AdmissionLimits {
     /// Limit for all requests together, in bytes. At most `u32::MAX`.
     pub bytes_max: usize,
-    /// Longest wait for a permit.
+    /// Maximum wait for a permit.
     pub wait: Duration,
-    /// Limit for the waiting requests of one tenant.
+    /// Maximum number of waiting requests per tenant.
     pub waiters_max: usize,
 }
 
@@ -116,7 +116,7 @@ impl Admission {
 }
 
 impl Permit {
-    /// The configured longest wait for a permit.
+    /// Returns the configured maximum wait for a permit.
     pub fn wait_max(&self) -> Duration {
         self.shared.limits.wait
     }
@@ -134,7 +134,7 @@ impl Permit {
         self.resize_within(bytes, self.shared.limits.wait).await
     }
 
-    /// Like [`Self::resize`], with its own longest wait.
+    /// Like [`Self::resize`], but waits at most `wait`.
     ///
     /// # Errors
     /// See [`Refused`].

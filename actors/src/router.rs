@@ -90,13 +90,13 @@ impl ShardRouter {
         start::start(options, Blocking::Threads, Some(lock)).await
     }
 
-    /// Starts a node of a cluster. It founds the cluster with the other initial nodes, or joins an
-    /// existing one, and waits for them without a time limit. `waiting` says what it is waiting
-    /// for. When this returns, the replicas on this node are open. They may not have a leader yet;
-    /// see [`ShardRouter::is_ready`].
+    /// Starts a node of a cluster. It creates the cluster with the other initial members, or joins
+    /// an existing one, and waits for them without a time limit. `waiting` reports what it is
+    /// waiting for. When this returns, the replicas on this node are open. They may not have a
+    /// leader yet; see [`ShardRouter::is_ready`].
     ///
     /// # Errors
-    /// See [`ShardRouter::start`]. Also if the node does not fit the cluster.
+    /// See [`ShardRouter::start`]. Also fails if the node is incompatible with the cluster.
     pub async fn start_cluster(
         options: NodeOptions,
         cluster: ClusterOptions,

@@ -18,8 +18,8 @@ use tallymesh_protocol::time::rfc3339;
 use tallymesh_protocol::weight::{Weight, events_of};
 use tokio::sync::broadcast;
 
-/// Limit for the `properties` of a shown event, in bytes. Longer ones are omitted, and the event
-/// says so.
+/// Maximum size of the `properties` of a streamed event, in bytes. Larger ones are omitted, and the
+/// event is marked accordingly.
 pub const TAIL_PROPERTIES_BYTES_MAX: usize = 4_096;
 
 /// One accepted event, ready to send.

@@ -39,14 +39,14 @@ use proxy::Proxy;
 
 /// Interval at which conditions are checked.
 pub const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Longest time for the nodes to form a cluster, and for a node to exit after SIGTERM.
+/// Time limits for the nodes to form a cluster, and for a node to exit after SIGTERM.
 pub const FOUNDED_WITHIN: Duration = Duration::from_secs(60);
 const ENDED_WITHIN: Duration = Duration::from_secs(40);
 /// Any cookie of the required length.
 const COOKIE: &str = "only-for-tests-0123456789abcdef";
 /// The configuration file that all nodes share, in the fleet's directory.
 const CONFIG: &str = "cluster.toml";
-/// Findings that are kept. The first ones are the most useful.
+/// Maximum number of findings to keep. The first ones are the most useful.
 const FINDINGS_MAX: usize = 50;
 
 /// Covers the times of all events that a run sends.
@@ -65,7 +65,7 @@ pub struct Addresses {
 #[derive(Clone, Debug)]
 pub struct FleetOptions {
     pub nodes: usize,
-    /// Number of nodes that found the cluster; the others join it. All by default.
+    /// Number of nodes that bootstrap the cluster; the others join it. By default, all nodes do.
     pub founders: Option<usize>,
     pub shards: u16,
     /// The setting `cluster.replication`.
@@ -203,11 +203,11 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Checks that traffic between nodes passes through the proxy, if there is one, and is
-    /// encrypted, if TLS is on.
+    /// Checks that traffic between nodes passes through the proxy (if there is one) and is
+    /// encrypted (if TLS is on).
     ///
     /// # Errors
-    /// It does not.
+    /// Fails if traffic bypasses the proxy or is not encrypted.
     pub fn check_network(&self) -> Result<()> {
         if self.nodes.len() > 1 && self.options.addresses.is_empty() {
             self.proxy.check_senders()?;
@@ -253,11 +253,11 @@ impl Fleet {
         .await
     }
 
-    /// Checks `holds` repeatedly until it succeeds; its error says what is missing. `patience` is
-    /// the limit on an idle machine.
+    /// Calls `holds` repeatedly until it succeeds; its error describes what is missing. `patience`
+    /// is the time limit on an idle machine.
     ///
     /// # Errors
-    /// It does not succeed in time, or a node exited unexpectedly.
+    /// Fails if `holds` does not succeed in time, or if a node exits unexpectedly.
     pub async fn until(
         &self,
         what: &str,
@@ -299,7 +299,7 @@ impl Fleet {
     /// Stops a node with SIGTERM, as an operator would, and expects exit code 0.
     ///
     /// # Errors
-    /// It does not exit in time, or with another code.
+    /// Fails if the node does not exit in time, or exits with another code.
     pub async fn terminate(&self, node: usize) -> Result<()> {
         let status = self.nodes[node].terminate(ENDED_WITHIN).await?;
         if !status.success() {

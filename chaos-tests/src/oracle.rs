@@ -39,7 +39,8 @@ impl Tally {
     /// Compares the `values` of one row with this tally.
     ///
     /// # Errors
-    /// The first value that is wrong, exactly or beyond the error stated in the receipt.
+    /// Reports the first wrong value: an exact value that differs, or an estimate that is off by
+    /// more than the error stated in the receipt.
     pub fn check(&self, values: &Value, errors: &Value, place: &str) -> Result<()> {
         let sum: f64 = self.values.iter().sum();
         let by = |f: fn(f64, f64) -> f64| self.values.iter().copied().reduce(f);

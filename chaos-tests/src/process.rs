@@ -11,12 +11,12 @@ use serde_json::Value;
 
 use crate::patience::Patience;
 
-/// Longest time for a node to become ready, on an idle machine.
+/// Maximum time for a node to become ready, on an idle machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Interval between checks of a starting node, in milliseconds.
 const POLL_MS: u64 = 20;
-/// Timeout of one check. A request that was sent while a node died has been seen to hang forever
-/// without a connection; the next check notices that the node is there.
+/// Timeout of one check. A request sent while a node was dying has been seen to hang forever
+/// without a connection. After the timeout, the next check finds the node running.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The built binary: next to this test's executable, or the one in `TALLYMESH_BIN`.

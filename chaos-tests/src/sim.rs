@@ -216,7 +216,8 @@ fn has_failed(world: &World) -> bool {
 async fn settle(world: &Arc<World>, fleet: &Arc<Fleet>) -> bool {
     let began = Instant::now();
     let healed = timeout(HEALED_WITHIN, async {
-        // Writers notice the end, and record the requests whose outcome they do not know.
+        // Writers notice that the run is over, and record the requests whose outcome they do not
+        // know.
         while world.writing.load(Ordering::Relaxed) > 0 {
             sleep(Duration::from_millis(50)).await;
         }

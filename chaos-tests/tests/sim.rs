@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use tallymesh_chaos_tests::sim::{Options, Plan, Report, Weights, run};
 
-/// Number of seeds that reach every kind of fault. `make test` runs fewer.
+/// Number of seeds that is enough to exercise every kind of fault. `make test` runs fewer.
 const SEEDS: u64 = 200;
 /// Number of seeds for a test of one kind of fault.
 const MUTE_SEEDS: u64 = 12;
@@ -105,7 +105,7 @@ fn receivers_of_snapshots_that_never_answer_are_told_again() {
     assert!(installed > 0, "the seeds are about something");
 }
 
-/// Only disk rollbacks: any loss is then a fault of the election.
+/// Enables only disk rollbacks, so that any data loss is a bug in the election.
 fn set_back(plan: &mut Plan) {
     plan.weights = Weights { set_back: 4, set_back_with_all: 8, ..Weights::default() };
     plan.fault_gap_ms = (30, 800);
@@ -181,7 +181,7 @@ mod planted {
     }
 
     fn snapshots(plan: &mut Plan) {
-        // These faults wait until all replicas are equal, and a run is short.
+        // Disable these faults, because they wait until all replicas are equal, and a run is short.
         (plan.weights.set_back, plan.weights.set_back_with_all, plan.weights.lying_disk) =
             (0, 0, 0);
         plan.weights.snapshot += 30;
@@ -285,7 +285,8 @@ mod planted {
         assert!(missed.is_empty(), "not caught: {missed:?}");
     }
 
-    /// Without the bug the same seeds pass, so it is the bug that they find.
+    /// The same seeds pass without the planted bug, which shows that the bug is what makes them
+    /// fail.
     #[test]
     fn seeds_that_catch_bugs_pass_without_one() {
         for plan in [

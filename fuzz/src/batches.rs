@@ -1,5 +1,5 @@
-//! Target for the log entries of a shard. What passes validation must be counted as `model`
-//! counts it, and equally on all replicas and after a snapshot.
+//! Fuzz target for the log entries of a shard. An entry that passes validation must give the same
+//! counts as `model`, on all replicas and after a snapshot.
 
 mod model;
 
@@ -27,8 +27,8 @@ const STAMP_MS: i64 = 1_767_268_800_000;
 const OPTIONS: ShardOptions = ShardOptions { dedup_memory_bytes_max: 1 << 20 };
 /// Number of ticks after which such a small shard must have nothing left to do.
 const TICKS_MAX: usize = 2_000;
-/// Limit for the memory that applying an entry takes: this many bytes, plus the factor below for
-/// each byte of the entry. An event may open an hour of its own, which becomes a block of its own.
+/// Memory limit for applying an entry: this many bytes, plus `MEMORY_FACTOR_MAX` for each byte of
+/// the entry. Each event may fall into a different hour, and each hour becomes a separate block.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
 const MEMORY_FACTOR_MAX: usize = 400;
 
@@ -101,7 +101,7 @@ fn aligned(bytes: &[u8]) -> AlignedVec<16> {
     out
 }
 
-/// A copy of the bytes that is only aligned to 8, and where it starts.
+/// Returns a copy of the bytes that is only 8-byte aligned, and the offset at which it starts.
 fn moved(bytes: &[u8]) -> (AlignedVec<16>, usize) {
     let mut out = AlignedVec::new();
     out.extend_from_slice(&[0; 8]);
@@ -142,8 +142,8 @@ fn apply_one(
     parts.and_then(|mut parts| parts.pop()).unwrap_or_else(|| panic!("a batch has an outcome"))
 }
 
-/// Applies the bytes as a command. It is refused, or has the same result on two replicas, whatever
-/// its parts contain.
+/// Applies the bytes as a command. Whatever its parts contain, it must either be refused or give
+/// the same result on two replicas.
 fn command(bytes: &AlignedVec<16>, is_moved: bool) {
     let (mut one, mut other) = (ShardState::new(OPTIONS), ShardState::new(OPTIONS));
     let Ok(view) = CommandView::parse(bytes) else {

@@ -1,5 +1,5 @@
-//! Target for request bodies. What is accepted, rejected and encoded must match `oracle`, whether
-//! a body arrives whole or in pieces.
+//! Fuzz target for request bodies. The accepted, rejected and encoded events must match `oracle`,
+//! whether a body arrives whole or in pieces.
 
 mod encoded;
 mod odd;
@@ -15,7 +15,8 @@ use crate::input::Input;
 use crate::memory::peak_of;
 use oracle::{Expected, Facts};
 
-/// Memory that parsing a body may take, besides its own bytes and what the sink keeps, in bytes.
+/// Memory limit for parsing a body, in bytes, not counting the body itself or the data that the
+/// sink keeps.
 const MEMORY_BYTES_MAX: usize = 256 << 10;
 
 const LIMITS: [BodyLimits; 4] = [

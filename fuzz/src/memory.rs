@@ -15,14 +15,14 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 thread_local! {
-    /// Bytes that this thread has allocated, and their maximum since [`peak_of`] began. Constant
-    /// and without a destructor, so that reading them never allocates.
+    /// Bytes that this thread currently has allocated, and the peak since [`peak_of`] was called.
+    /// Both are const-initialised and have no destructor, so reading them never allocates.
     static HELD: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
 fn note(bytes: isize) {
-    // Fails while the thread ends. Nothing is measured then.
+    // This fails while the thread is exiting, when nothing is being measured.
     let held = HELD.try_with(|held| {
         held.set(held.get() + bytes);
         held.get()
@@ -60,8 +60,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Returns the result of `call`, and the most bytes that this thread had allocated during the call,
-/// beyond those from before.
+/// Returns the result of `call`, and the peak number of bytes that this thread had allocated during
+/// the call, not counting earlier allocations.
 pub(crate) fn peak_of<T>(call: impl FnOnce() -> T) -> (T, usize) {
     let before = HELD.get();
     PEAK.set(before);

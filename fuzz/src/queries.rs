@@ -125,7 +125,8 @@ fn as_json(pairs: &[(String, String)]) -> Result<QueryParams, Problem> {
     for (name, value) in pairs {
         match object.get_mut(name) {
             Some(Value::Array(filters)) => filters.push(value.as_str().into()),
-            // In a URL a name may occur twice, once without a value. An object has it once.
+            // A name may occur twice in a URL, once without a value. In a JSON object it occurs
+            // only once.
             Some(Value::String(text)) if text.is_empty() => *text = value.clone(),
             Some(_) => {}
             None if name == "filter" => {

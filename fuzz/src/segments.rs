@@ -1,5 +1,5 @@
-//! Target for the files of the write-ahead log: what is recovered after power cuts and damage, and
-//! from arbitrary files.
+//! Fuzz target for the files of the write-ahead log. Checks recovery after power cuts and damage,
+//! and from arbitrary files.
 
 mod bytes;
 mod damage;

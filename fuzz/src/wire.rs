@@ -1,5 +1,6 @@
-//! Target for queries and answers between nodes. They are refused, or decoded with bounded memory.
-//! Decoded answers can be merged, and encoding them again does not change them.
+//! Fuzz target for queries and answers between nodes. Each input must be either refused or decoded
+//! with bounded memory. Decoded answers must be mergeable, and encoding them again must not change
+//! them.
 
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
@@ -70,7 +71,8 @@ fn answers(bytes: &[u8]) {
     assert_eq!(problems(&answers), problems(&again));
 }
 
-/// Merges the answer of each shard twice, so that every group and cell meets another one.
+/// Merges the answer of each shard twice, so that every group and cell is combined with another
+/// one.
 fn merged(answers: &[(ShardId, ShardResult)]) -> Merged {
     let mut merger = Merger::new(ANSWER_CELLS_MAX);
     for answer in answers.iter().chain(answers).filter_map(|a| a.1.as_ref().ok()) {
@@ -91,8 +93,8 @@ mod tests {
 
     use super::*;
 
-    /// The contents that grow most when they are decoded. They are so large that the constant part
-    /// of the limit does not matter.
+    /// Tests the inputs that grow most when decoded. They are so large that the constant part of
+    /// the limit does not matter.
     #[test]
     fn what_is_read_takes_a_small_multiple_of_its_bytes() {
         let cells = |count: u32, change: &dyn Fn(u32, &mut Accumulator)| {

@@ -83,8 +83,8 @@ fn run(name: &str) {
     }
 }
 
-/// Inputs of another version are refused at their first bytes. If there were no others, nothing
-/// would be tested.
+/// Asserts that the corpus has an input of the current format version. Inputs of other versions are
+/// refused at their first bytes, so they test nothing.
 fn assert_some(name: &str, is_of_this_version: impl Fn(&[u8]) -> bool) {
     let is_some =
         CORPUS[name].iter().any(|(_, input)| input.get(1..).is_some_and(&is_of_this_version));

@@ -215,7 +215,7 @@ fn log(c: &mut Criterion) {
                     wal.append(shard.0, vec![entry], Box::new(|written| written.expect("written")));
                 }
                 while writer.step() > 0 {}
-                // As after a snapshot, so that segments go.
+                // Purge the log as after a snapshot, so that old segments are deleted.
                 if index % 64 == 0 {
                     for (shard, _) in &parts {
                         wal.purge(

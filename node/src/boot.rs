@@ -1,5 +1,5 @@
-//! Starts and stops a node. What others depend on starts first: the disk, then the shards, then the
-//! ports. Stopping happens in the reverse order.
+//! Starts and stops a node. Dependencies start first: the disk, then the shards, then the ports.
+//! Stopping happens in the reverse order.
 
 pub mod logs;
 

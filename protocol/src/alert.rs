@@ -69,7 +69,7 @@ pub struct Terms {
     clear: Option<f64>,
     over_ms: i64,
     min_events: f64,
-    /// Whether the value is a total, so that chance influences it.
+    /// Whether the value is a total, and therefore subject to random variation.
     is_total: bool,
     /// Whether it counts events or users.
     is_count: bool,

@@ -15,8 +15,8 @@ use crate::time::DAY_MS;
 /// Kind of the documents in which dashboards are stored.
 pub const DASHBOARDS: &str = "dashboards";
 
-/// Limit for the panels of a dashboard. A page runs up to two queries for each, and one stream
-/// carries 64.
+/// Maximum number of panels of a dashboard. A page runs up to two queries for each, and one stream
+/// carries 64 queries.
 pub const PANELS_MAX: usize = 30;
 /// Size of the grid for panels, in columns and rows.
 pub const COLUMNS: u16 = 12;
@@ -25,7 +25,7 @@ const VARIABLES_MAX: usize = 8;
 /// Limits for titles, in characters, and for the text of a panel, in bytes.
 const TITLE_CHARS_MAX: usize = 120;
 const TEXT_BYTES_MAX: usize = 16 << 10;
-/// Query parameters that the page sets for all panels, so that no panel can.
+/// Query parameters that the page sets for all panels, so no panel may set them.
 const SAID_BY_THE_PAGE: [&str; 9] =
     ["from", "to", "tz", "cursor", "token", "cache", "timeout_ms", "partial", "format"];
 

@@ -48,7 +48,7 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// In the order of their status.
+    /// All error codes, ordered by HTTP status.
     pub const ALL: [Self; 36] = [
         Self::EmptyBody,
         Self::BadJson,
@@ -88,7 +88,7 @@ impl ErrorCode {
         Self::DiskFull,
     ];
 
-    /// As it is written in a problem's `code`, and behind the `#` of its `type`.
+    /// Returns the code as it appears in a problem's `code` field and after the `#` of its `type`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::EmptyBody => "empty_body",
@@ -139,7 +139,7 @@ impl ErrorCode {
             Self::NotFound | Self::UnknownMetric => 404,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
-            // Not one that clients send again by themselves: somebody wanted it to end.
+            // Not a status that clients retry automatically: the query was cancelled on purpose.
             Self::QueryCancelled => 409,
             Self::Conflict => 412,
             Self::TooManyEvents | Self::BodyTooLarge => 413,
@@ -171,7 +171,8 @@ impl ErrorCode {
         matches!(self.status(), 408 | 429 | 503 | 504 | 507)
     }
 
-    /// One line for people, the same for every problem of this code.
+    /// Returns a one-line, human-readable title, which is the same for every problem with this
+    /// code.
     pub const fn title(self) -> &'static str {
         match self {
             Self::EmptyBody => "the request has no body",
@@ -296,8 +297,8 @@ impl Problem {
         }
     }
 
-    /// Adds a text that mentions things that were not part of the request, such as other metrics or
-    /// properties.
+    /// Appends text to the detail that names things the request did not mention, such as other
+    /// metrics or properties.
     #[must_use]
     pub fn naming(mut self, more: &str) -> Self {
         self.names_from =
@@ -306,7 +307,7 @@ impl Problem {
         self
     }
 
-    /// Removes that text, for callers that may only see part of the data.
+    /// Removes the text added by `naming`, for callers that may only see part of the data.
     #[must_use]
     pub fn for_part(mut self) -> Self {
         if self.names_from.is_some() || self.code == ErrorCode::UnknownMetric {

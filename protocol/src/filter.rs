@@ -32,8 +32,8 @@ pub struct Filter {
     pub like: Option<Pattern>,
 }
 
-/// The encoding of a filter between nodes. A build that only knows values refuses a filter without
-/// them, instead of finding nothing.
+/// The wire format of a filter. A filter with a pattern omits `values`, so a build that does not
+/// know patterns rejects it instead of matching nothing.
 #[derive(Serialize, Deserialize)]
 struct Written {
     dimension: String,
@@ -281,7 +281,7 @@ impl std::fmt::Display for Filter {
         };
         let values = values.join("|");
         let case = if any_case { ANY_CASE } else { "" };
-        // A text that begins like this prefix.
+        // Escape a value that itself begins with `(?i)`.
         let escape =
             if how != Likeness::Matches && values.starts_with(ANY_CASE) { "\\" } else { "" };
         let not = if self.negated { "!" } else { "" };

@@ -38,7 +38,7 @@ pub fn shard_ranges(shards: &[u16]) -> String {
     parts.into_iter().map(part).collect::<Vec<_>>().join(", ")
 }
 
-/// The same with a noun: `shard 7`, `shards 0-3, 7`.
+/// Formats sorted shard numbers as ranges, with a noun: `shard 7`, `shards 0-3, 7`.
 pub fn named_shards(shards: &[u16]) -> String {
     format!("{} {}", if shards.len() == 1 { "shard" } else { "shards" }, shard_ranges(shards))
 }
@@ -71,7 +71,8 @@ pub fn shard_of_person(person: u64, shards: u16) -> ShardId {
     ShardId((person.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16 & (shards.max(1) - 1))
 }
 
-/// Changes an id for an event that is counted this many shards after the shard of its home key.
+/// Shifts the routing bits of an id, so that the event is counted `shards_further` shards after the
+/// shard of its home key.
 pub fn shifted(id: u128, shards_further: u16) -> u128 {
     id & !u128::from(u16::MAX) | u128::from((id as u16).wrapping_add(shards_further))
 }
@@ -103,7 +104,7 @@ fn id_hash(home: u128, event_id: &[u8]) -> u128 {
     }
     const USUAL: usize = 48;
     if event_id.len() <= USUAL {
-        // A smaller buffer, because it has to be cleared.
+        // Use a small buffer, because it has to be zeroed.
         let mut buffer = [0u8; 16 + USUAL];
         buffer[..16].copy_from_slice(&home.to_le_bytes());
         buffer[16..16 + event_id.len()].copy_from_slice(event_id);
@@ -173,7 +174,7 @@ mod tests {
         assert_eq!(of_one_key.len(), 100);
     }
 
-    /// A different shard would not have the profiles.
+    /// A user's shard must never change, because another shard would not have the profile.
     #[test]
     fn users_are_spread_over_shards_and_never_move() {
         assert_eq!(

@@ -104,7 +104,8 @@ impl Profile {
         }])
     }
 
-    /// Validates an encoded profile. `None` if the bytes are invalid, which hostile ones may be.
+    /// Validates an encoded profile. Returns `None` if the bytes are invalid, as hostile input may
+    /// be.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         is_profile(bytes).then(|| Self(bytes.into()))
     }
@@ -163,8 +164,8 @@ impl Profile {
                 _ if was_forgotten => {}
                 Ok(at) if all[at].rank() > new.rank() => {}
                 Ok(at) => all[at] = new,
-                // A table with many empty cells should not fill profiles with properties that never
-                // existed.
+                // Ignore the removal of a property that never existed, so that a table with many
+                // empty cells does not fill profiles with removed properties.
                 Err(_) if new.value == Value::Removed && sent.said_ms == WHEN_APPLIED => {}
                 Err(at) => all.insert(at, new),
             }
@@ -197,7 +198,8 @@ impl Profile {
 }
 
 impl<'a> Property<'a> {
-    /// Of two values for a property, the one with the higher rank counts.
+    /// Returns the rank of the value. Of two values for a property, the one with the higher rank
+    /// wins.
     fn rank(&self) -> (bool, i64) {
         (!self.is_of_page, self.said_ms)
     }
@@ -232,7 +234,7 @@ fn newest_ms(bytes: &[u8]) -> i64 {
     bytes.first_chunk().map_or(0, |newest| i64::from_le_bytes(*newest))
 }
 
-/// Ends early if the bytes are damaged.
+/// Iterates over the encoded properties. Ends early if the bytes are damaged.
 fn properties(bytes: &[u8]) -> impl Iterator<Item = Property<'_>> {
     let (newest_ms, mut rest) =
         (newest_ms(bytes), bytes.get(size_of::<i64>()..).unwrap_or_default());

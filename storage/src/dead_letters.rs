@@ -28,7 +28,7 @@ use crate::StorageError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadLetterLimits {
-    /// Total size of the stored records. The overhead of the database comes on top.
+    /// Maximum total size of the stored records, not including the database's overhead.
     pub bytes_max: u64,
     pub count_max: u64,
 }
@@ -52,8 +52,8 @@ pub struct TenantLetters {
     pub dropped: u64,
 }
 
-/// Callback with the outcome of a request. It is called once, on the writing thread, and dropped
-/// without a call if that thread panics first.
+/// A callback that receives the outcome of a request. It is called once, on the writer thread, or
+/// dropped without being called if that thread panics first.
 pub type Done<T> = Box<dyn FnOnce(Result<T, StorageError>) + Send>;
 
 enum Request {
@@ -117,11 +117,11 @@ impl DeadLetters {
         Ok(Self { shared, writer })
     }
 
-    /// Starts the writing thread, in place of an earlier one that ended. `held` is dropped when the
-    /// thread ends for whatever reason, so the caller can detect that.
+    /// Starts the writer thread, replacing an earlier one that has ended. `held` is dropped when
+    /// the thread ends for any reason, so that the caller can detect it.
     ///
     /// # Errors
-    /// The operating system did not create a thread.
+    /// Fails if the operating system cannot create a thread.
     pub fn begin_writing(&self, held: impl Send + 'static) -> Result<(), StorageError> {
         let (writing, number) = (self.shared.clone(), self.shared.queue.next_writer());
         let thread = std::thread::Builder::new().name("dead-letters".to_owned()).spawn(move || {
@@ -236,7 +236,7 @@ impl Request {
 impl Shared {
     fn reopen(&self) -> Result<(), StorageError> {
         let mut slot = self.store.write();
-        // The old handle must go first: it holds the lock of the file.
+        // Drop the old handle first, because it holds the file lock.
         *slot = None;
         let store = Store::open(&self.path)?;
         self.publish(store.totals());

@@ -30,8 +30,8 @@ use unsaved::Unsaved;
 use crate::StorageError;
 use crate::files::ImmutableFiles;
 
-/// Number of hashes that one call of [`Dedup::insert`] takes at most. Their memory accesses
-/// overlap, which hides most of the cache misses.
+/// Maximum number of hashes per call of [`Dedup::insert`]. Their memory accesses overlap, which
+/// hides most of the cache misses.
 pub const INSERT_CHUNK: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -166,7 +166,7 @@ impl Dedup {
         new
     }
 
-    /// Which of these hashes belong to an event that was counted.
+    /// Returns those of `hashes` that belong to events that were already counted.
     ///
     /// # Errors
     /// I/O errors.
@@ -187,12 +187,12 @@ impl Dedup {
         self.forgotten.add(ids, self.now_second);
     }
 
-    /// How many more ids can be forgotten before the limit.
+    /// Returns how many more ids can be forgotten before the limit is reached.
     pub fn forgets_more(&self) -> usize {
         FORGOTTEN_MAX.saturating_sub(self.forgotten.len())
     }
 
-    /// Captures what a snapshot has to write. Cheap, because the data is shared.
+    /// Captures the data that a snapshot has to write. This is cheap, because the data is shared.
     pub fn save_plan(&self) -> DedupSave {
         DedupSave {
             unsaved: self.unsaved.view(),

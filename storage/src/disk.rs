@@ -41,8 +41,8 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Creates a file for appending. It is an error if the file exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Creates a file from consecutive pieces that nobody is expected to read soon, so it should
-    /// not displace other files in the page cache. The file is not synced yet.
+    /// Creates a file from consecutive pieces. The file is not expected to be read soon, so it
+    /// should not displace other files in the page cache. It is not synced yet.
     fn write_cold(
         &self,
         path: &Path,
@@ -114,13 +114,15 @@ pub trait DiskFile: Send {
     /// Extends the file by zeroes that later appends overwrite. A sync is much cheaper while a file
     /// does not grow, because only data has to be written and no metadata.
     fn write_ahead(&mut self, zeroes: usize) -> io::Result<()>;
-    /// Cuts off the zeroes that were not overwritten. Durable with the next sync.
+    /// Truncates the zeroes that were not overwritten. The change becomes durable with the next
+    /// sync.
     fn cut_ahead(&mut self) -> io::Result<()>;
     /// Makes all appended bytes durable (`fdatasync`).
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// Byte ranges of the `parts` of a file that should have `len` bytes and has `found`.
+/// Returns the byte ranges of a file's `parts`. `len` is the expected length of the file, and
+/// `found` its actual length.
 pub(crate) fn parts_within(
     found: usize,
     len: u64,

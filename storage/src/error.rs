@@ -1,4 +1,5 @@
-//! Storage errors. Damage names the file and the offset, so that an operator can find it.
+//! Storage errors. An error about damaged data includes the file and the offset, so that an
+//! operator can find it.
 
 use std::path::PathBuf;
 
@@ -33,7 +34,8 @@ impl StorageError {
         Self::Io { action, path: path.into(), source }
     }
 
-    /// Whether the disk was full. If nothing was left incomplete, it may work later.
+    /// Whether the disk was full. If the operation left nothing incomplete, a later retry may
+    /// succeed.
     pub fn lacks_room(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(

@@ -36,7 +36,8 @@ pub trait ImmutableFiles {
     /// I/O errors.
     fn write(&mut self, kind: &str, bytes: &[u8]) -> Result<FileRef, StorageError>;
 
-    /// Like [`Self::write`], for a file in pieces that nobody is expected to read soon.
+    /// Like [`Self::write`], for a file that is supplied in pieces and is not expected to be read
+    /// soon.
     ///
     /// # Errors
     /// I/O errors.
@@ -57,8 +58,8 @@ pub trait ImmutableFiles {
     /// I/O errors, or damage; both name the file.
     fn read(&self, file: &FileRef) -> Result<Bytes, StorageError>;
 
-    /// Opens a file that was written or read before for positioned reads. Unlike mapped pages, what
-    /// was read does not stay in memory.
+    /// Opens an existing file (one that was written or read before) for positioned reads. Unlike
+    /// mapped pages, the data read does not stay in memory.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -85,7 +86,7 @@ pub trait ImmutableFiles {
     }
 }
 
-/// Name prefix of incomplete files. A start deletes them.
+/// Name prefix of incomplete files. They are deleted at startup.
 const TEMPORARY: &str = "arriving.";
 
 fn is_arriving(name: &str) -> bool {

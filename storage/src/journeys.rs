@@ -1,9 +1,9 @@
-//! Reads raw events for questions about journeys (funnels, sessions, retention, paths): who did
-//! what and when, in a few bytes per event.
+//! Reads raw events for journey queries (funnels, sessions, retention, paths): who did what and
+//! when, in a few bytes per event.
 //!
-//! Most of these questions only ask for kinds of events and are answered from rows that were
-//! [computed before](KnownRows). For the others every event of the time range is read, whatever its
-//! name, because any event may link a device or session to a user.
+//! Most of these queries depend only on the kinds of events and are answered from [precomputed
+//! rows](KnownRows). For the others, every event in the time range is read, whatever its name,
+//! because any event may link a device or session to a user.
 
 mod ids;
 mod kinds;
@@ -29,21 +29,21 @@ use crate::raw::{OpenRaw, PinnedRaw};
 use crate::windows::ScanStopped;
 use ids::Id;
 
-/// Limit of what one answer may read of a shard, in stored bytes.
+/// Maximum amount of data that one query may read from a shard, in stored bytes.
 pub const READ_BYTES_MAX: u64 = 1 << 30;
-/// Limits of the groups that a shard tells apart, in number and in bytes of their texts. Further
-/// ones become the group `__other__`.
+/// Maximum number of distinct groups in a shard's answer, and maximum size of their texts in bytes.
+/// Further groups are combined into the group `__other__`.
 const GROUPS_MAX: usize = 10_000;
 const GROUPS_BYTES_MAX: usize = 4 << 20;
-/// Limit of the ids that one answer may name.
+/// Maximum number of ids listed in one answer.
 const NAMES_MAX: usize = 10_000;
 /// Number of rows for which memory is reserved at a time.
 const ROOM_STEP: usize = 1 << 12;
 
-/// Why there is no answer.
+/// Why a query could not be answered.
 pub enum GatherStopped {
     Scan(ScanStopped),
-    /// The answer would have to read this many bytes.
+    /// The query would have to read this many bytes.
     TooMuch(u64),
     /// There is no memory for that many rows.
     NoRoom,
@@ -55,7 +55,7 @@ impl From<ScanStopped> for GatherStopped {
     }
 }
 
-/// How events are matched against one part of the question.
+/// How events are matched against one part of the query.
 struct Look<'q> {
     bit: u32,
     /// `None` if the name alone decides.
@@ -74,7 +74,8 @@ struct Groups {
 }
 
 impl Groups {
-    /// Number of the group of the event that was matched last; 0 if it has none of the fields.
+    /// Returns the group number of the most recently matched event, or 0 if the event has none of
+    /// the fields.
     fn number(&mut self, matcher: &EventMatcher<'_>, fields: usize, event: &Event<'_>) -> u32 {
         self.key.clear();
         let mut says_any = false;
@@ -103,8 +104,8 @@ impl Groups {
     }
 }
 
-/// Answers a question by reading every event. `open` has the history files by name. `take_room`
-/// reserves memory for a number of rows and returns whether there is any.
+/// Answers a query by reading every event. `open` has the history files by name. `take_room`
+/// reserves memory for a number of rows and returns whether it succeeded.
 ///
 /// # Errors
 /// See [`GatherStopped`].
@@ -224,7 +225,7 @@ pub fn gather(
             if fits == 0 && asked.others == Others::None {
                 return Ok(());
             }
-            // Also reads the fields that make the groups.
+            // `matches` also reads the fields that the events are grouped by.
             let is_meant = (fields.is_empty() && (fits != 0 || of_all.filters.is_empty()))
                 || said.matches(event);
             let Some(person) = person else {

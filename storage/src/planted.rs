@@ -1,6 +1,6 @@
-//! Bugs on purpose. Each test of the simulation in `chaos-tests` switches one of them on and must
-//! then fail, which proves that the simulation would catch such a bug. They exist only with the
-//! feature `planted-bugs`, which nothing but those tests enables; otherwise every
+//! Deliberate bugs. Each test of the simulation in `chaos-tests` enables one of them, and the
+//! simulation must then fail, which proves that it would catch such a bug. They exist only with the
+//! feature `planted-bugs`, which only those tests enable; otherwise every
 //! [`fail_point!`](crate::fail_point) compiles to nothing.
 
 /// The planted bugs, each named after what the code then does.
@@ -8,7 +8,7 @@
 pub enum Bug {
     /// The log acknowledges an entry before the sync.
     AckBeforeFsync,
-    /// The log retries a failed sync and trusts the second answer.
+    /// The log retries a failed sync and trusts the second result.
     FailedSyncTriedAgain,
     /// The log does not write truncations.
     TruncationNotDurable,
@@ -30,7 +30,7 @@ pub enum Bug {
     PurgeBeforeDurable,
     /// Snapshots leave out the members of the group.
     MembershipMissingFromSnapshot,
-    /// Entries are applied at the time of the replica's own clock.
+    /// Entries are applied using the time from the replica's own clock.
     LocalClock,
     /// A replica accepts entries from any leader, whatever its term.
     NoTermCheck,
@@ -48,8 +48,8 @@ pub enum Bug {
     RetryToAnotherShard,
 }
 
-/// A place where a planted bug strikes: `fail_point!(VoteNotPersisted => return Ok(()))`. Without
-/// this line, the code around it is complete and right.
+/// Marks a place where a planted bug takes effect: `fail_point!(VoteNotPersisted => return
+/// Ok(()))`. The surrounding code is complete and correct without this line.
 #[macro_export]
 macro_rules! fail_point {
     ($bug:ident => $action:expr) => {

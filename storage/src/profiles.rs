@@ -1,7 +1,6 @@
-//! Profiles: the properties that are known of users, for all tenants of a shard. All profiles are
-//! in memory, because events are joined with them; snapshots write those that changed. The store
-//! changes only by log entries, so all replicas have the same profiles, whatever files each of them
-//! has.
+//! Profiles: the known properties of users, for all tenants of a shard. All profiles are in memory,
+//! because events are joined with them; snapshots write the ones that changed. Only log entries
+//! change the store, so all replicas have the same profiles, even if their files differ.
 
 mod save;
 
@@ -18,7 +17,7 @@ pub use save::{ProfilesManifest, ProfilesSave, SavedProfiles};
 use crate::checksum;
 use crate::files::FileRef;
 
-/// Estimated memory of a profile beside its bytes: table entries and allocator overhead.
+/// Estimated memory of a profile in addition to its bytes: table entries and allocator overhead.
 const OVERHEAD_BYTES: u64 = 64;
 
 /// A tenant and one of its users.
@@ -30,8 +29,8 @@ type Changed = BTreeMap<Key, Option<Profile>>;
 pub struct ProfileStore {
     people: BTreeMap<Tenant, HashMap<u64, Profile>>,
     stats: ProfileStats,
-    /// Emptied profiles that are kept for a while so that late changes do not bring them back, with
-    /// the time of the deletion.
+    /// Tombstones, each with its deletion time: emptied profiles that are kept for a while so that
+    /// late changes do not bring them back.
     marks: BTreeSet<(i64, Tenant, u64)>,
     /// Changes since the last snapshot, shared with a save that is writing them.
     changed: Arc<Changed>,
@@ -43,7 +42,7 @@ pub struct ProfileStore {
     written_removals: u64,
 }
 
-/// Gauges, and a sum over all profiles by which replicas are compared.
+/// Gauges, and a checksum of all profiles that is used to compare replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProfileStats {
     pub profiles: u64,
@@ -56,10 +55,11 @@ pub struct ProfileStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProfilesApplied {
     pub changed: u32,
-    /// Changes that had no effect, because they said nothing new. Any remaining ones were rejected:
-    /// the profile, or all profiles together, would have exceeded a limit.
+    /// Number of changes that had no effect because they contained nothing new. Changes counted
+    /// neither here nor in `changed` were rejected: the profile, or all profiles together, would
+    /// have exceeded a limit.
     pub unchanged: u32,
-    /// Sum over the changed profiles, for [`crate::shard::Mark`].
+    /// Wrapping sum of the hashes of the changed profiles, for [`crate::shard::Mark`].
     pub sum: u64,
 }
 
@@ -136,8 +136,8 @@ impl ProfileStore {
             self.stats.bytes -= cost(&before);
             self.stats.sum = self.stats.sum.wrapping_sub(hash_of(tenant, *person, &before));
             mark(&before).map(|mark| self.marks.remove(&mark));
-            // Removed values must not stay in old files until somebody happens to change these
-            // profiles again.
+            // Removed values must be erased from old files even if these profiles never change
+            // again.
             let is_kept = |property: Property<'_>| {
                 profile.as_ref().is_some_and(|now| now.get(property.name).is_some())
             };

@@ -60,8 +60,8 @@ pub struct RawStats {
 /// The raw events of one shard; see the module documentation.
 #[derive(Default)]
 pub struct RawStore {
-    /// Changes whenever the same numbers may mean other events, which invalidates caches. Not part
-    /// of the replicated state.
+    /// Replaced whenever existing event numbers may refer to different events, which invalidates
+    /// caches. Not part of the replicated state.
     identity: Arc<()>,
     /// Number of the next event.
     next: u64,
@@ -73,7 +73,7 @@ pub struct RawStore {
     gone_ms: Option<i64>,
     /// Events that arrived before this time may have been counted without being stored.
     since_ms: Option<i64>,
-    /// Parts that no snapshot has yet, oldest first.
+    /// Parts that are not in a snapshot yet, oldest first.
     recent: VecDeque<Arc<RawPart>>,
     recent_bytes: u64,
     /// Memory for the next batches. Not part of the replicated state.
@@ -88,7 +88,7 @@ pub struct RawStore {
     /// Time of the last deletion, UTC milliseconds.
     taken_ms: i64,
     /// Events that arrived before this time may have been deleted while windows still count them,
-    /// because people were forgotten.
+    /// because users' data was erased.
     forgot_ms: Option<i64>,
     /// Value of `gone_ms` when a snapshot was last asked to rewrite files. Not part of the
     /// replicated state.
@@ -96,8 +96,8 @@ pub struct RawStore {
 }
 
 /// Counters of files whose events are no longer needed. The files stay on disk until the next
-/// snapshot; callers watch these counters to know when one is worth it. Not part of the replicated
-/// state.
+/// snapshot; callers watch these counters to know when a snapshot is worthwhile. Not part of the
+/// replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Went {
     /// Files deleted because the disk was full.
@@ -113,8 +113,8 @@ pub struct Went {
 /// Minimum time for which the numbers of deleted events are remembered, in milliseconds. An
 /// exporter to another system may be offline for a weekend and has to delete them there too.
 const TAKEN_KNOWN_MS: i64 = 3 * DAY_MS;
-/// A file with few events may span months. It is rewritten without the expired events once they are
-/// this much overdue, in milliseconds.
+/// How long after their expiry events are removed by rewriting their file, in milliseconds. This is
+/// needed because a file with few events may span months.
 const OVERDUE_MS: i64 = DAY_MS;
 
 impl RawStore {
@@ -143,7 +143,7 @@ impl RawStore {
             .min()
     }
 
-    /// Starts to store events. Earlier ones were counted only.
+    /// Starts storing events. Earlier events were only counted.
     pub fn begin(&mut self, stamp_ms: i64) {
         self.since_ms = Some(stamp_ms);
     }
@@ -186,7 +186,7 @@ impl RawStore {
         }
         self.gone_ms = Some(gone_ms);
         if at_once {
-            // Caches only check arrival times by the hour.
+            // Invalidate the caches, because they only check arrival times to the hour.
             self.identity = Arc::default();
         }
         // This runs after every entry, so it does the work only once a minute.
@@ -219,8 +219,8 @@ impl RawStore {
         self.gone_ms
     }
 
-    /// Records that the events below this number are now in history files. Returns `false` if that
-    /// is impossible.
+    /// Records that the events below this number are now in history files. Returns `false` if the
+    /// number is out of range.
     pub fn leave(&mut self, below: u64) -> bool {
         if below <= self.first || below > self.next {
             return false;
@@ -304,7 +304,7 @@ impl RawStore {
     }
 }
 
-/// Checksum of what all replicas have in common.
+/// Returns a checksum of the state that is the same on all replicas.
 fn checksum_of(next: u64, first: u64, times: [Option<i64>; 3]) -> u64 {
     let times = times.map(|time| time.unwrap_or(i64::MIN) as u64);
     checksum::of([next, first].into_iter().chain(times))

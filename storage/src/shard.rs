@@ -60,8 +60,8 @@ pub struct ShardOptions {
 
 pub struct ShardState {
     settings: ShardSettings,
-    /// The times from which windows are complete, because an earlier, shorter retention deleted
-    /// older ones.
+    /// The times from which windows are complete. Older windows were deleted under an earlier,
+    /// shorter retention.
     whole_since: WholeSince,
     /// Log index of the last applied entry; 0 before the first.
     applied_index: u64,
@@ -136,7 +136,7 @@ pub struct ShardStats {
     pub profiles: ProfileStats,
 }
 
-/// The settings of a shard until its log configures it.
+/// The settings that a shard uses until a log entry configures it.
 pub fn initial_settings() -> ShardSettings {
     ShardSettings {
         lateness_ms: 120_000,
@@ -267,8 +267,8 @@ impl ShardState {
         }
     }
 
-    /// Hashes of the keys of a metric, so that the caller can count keys that several shards have
-    /// only once.
+    /// Returns the hashes of a metric's keys, so that the caller can count a key only once even if
+    /// several shards have it.
     pub fn key_hashes(&self, kind: MetricKind, tenant: &str, metric: &str) -> Vec<u128> {
         self.keys
             .metric(kind, tenant, metric)
@@ -276,8 +276,8 @@ impl ShardState {
             .unwrap_or_default()
     }
 
-    /// The number and samples of values of each dimension of a metric, in key order. Shows what
-    /// uses up the metric's budget.
+    /// Returns the distinct values and some samples for each dimension of a metric, in key order.
+    /// This shows what uses up the metric's budget.
     pub fn dimension_uses(
         &self,
         kind: MetricKind,
@@ -290,7 +290,7 @@ impl ShardState {
             .unwrap_or_default()
     }
 
-    /// The number and samples of event names, which share a budget.
+    /// Returns the distinct event names, which share a budget, and some samples.
     pub fn name_use(&self, tenant: &str) -> DimensionUse {
         self.keys.name_use(tenant)
     }
@@ -317,14 +317,15 @@ impl ShardState {
         }
     }
 
-    /// Checksums of the history of this replica at some places of the log, the newest last.
-    /// Replicas that applied the same entries have the same checksum at the same index, whether
-    /// they loaded snapshots in between or not.
+    /// Returns this replica's running checksum at some log indexes, newest last. Replicas that
+    /// applied the same entries have the same checksum at the same index, whether or not they
+    /// loaded snapshots in between.
     pub fn marks(&self) -> Vec<Mark> {
         self.running_checksum.marks(self.applied_index)
     }
 
-    /// Checksum of the current state. [`ShardSave::checksum`] is the same without holding the lock.
+    /// Returns the checksum of the current state. [`ShardSave::checksum`] computes the same value
+    /// without holding the lock.
     pub fn checksum(&self) -> u64 {
         self.save_plan().checksum()
     }

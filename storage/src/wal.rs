@@ -1,38 +1,38 @@
 //! The write-ahead log of a node. All groups share it; a group is the replicated log of one shard.
 //!
 //! All groups append to one sequence of segment files. One thread writes everything that is queued,
-//! makes it durable for all groups with a single `fdatasync`, and then tells the callers in order.
-//! Appended entries can be read from memory at once; `done` reports when they are durable.
+//! makes it durable for all groups with a single `fdatasync`, and then notifies the callers in
+//! order. Appended entries can be read from memory at once; `done` reports when they are durable.
 //!
 //! **Every segment starts with a checkpoint**, which repeats the small state (vote, purge mark,
 //! last index) of every group. A segment is therefore only needed while it, or one before it, has a
-//! live entry, and a group that is idle does not keep old segments.
+//! live entry, and an idle group does not retain old segments.
 //!
 //! **There may be zeroes after the last record.** Small batches overwrite them, so that a sync need
-//! not record a new file length. A segment is cut to its records when it is closed. If the process
-//! ended before that, the next start does it; zeroes at the end of the last segment are neither a
-//! torn write nor damage.
+//! not record a new file length. When a segment is closed, it is truncated after its last record.
+//! If the process ended before that, this happens at the next startup; zeroes at the end of the
+//! last segment are neither a torn write nor damage.
 //!
-//! **Torn write or damage?** Every record says up to which offset its segment had been synced when
-//! it was written. A bad record is a torn write, which was never acknowledged, if it is in the last
-//! segment and no later record says that its offset had been synced; the log is cut off there.
-//! Otherwise it is damage. After a second without work, and at a clean close, a checkpoint is
-//! written that says this about the last batch too. Until then a flipped bit in the last batch
-//! cannot be distinguished from a torn write, which only matters if the machine also loses power,
-//! or the bit flips at rest, within that second.
+//! **Torn write or damage?** Every record stores the offset up to which its segment had been synced
+//! when the record was written. A bad record is a torn write, which was never acknowledged, if it
+//! is in the last segment and no later record shows that its offset had been synced; the log is
+//! truncated there. Otherwise it is damage. After a second without work, and at a clean close, a
+//! checkpoint is written that marks the last batch as synced too. Until then a flipped bit in the
+//! last batch cannot be distinguished from a torn write, which only matters if the machine also
+//! loses power, or the bit flips at rest, within that second.
 //!
 //! **Damage stops only the groups that it affects.** The records of a group are numbered, and
 //! checkpoints repeat the numbers, so it is known which groups lost records in a damaged area.
-//! Those answer [`StorageError::Damaged`] from then on, and so does a group for which nothing
-//! proves that it is complete. A group without live entries at a later checkpoint is restored from
-//! there.
+//! Those groups return [`StorageError::Damaged`] from then on, and so does any group that cannot be
+//! proved complete. A group that has no live entries at a later checkpoint is restored from that
+//! checkpoint.
 //!
 //! **If the writer panics**, another one replaces it and reads the files as after a crash
-//! ([`Wal::read_again`]). All pending requests are told.
+//! ([`Wal::read_again`]). All pending requests get an error.
 //!
 //! **A failed write or sync is final.** Every pending and later request fails, and nothing is
-//! retried, because what can be read after a failed sync need not be on the disk. For the same
-//! reason the next start rewrites the last segment, unless a checkpoint covers it.
+//! retried, because data that is readable after a failed sync may not be on the disk. For the same
+//! reason the last segment is rewritten at the next startup, unless a checkpoint covers it.
 
 mod format;
 mod on_disk;
@@ -62,10 +62,10 @@ pub use stats::{GroupStats, Pin, WalStats};
 pub use writer::WalWriter;
 pub use writer::runner::WalThread;
 
-/// Longest record, in bytes: an entry with its header.
+/// Maximum size of a record (an entry with its header), in bytes.
 pub const RECORD_BYTES_MAX: usize = 64 << 20;
-/// Longest vote, purge mark and meta, in bytes. They are small because every segment repeats them
-/// for every group.
+/// Maximum size of a vote, a purge mark or a meta value, in bytes. It is small because every
+/// segment repeats these for every group.
 pub const SMALL_BYTES_MAX: usize = 4 << 10;
 /// Maximum size of a segment in bytes, unless a single entry is larger. Offsets have 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -78,15 +78,16 @@ const _: () = assert!(SEGMENT_BYTES_MAX as usize + RECORD_BYTES_MAX < u32::MAX a
 pub struct WalOptions {
     /// A segment is closed when the next record would make it longer than this, in bytes.
     pub segment_bytes: u64,
-    /// Size of a batch, which is written with one sync, in bytes. A batch has at least one request.
+    /// Maximum size of a batch, in bytes. A batch is written with one sync, and always has at least
+    /// one request.
     pub batch_bytes_max: usize,
-    /// Limit of queued requests in bytes; more are refused. This is a backstop, because callers
-    /// hold permits for what they append.
+    /// Maximum total size of the queued requests, in bytes; further requests are refused. This is
+    /// only a backstop, because callers hold permits for the data they append.
     pub queue_bytes_max: usize,
     /// Memory for recent entries, in bytes.
     pub cache_bytes_max: usize,
-    /// Number of zeroes written ahead of batches that are at most an eighth as large, in bytes; 0
-    /// to disable it. A sync takes half the time if the file does not grow, and the sync is most of
+    /// Number of zero bytes to write ahead when a batch is at most an eighth of this size; 0
+    /// disables this. A sync takes half the time if the file does not grow, and the sync is most of
     /// the cost of a small batch.
     pub ahead_bytes: usize,
 }
@@ -103,8 +104,8 @@ impl Default for WalOptions {
     }
 }
 
-/// An entry of a group's log. The body is 16-aligned when it is read back. The meta is for a few
-/// bytes of the caller, such as log id and kind.
+/// An entry of a group's log. The body is 16-aligned when it is read back. The meta holds a few
+/// bytes of the caller's own data, such as the log id and kind.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub index: u64,
@@ -123,15 +124,15 @@ impl std::fmt::Debug for LogEntry {
 pub struct GroupState {
     /// First and last index of the existing entries.
     pub entries: Option<(u64, u64)>,
-    /// The index up to which entries were purged, with the meta given then.
+    /// The index up to which entries were purged, with the meta that was passed to that purge.
     pub purged: Option<(u64, Bytes)>,
     pub vote: Option<Bytes>,
     pub meta: Option<Bytes>,
 }
 
-/// Called exactly once. `Ok` comes on the writer's thread, after the sync that made this request
-/// and all earlier ones of its group durable. A refusal comes before the call returns. Must not
-/// block.
+/// A callback that is called exactly once and must not block. `Ok` is delivered on the writer's
+/// thread, after the sync that made this request and all earlier ones of its group durable. A
+/// refusal is delivered before the call that made the request returns.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// Result of [`Wal::open`]: the handle, the writer that the caller has to run
@@ -154,8 +155,8 @@ impl Wal {
     /// caller must hold the lock of the data directory.
     ///
     /// # Errors
-    /// I/O errors, or a format version that this build does not know. Damage is not an error: it is
-    /// reported in [`Recovered`], and the affected groups answer with it.
+    /// I/O errors, or a format version that this build does not know. Damage is not an error here:
+    /// it is reported in [`Recovered`], and requests to the affected groups fail.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -285,7 +286,7 @@ impl Wal {
         self.shared.at_work_for(now)
     }
 
-    /// Declares a group stopped. It writes no more snapshots, so it must not count for
+    /// Marks a group as stopped. It writes no more snapshots, so it must not count towards
     /// [`Wal::held_bytes`], but its entries are kept for repair.
     pub fn set_aside(&self, group: u16) {
         self.shared.set_aside(group);

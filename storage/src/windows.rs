@@ -60,15 +60,13 @@ use partition::{Partition, Stored};
 pub const SEAL_ROWS: usize = 16_384;
 /// Maximum number of open rows in one hour. Beyond it they are sealed at once.
 pub const HOUR_ROWS_MAX: usize = 65_536;
-/// Number of open rows in a shard at which the next tick seals the hours that were not written to
-/// for longest.
+/// Number of open rows in a shard at which the next tick seals the least recently written hours.
 pub const OPEN_ROWS_MAX: usize = 65_536;
 /// Maximum number of open rows in a shard, even within one log entry.
 pub const OPEN_ROWS_HARD_MAX: usize = 4 * OPEN_ROWS_MAX;
-/// Number of open hours in a shard above which the hours that were not written to for longest are
-/// sealed.
+/// Number of open hours in a shard above which the least recently written hours are sealed.
 pub const OPEN_HOURS_MAX: usize = 1_024;
-/// Number of bytes that one tick merges at most.
+/// Maximum number of bytes that one tick merges.
 pub const TICK_MERGE_BYTES_MAX: usize = 16 << 20;
 
 /// Event times beyond this (285 000 years) are clamped, so that arithmetic on them cannot overflow.
@@ -99,7 +97,8 @@ pub struct WindowSettings {
     /// A window is closed this long after its end or its last write, whichever is later. In
     /// milliseconds.
     pub lateness_ms: i64,
-    /// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
+    /// How long windows of each grain are kept, in milliseconds of event time. `None` keeps them
+    /// for ever.
     pub retention_minute_ms: Option<i64>,
     pub retention_hour_ms: Option<i64>,
     pub retention_day_ms: Option<i64>,
@@ -222,8 +221,8 @@ impl ActiveHour {
 
     /// Updates the derived fields after rows were removed.
     fn measure(&mut self) {
-        // Queries that are still building a block of the old rows store it in the old cell, where
-        // nobody looks.
+        // Queries that are still building a block from the old rows will store it in the old cell,
+        // which is no longer read.
         self.cached_rows = Arc::default();
         self.offset_min_ms = self.rows.iter().map(|r| r.offset_ms).min().unwrap_or(u32::MAX);
         self.offset_max_ms = self.rows.iter().map(|r| r.offset_ms).max().unwrap_or(0);
@@ -240,8 +239,8 @@ impl ActiveHour {
     }
 }
 
-/// Partitions are deleted this much later than they could be, in units of their own length, so that
-/// a query planned just before still finds them.
+/// Delay before an expired partition is deleted, in partition lengths, so that a query planned just
+/// before the expiry still finds it.
 const EXPIRED_LATE_PARTITIONS: i64 = 2;
 
 /// Length of time that one partition of a grain covers.
@@ -254,7 +253,7 @@ const fn partition_span_ms(grain: Grain) -> i64 {
 }
 
 const fn partition_start_ms(grain: Grain, time_ms: i64) -> i64 {
-    // Log times can have any value.
+    // Saturate, because log times can have any value.
     time_ms.saturating_sub(time_ms.rem_euclid(partition_span_ms(grain)))
 }
 
@@ -285,7 +284,7 @@ pub struct WindowStore {
     spare_rows: Vec<Vec<OpenRow>>,
     /// The partitions of each grain by start time.
     levels: [BTreeMap<i64, Partition>; 3],
-    /// Partitions that may have blocks to roll up: (log time from which, grain, start).
+    /// Partitions that may have blocks to roll up: (log time at which this is due, grain, start).
     roll_up_queue: BTreeSet<(i64, Grain, i64)>,
     /// Partitions that may have blocks to compact.
     compaction_queue: BTreeSet<(Grain, i64)>,
@@ -331,8 +330,8 @@ impl WindowStore {
         self.queue_partitions();
     }
 
-    /// Adds a row that arrived at `stamp_ms`. Always inlined: a call for each row, which is passed
-    /// in memory, would take longer than the rest.
+    /// Adds a row that arrived at `stamp_ms`. Always inlined, because a call per row, with the row
+    /// passed through memory, would take longer than the work itself.
     #[inline(always)]
     pub fn append(&mut self, stamp_ms: i64, row: Row) {
         let time_ms = row.time_ms.clamp(-TIME_MS_MAX, TIME_MS_MAX);
@@ -440,8 +439,8 @@ impl WindowStore {
     /// up, compacted or saved.
     #[cfg(test)]
     pub fn count_checksum(&self) -> u64 {
-        // Summing hash x count over the windows does not depend on how the counts are spread over
-        // blocks.
+        // The sum of hash times count over all windows does not depend on how the counts are spread
+        // over blocks.
         let mut sum = 0u64;
         let mut add =
             |grain: Grain, time_ms: i64, key: u32, count: u64, values: u64, weight: Option<u64>| {

@@ -24,7 +24,7 @@ use crate::messages::Failover;
 
 /// How long to wait for a decision of the metadata group.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest number of steps in a dry run.
+/// Maximum number of steps in a dry run.
 const PLAN_STEPS_MAX: usize = 4_096;
 
 /// A member as this node sees it.
@@ -50,7 +50,7 @@ pub struct ClusterNode {
     /// Settings in its configuration that differ from the cluster's, which take precedence. `None`
     /// while the node does not report them.
     pub config_drift: Option<Vec<String>>,
-    /// Why it cannot take writes, according to itself.
+    /// The reason that the node itself gives for not accepting writes.
     pub unready: Option<String>,
     /// Its disk is nearly full.
     pub read_only: bool,
@@ -61,7 +61,7 @@ pub struct ClusterNode {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterReplica {
     pub member: u64,
-    /// A voter; otherwise a learner.
+    /// True for a voter, false for a learner.
     pub votes: bool,
     /// `None` while the node does not answer.
     pub status: Option<ShardStatus>,
@@ -81,7 +81,7 @@ pub struct ClusterShard {
     pub joining: Vec<(u64, Option<SnapshotProgress>)>,
     pub leaving: Vec<u64>,
     pub last_failover: Option<Failover>,
-    /// How many nodes, whichever they are, may fail while the shard stays writable and keeps all
+    /// Number of arbitrary nodes that may fail while the shard stays writable and keeps all
     /// acknowledged data.
     pub may_lose: usize,
     /// Members whose copies differ from the others.
@@ -95,9 +95,9 @@ pub struct ClusterView {
     pub nodes: Vec<ClusterNode>,
     pub shards: Vec<ClusterShard>,
     pub metadata_leader: Option<u64>,
-    /// The latest first.
+    /// Recent takeovers, newest first.
     pub takeovers: Vec<Takeover>,
-    /// The minimum over all shards and the metadata group.
+    /// Number of nodes that may fail: the minimum over all shards and the metadata group.
     pub may_lose: usize,
 }
 
@@ -146,8 +146,8 @@ impl Cluster {
         }
     }
 
-    /// Failovers that this node has seen, and those that others report as the new leader: this node
-    /// may have started since, or have no replica of the shard.
+    /// Returns the failovers that this node has seen, plus those that other nodes report as the new
+    /// leader. This node misses a failover if it started later or has no replica of the shard.
     fn takeovers(&self, known: &BTreeMap<u64, NodeStatus>) -> Vec<Takeover> {
         let seen: Vec<Failover> = self.inner.failovers.read().history().copied().collect();
         let told = known
@@ -284,10 +284,10 @@ impl Cluster {
         self.state().present().map(|(_, member)| member.name.clone()).collect()
     }
 
-    /// The member with this name or node id.
+    /// Finds a member by name or node id.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if there is no such member.
     pub fn member_named(&self, name: &str) -> Result<u64, AdminError> {
         let state = self.state();
         let found = state
@@ -441,8 +441,8 @@ impl Cluster {
         self.change(by, MetaCommand::SetMemberState { member, state }).await
     }
 
-    /// Makes a node the preferred leader of a shard. If it has no replica yet, it takes over the
-    /// place of the first one.
+    /// Makes a node the preferred leader of a shard. If the node has no replica of the shard yet,
+    /// it replaces the first node in the placement.
     ///
     /// # Errors
     /// Why the move was refused.

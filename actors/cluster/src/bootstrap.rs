@@ -104,7 +104,7 @@ pub enum Membership {
     /// As an initial member.
     #[serde(rename = "Founded")]
     Initial(Proposal),
-    /// It joined an existing cluster, or was a single node without peers before.
+    /// The node joined an existing cluster, or previously ran as a single node without peers.
     Joined { cluster_id: String },
 }
 
@@ -134,7 +134,7 @@ pub struct Report {
     /// Settings that all initial members must have in common, as text.
     #[serde(rename = "shape")]
     pub shared_settings: String,
-    /// Number of initial members, if it was started with that instead of their addresses.
+    /// Number of initial members, if the node was started with a count instead of their addresses.
     #[serde(default)]
     pub expect: Option<u16>,
     /// Highest ballot that it has accepted.
@@ -180,9 +180,9 @@ pub enum Input {
 /// Recipient of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum To {
-    /// Whichever node answers there now.
+    /// The node that currently answers at this address.
     Address(String),
-    /// This node, but not a successor with another id.
+    /// The node with this id, not a successor with another id.
     Node(NodeId),
     /// All connected nodes.
     Everybody,
@@ -203,7 +203,7 @@ pub enum Effect {
     },
     /// This node is a member now. No further effects follow.
     Member(Membership),
-    /// Tells why there is no cluster yet, whenever the reason changes.
+    /// Reports why there is no cluster yet. Emitted whenever the reason changes.
     Waiting(WaitReason),
 }
 
@@ -289,7 +289,7 @@ impl Bootstrap {
         now: Duration,
         new_id: impl FnOnce() -> String,
     ) -> Vec<Effect> {
-        // Requests of other nodes only produce an answer. Effects that are sent in other directions
+        // A request from another node only produces an answer. Effects addressed to other nodes
         // would be lost here.
         let is_question =
             matches!(&input, Input::Message { message: Message::Ask | Message::Propose(_), .. });
@@ -298,7 +298,8 @@ impl Bootstrap {
             Input::Tick => {}
             Input::Message { from, message } => self.message(from, message, now, &mut effects),
             Input::MemberSeen { member, cluster_id } => {
-                // Initial members send reports, which say more.
+                // Initial members are skipped because they send reports, which contain more
+                // information.
                 if !self.config.initial_members.contains(&member.address) {
                     let membership = Some(Membership::Joined { cluster_id });
                     let (initial_members, shared_settings) = (Vec::new(), String::new());
@@ -454,7 +455,8 @@ impl Bootstrap {
         }
     }
 
-    /// Whether a member reports the cluster whose proposal this node has accepted.
+    /// Returns the proposal that this node has accepted, if a member reports that the cluster was
+    /// created from it.
     fn learn(&self) -> Option<Proposal> {
         let ours = self.durable.accepted.as_ref()?;
         let same = |report: &Report| {
@@ -543,7 +545,7 @@ impl Bootstrap {
                 .collect();
             let is_initial_member = self.config.initial_members.contains(&me.me.address);
             if !is_initial_member && reports.len() > 1 {
-                // It waits for a cluster that it can join.
+                // This node waits for a cluster that it can join.
                 return Some(WaitReason::NotInitialMember {
                     address: me.me.address,
                     initial_members: self.config.initial_members.clone(),

@@ -27,7 +27,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 const BEST_READING_AGE_MAX: Duration = Duration::from_secs(10);
 /// How long to wait for the clocks of a majority before this node uses its own.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Means that no majority was heard, so that this node uses its own clock.
+/// Marker value for when no majority has answered, in which case this node uses its own clock.
 const UNKNOWN: i64 = i64::MIN;
 
 /// A [`Clock`] that shows the cluster's time. Its monotonic time is that of the machine.
@@ -68,7 +68,7 @@ impl MedianOffset {
 /// A reading of a member's clock.
 #[derive(Clone, Copy, Debug)]
 struct ClockReading {
-    /// What it showed when this node's monotonic clock started.
+    /// The time on the member's clock when this node's monotonic clock started.
     began_ms: i64,
     trip: Duration,
     at: Duration,
@@ -107,7 +107,7 @@ impl Clocks {
         MedianOffset(self.offset_ms.load(Ordering::Relaxed))
     }
 
-    /// Whether the cluster's time is known, or was waited for long enough. Events must not be
+    /// Whether the cluster's time is known, or the wait for it has timed out. Events must not be
     /// timestamped by a clock that may be ahead, because that cannot be undone.
     pub fn is_known(&self) -> bool {
         self.time.began_ms.load(Ordering::Relaxed) != UNKNOWN

@@ -15,7 +15,7 @@ use tallymesh_replica::shard::Shard;
 use super::messages::Ask;
 use super::{Cluster, Route};
 
-/// Time for a node to send a history file before the next one is asked.
+/// How long a node may take to send a history file before the next node is tried.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
 
 impl OtherCopies for Cluster {

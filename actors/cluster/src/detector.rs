@@ -30,7 +30,7 @@ use super::messages::{self, Ask, Heartbeat};
 use super::meta::group::META;
 use super::{Cluster, Inner};
 
-/// How often each member is asked for a heartbeat.
+/// How often a heartbeat is requested from each member.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// A member whose last heartbeat is older is considered hanging.
@@ -51,8 +51,8 @@ const ELECTION_BACKOFF_DOUBLINGS_MAX: u32 = 4;
 const DEFERRED_ELECTION_PAUSE: Duration = Duration::from_millis(200);
 /// A connected leader has to claim its leadership within this time.
 const UNRESPONSIVE_TIME_MAX: Duration = Duration::from_millis(1_500);
-/// A leader from which entries or heartbeats came within this time is not lost, whatever it claims:
-/// the machine may be slow.
+/// A leader that sent entries or heartbeats within this time is not considered lost, whatever it
+/// claims: its machine may just be slow.
 const HEARD_TIME_MAX: Duration = Duration::from_millis(1_500);
 
 /// State of a group's leader, as a follower sees it.
@@ -340,7 +340,8 @@ fn check_groups(cluster: &Cluster, detector: &Arc<Mutex<FailureDetector>>) {
     }
 }
 
-/// Campaigns, unless this or a majority of the other voters still has a leader.
+/// Starts a campaign, but only if this node and enough other voters to form a majority have lost
+/// the leader.
 fn campaign(
     inner: Arc<Inner>,
     shard: ShardId,

@@ -17,7 +17,8 @@ use tallymesh_peer::{BootId, NodeId, Target};
 
 /// A node that has been dead for this long is forgotten. Until then its addresses are known.
 pub const FORGET_AFTER: Duration = Duration::from_secs(24 * 3_600);
-/// Nodes that are remembered. Beyond it, those that have been dead longest are forgotten.
+/// Maximum number of nodes that are remembered. Beyond that, the nodes that have been dead longest
+/// are forgotten.
 pub const NODES_MAX: usize = 1_024;
 
 /// Relation of a node to its cluster.
@@ -79,8 +80,8 @@ pub enum Effect {
         name: String,
         nodes: [NodeId; 2],
     },
-    /// Two live processes have the same id, because a data directory was copied. The known one
-    /// counts, or the later one if neither is known.
+    /// Two live processes have the same id, because a data directory was copied. The process that
+    /// is already known takes precedence, or the newer one if neither is known.
     DuplicateNodeId {
         node: NodeId,
         at: [String; 2],
@@ -167,11 +168,12 @@ impl View {
         for info in &live_nodes.alive {
             match newest.get(&info.node) {
                 Some(other) => {
-                    // At the same address it is a restart, not a copy.
+                    // A second run at the same address is a restart, not a copy.
                     if other.peer != info.peer {
                         duplicates.insert(info.node, [other.peer.clone(), info.peer.clone()]);
                     }
-                    // Of two addresses the known one counts while it is alive.
+                    // If there are two addresses, the known one takes precedence while its process
+                    // is alive.
                     let known = self
                         .nodes
                         .get(&info.node)

@@ -210,7 +210,8 @@ impl Cluster {
                 let raft =
                     self.raft_of(shard).ok_or_else(|| failed("there is no such replica here"))?;
                 let group = RaftReplica::group_of(&raft);
-                // Only the leader may ask this, and not too late: that would depose its successor.
+                // Only the leader may request this, and only before the deadline: a late release
+                // would depose its successor.
                 let may_ask = group.leader == Some(from)
                     && !group.leads
                     && group.term == term

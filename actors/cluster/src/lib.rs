@@ -64,10 +64,10 @@ use replicas::compare::Difference;
 use replicas::files::PeerFiles;
 use services::NodeServices;
 
-/// Time for a small request to another node.
+/// Timeout for a small request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for voters to say whether they have lost the leader, too. One that is slower counts as lost
-/// itself.
+/// Timeout for asking a voter whether it has lost the leader, too. A slower voter is treated as
+/// unreachable.
 const LEADER_LOST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// This node as a member of its cluster. Clones share the same node.
@@ -94,7 +94,7 @@ struct Inner {
     meta_server: RwLock<Option<ReplicaServer>>,
     /// Connects the metadata group to its other replicas.
     meta_networks: PeerNetworks,
-    /// Settings from this node's configuration. They only count for a cluster that it creates.
+    /// Settings from this node's configuration. They only apply if this node creates the cluster.
     settings: ShardSettings,
     intake: IntakeSettings,
     files: PeerFiles,
@@ -107,14 +107,14 @@ struct Inner {
     failovers: RwLock<Failovers>,
     /// Number of replicas opened so far.
     opened: AtomicU64,
-    /// Shards whose replicas differ, as far as this node has one.
+    /// Shards whose replicas differ, among those with a replica on this node.
     unequal: RwLock<BTreeMap<ShardId, Difference>>,
     leaving: AtomicBool,
-    /// Set once the cluster has removed this node: the message for the operator.
+    /// The message for the operator, set once the cluster has removed this node.
     removal_notice: OnceLock<String>,
     /// True while the disk hangs: leaders here send no heartbeats, so that others take over.
     heartbeats_paused: AtomicBool,
-    /// When replicas were first opened, and whether all shards have been writable since.
+    /// When replicas were first opened, and whether this node has been ready at any time since.
     replicas_opened_at: OnceLock<Duration>,
     was_ready: AtomicBool,
     /// Supervises the background work.
@@ -249,7 +249,7 @@ impl Cluster {
     /// [`LocalShards::replace_state`].
     ///
     /// # Errors
-    /// Nothing was changed.
+    /// Returns why it failed. The replica is then unchanged.
     pub async fn replace_state(&self, shard: ShardId, manifest: Bytes) -> Result<(), String> {
         self.inner.local.replace_state(shard, manifest, self.context()).await
     }
@@ -299,7 +299,7 @@ impl Cluster {
         let Some(group) = self.replica(shard).map(|replica| replica.leadership()) else {
             return heard.map_or(Route::Nowhere, |heard| Route::There(heard.leader));
         };
-        // A heartbeat may have told of a later term than the replica here knows.
+        // A heartbeat may have reported a later term than the local replica knows.
         match (heard.filter(|heard| heard.lead.term > group.term), group.leader) {
             (Some(heard), _) if heard.leader != self.inner.me => Route::There(heard.leader),
             (_, Some(leader)) if leader == self.inner.me && group.leads => Route::Here,

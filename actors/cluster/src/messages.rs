@@ -42,7 +42,7 @@ pub fn to_bytes<T: Serialize>(value: T) -> Result<Bytes, Refusal> {
 }
 
 /// # Errors
-/// Invalid JSON, or another version.
+/// Fails on invalid JSON or an unsupported version.
 pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     let read: Versioned<T> = serde_json::from_slice(bytes)
         .map_err(|e| Refusal::new(RefusalCode::Invalid, e.to_string()))?;
@@ -98,7 +98,7 @@ pub enum Ask {
     /// Lists a tenant's running queries. Answered by a [`super::services::queries::QueryStatus`]
     /// for each.
     Queries { tenant: Tenant },
-    /// Answered by whether there was such a query.
+    /// Cancels a query. The answer says whether the query existed.
     CancelQuery { tenant: Tenant, number: u64 },
     /// Asks what has changed in a shard since a log index. Answered by
     /// [`tallymesh_storage::shard::changes::Changes`].
@@ -137,12 +137,12 @@ pub struct GroupLeadership {
     pub term: u64,
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
-    /// Whether this membership is committed. Older builds do not say so, and no replica is deleted
-    /// on their word.
+    /// Whether this membership is committed. Older builds do not report this, so their reports
+    /// never cause a replica to be deleted.
     #[serde(default, rename = "settled")]
     pub membership_committed: bool,
-    /// Whether the leader reaches a majority of the voters. Assumed of older builds, which do not
-    /// say.
+    /// Whether the leader reaches a majority of the voters. Assumed to be true for older builds,
+    /// which do not report it.
     #[serde(default = "yes")]
     pub has_majority: bool,
     /// Number of events counted, unless the state is busy. If this leader is lost, it shows how
@@ -155,8 +155,8 @@ fn yes() -> bool {
     true
 }
 
-/// Last entry of a group's log on one node. The greatest one contains every committed entry, as far
-/// as these nodes know.
+/// Last entry of a group's log on one node. Among several nodes, the log with the greatest last
+/// entry contains every committed entry that they know of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LastLog {
     pub group: u16,
@@ -172,13 +172,13 @@ pub struct Heartbeat {
     /// Its wall clock at the time of the answer, in UTC milliseconds.
     #[serde(default)]
     pub wall_ms: i64,
-    /// It must not get more leaders, because it is shutting down, its clock is off or its disk
-    /// hangs.
+    /// The node must not take on further leaderships, because it is shutting down, its clock is off
+    /// or its disk hangs.
     pub leaving: bool,
     /// Its disk hangs: other nodes have to take over its shards.
     #[serde(default)]
     pub disk_hangs: bool,
-    /// Set if the receiver is no longer a member: the message for its operator.
+    /// The message for the receiver's operator, set if the receiver is no longer a member.
     #[serde(default, rename = "you_are_gone")]
     pub removal_notice: Option<String>,
     pub definitions_version: u64,
@@ -194,12 +194,12 @@ pub struct Heartbeat {
 pub enum Proposed {
     Done,
     Refused(String),
-    /// The receiver does not lead the group; this node may.
+    /// The receiver does not lead the group. Contains the node that may lead it, if known.
     NotLeader(Option<u64>),
     Failed(String),
 }
 
-/// Status of a node, as it reports it itself.
+/// Status that a node reports about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub shards: Vec<ReplicaReport>,
@@ -218,8 +218,8 @@ pub struct NodeStatus {
     /// Other problems, for operators.
     #[serde(default)]
     pub troubles: Vec<String>,
-    /// Shards whose replicas differ, with the members that deviate from the majority, or all of
-    /// them if there is none.
+    /// Shards whose replicas differ, each with the members that deviate from the majority, or with
+    /// all members if there is no majority.
     #[serde(default)]
     pub unequal: BTreeMap<u16, BTreeSet<u64>>,
 }
@@ -244,7 +244,7 @@ pub fn encode_parts(parts: &[SentPart]) -> Bytes {
 }
 
 /// # Errors
-/// The bytes are no such message.
+/// Fails if the bytes are not a valid message of batches.
 pub fn decode_parts(bytes: &Bytes) -> Result<Vec<SentPart>, Refusal> {
     let invalid = |detail: &str| Refusal::new(RefusalCode::Invalid, detail);
     let (head, _) =
@@ -367,7 +367,7 @@ pub fn encode_query(shards: &[ShardId], query: &[u8]) -> Bytes {
 }
 
 /// # Errors
-/// The bytes are no such message.
+/// Fails if the bytes are not a valid query message.
 pub fn decode_query(bytes: &Bytes) -> Result<(Vec<ShardId>, Bytes), Refusal> {
     let invalid = || Refusal::new(RefusalCode::Invalid, "no query");
     let (count, rest) = bytes.split_first_chunk::<4>().ok_or_else(invalid)?;

@@ -92,15 +92,15 @@ pub struct MetaState {
     /// version of their own.
     #[serde(default)]
     pub settings_version: u64,
-    /// What shorter retention has dropped, as far as the cluster knew when the settings changed;
-    /// each shard records the exact times itself.
+    /// The times since which data is complete, given what a shorter retention has dropped. This is
+    /// the cluster's view when the settings changed; each shard records the exact times itself.
     #[serde(default)]
     pub whole_since: WholeSince,
     /// Windows from before these times were evicted because disks ran full, or will be as soon as
     /// the shard leaders see it. `whole_since` includes them.
     #[serde(default, rename = "given_up")]
     pub evicted: WholeSince,
-    /// Since when data with a retention of its own is complete.
+    /// The times since which data with a custom retention is complete.
     #[serde(default, skip_serializing_if = "OwnWhole::is_none")]
     pub own_whole: OwnWhole,
     /// Raw events that arrived before this time were evicted. UTC milliseconds.
@@ -109,8 +109,8 @@ pub struct MetaState {
     /// Events that several shards count.
     #[serde(default, skip_serializing_if = "hot::is_none")]
     pub hot: Arc<HotEvents>,
-    /// Until this time events may carry later timestamps than `intake` allows now, because it once
-    /// allowed more. UTC milliseconds.
+    /// Until this time, in UTC milliseconds, events may carry later timestamps than `intake` now
+    /// allows, because the tolerance used to be larger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub future_until_ms: Option<i64>,
     #[serde(default)]
@@ -125,23 +125,23 @@ pub struct MetaState {
     pub alerts: Alerts,
     #[serde(default)]
     pub audit: AuditLog,
-    /// Grows with every recovery, after which shard logs may reuse indexes. Whoever stores data
-    /// outside the cluster identifies a position by epoch and index.
+    /// Incremented by every recovery, after which shard logs may reuse indexes. Code that stores
+    /// data outside the cluster identifies a position by epoch and index.
     #[serde(default)]
     pub epoch: u32,
-    /// By ClickHouse cluster and database.
+    /// How rollups are spread over ClickHouse shards, keyed by ClickHouse cluster and database.
     #[serde(default)]
     pub clickhouse: BTreeMap<String, Spreads>,
-    /// By member number, the id in Raft groups.
+    /// The members, keyed by member number (their id in Raft groups).
     pub members: BTreeMap<u64, Member>,
-    /// By shard.
+    /// The placement of each shard, indexed by shard number.
     pub placement: Vec<Placement>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MetaCommand {
-    /// The first command. Later ones change nothing.
+    /// The first command of a cluster. Repeating it changes nothing.
     #[serde(rename = "found")]
     Bootstrap {
         cluster_id: String,
@@ -185,13 +185,13 @@ pub enum MetaCommand {
         from_version: u64,
         definitions: Vec<MetricDefinition>,
     },
-    /// A single node that has not counted anything yet adopts the metrics of its configuration. The
-    /// version stays.
+    /// Lets a single node that has not counted anything yet adopt the metrics of its configuration.
+    /// The definitions version does not change.
     #[serde(rename = "define_anew")]
     ReplaceDefinitions {
         definitions: Vec<MetricDefinition>,
     },
-    /// An existing tenant keeps its record.
+    /// Adds a tenant. An existing tenant keeps its record.
     AddTenant {
         tenant: Tenant,
         record: TenantRecord,
@@ -202,7 +202,7 @@ pub enum MetaCommand {
         place: String,
         spread: Spread,
     },
-    /// Proposed only when every member's build knows it
+    /// Changes cluster-wide settings. Proposed only when every member's build supports it
     /// ([`FORMAT_SETTINGS`](tallymesh_protocol::log_format::FORMAT_SETTINGS)).
     Set(SettingsChange),
     /// Drops windows of a grain from before a time although their retention has not expired.
@@ -261,8 +261,8 @@ pub enum MetaCommand {
         from_ms: i64,
         agree_by_ms: i64,
     },
-    /// The outcome of the plan that was made at this version of the definitions: when all shards
-    /// had agreed, or none if they did not.
+    /// The outcome of the plan made at this version of the definitions. `agreed_ms` is the time by
+    /// which all shards had agreed, or `None` if they did not.
     Widened {
         definitions_version: u64,
         agreed_ms: Option<i64>,
@@ -290,10 +290,10 @@ pub enum MetaCommand {
     },
 }
 
-/// How many changes of the definitions may be lost together with the nodes that knew them.
+/// Maximum number of definition changes that may be lost together with the nodes that knew them.
 const LOST_CHANGES_MAX: u64 = 1_000;
 
-/// What a node is told that comes back with the data of a removed member.
+/// The message for a node that comes back with the data of a removed member.
 pub const REPLACED: &str = "this node was replaced or removed while it was away; to make it join \
                             as a new one, start it with an empty directory";
 
@@ -498,7 +498,8 @@ impl MetaState {
         }
     }
 
-    /// Surviving copies stay where they are.
+    /// Removes the lost members from the cluster and its placements. Surviving copies stay where
+    /// they are.
     fn recover(&mut self, survivor: u64, lost: &[u64], abandoned: &[u16]) -> Result<(), String> {
         if lost.contains(&survivor) || !self.members.contains_key(&survivor) {
             return Err("the surviving node has to be a member, and not a lost one".to_owned());
@@ -655,7 +656,7 @@ impl From<&Member> for NodeDescriptor {
 }
 
 /// Places replicas around a ring of the members, so that all members lead the same number of shards
-/// (plus or minus one) and the shards of a lost member spread over the others.
+/// (plus or minus one) and the shards of a lost member are spread over the others.
 fn initial_replicas(members: &[u64], replication: u8, shard: u16) -> Vec<u64> {
     let count = members.len();
     let copies = usize::from(replication).min(count);

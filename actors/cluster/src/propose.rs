@@ -43,12 +43,12 @@ impl Cluster {
         if is_decided { Ok(()) } else { Err(reason) }
     }
 
-    /// Proposes a command to the metadata group, through an election if necessary. Afterwards this
-    /// node has applied the command, or what it was refused for, unless that takes longer than
-    /// `wait`.
+    /// Proposes a command to the metadata group, waiting for an election if necessary. On return,
+    /// this node has applied the command, or the entries that caused its refusal, unless that takes
+    /// longer than `wait`.
     ///
     /// # Errors
-    /// Tells operators why it was refused, or that its fate is unknown.
+    /// Tells operators why the command was refused, or that its outcome is unknown.
     pub async fn propose(&self, command: MetaCommand, wait: Duration) -> Result<(), String> {
         let deadline = Instant::now() + wait;
         let stopped = self.meta().and_then(MetaGroup::stopped);
@@ -80,8 +80,8 @@ impl Cluster {
                             return Ok(());
                         }
                         Proposed::Refused(reason) => {
-                            // The caller will read the state again, and must then see what the
-                            // command was refused for.
+                            // The caller will read the state again, and must then see the change
+                            // that caused the refusal.
                             self.hear_from(leader, meta, deadline).await;
                             return self.refused(&command, reason);
                         }

@@ -43,7 +43,7 @@ impl Cluster {
         self.inner.clocks.is_known() || self.state().present().count() < 2
     }
 
-    /// Notes that another member said this node was removed. That is final.
+    /// Records that another member reported this node as removed. The removal is final.
     pub(super) fn note_removed(&self, told: Option<&str>) {
         if let Some(told) = told
             && self.inner.removal_notice.set(told.to_owned()).is_ok()
@@ -128,8 +128,8 @@ impl Cluster {
         }
         self.local().log_works()?;
         self.reaches_majority()?;
-        // Counted from here, not from the first connection: at that time the other nodes had
-        // leaders, but this one could not use them yet.
+        // The wait starts when the replicas are opened, not at the first connection: at that time
+        // the other nodes had leaders, but this node could not use them yet.
         let Some(began) = inner.replicas_opened_at.get() else {
             return Err(
                 "the node is starting, and has not opened its copies of shards yet".to_owned()
@@ -229,7 +229,7 @@ impl Cluster {
     /// had committed when this was called.
     ///
     /// # Errors
-    /// Tells operators which replicas are not there yet.
+    /// Tells operators which replicas have not caught up yet.
     pub async fn replicas_caught_up(&self) -> Result<(), String> {
         let (state, me) = (self.state(), self.me());
         let copies = state.shards_of(me).map(|shard| async move {

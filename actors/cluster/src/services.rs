@@ -22,13 +22,14 @@ use profiles::ProfileCache;
 use queries::Queries;
 use usage::Usage;
 
-/// Requests about tables that wait for their turn; further ones wait to get in.
+/// Maximum number of queued requests about tables; further senders wait for space in the queue.
 const TABLE_REQUESTS_MAX: usize = 64;
 
-/// A request of another node about SQL tables. Whoever builds the tables defines its text.
+/// A request from another node about SQL tables. The code that builds the tables defines the format
+/// of its text.
 pub struct TableRequest {
     pub asked: String,
-    /// For the answer, or why there is none.
+    /// Receives the answer, or the reason why there is none.
     pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 
@@ -59,8 +60,8 @@ impl NodeServices {
         })
     }
 
-    /// Sets whether this node refuses events because its disk is nearly full. Other nodes can ask
-    /// for it.
+    /// Sets whether this node refuses events because its disk is nearly full. Other nodes can query
+    /// this flag.
     pub fn say_read_only(&self, read_only: bool) {
         self.read_only.store(read_only, Ordering::Relaxed);
     }
@@ -104,7 +105,7 @@ impl NodeServices {
     /// reported separately.
     pub fn troubles(&self, local: &LocalShards, meta: Option<&MetaGroup>) -> Vec<String> {
         if local.log_works().is_err() {
-            // A broken log stops everything else and is reported itself.
+            // A broken log stops everything else and is reported separately.
             return Vec::new();
         }
         let undecided = meta.and_then(MetaGroup::stopped);

@@ -38,9 +38,10 @@ use crate::bootstrap::{BootstrapConfig, Membership, NodeDescriptor, PersistentSt
 use crate::gossip::service::{Gossip, GossipOptions, connect};
 use crate::gossip::{NodeInfo, NodeState};
 
-/// How often a node repeats that it is still waiting for the cluster.
+/// How often a node reports again that it is still waiting for the cluster.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
-/// Attempts to add newly configured metrics to the cluster, and the pause between them.
+/// Maximum number of attempts to add newly configured metrics to the cluster, and the pause between
+/// them.
 const DEFINE_ATTEMPTS_MAX: u32 = 3;
 const DEFINE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -97,7 +98,7 @@ async fn listed_address(addresses: &[String], own: &str, resolved: SocketAddr) -
 
 /// Delay before an unknown name is looked up again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for looking up all names in the list.
+/// Timeout for looking up all names in the list.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Text of all settings that the initial members must have in common.
@@ -108,7 +109,7 @@ fn shared_settings(options: &NodeOptions, cluster: &ClusterOptions) -> String {
     let time = |ms: Option<u64>| {
         ms.map_or_else(|| "forever".to_owned(), |ms| format!("{} s", ms as f64 / 1e3))
     };
-    // Too long to be shown in full.
+    // Some settings are too long to show in full, so a checksum is shown instead.
     let number = |json: serde_json::Result<Vec<u8>>| {
         format!("number {:08x}", crc32fast::hash(&json.unwrap_or_default()))
     };
@@ -373,8 +374,8 @@ async fn join(
     Ok(())
 }
 
-/// Adds metrics that only this node's configuration has to the cluster. Other nodes may be adding
-/// theirs at the same time; then it tries again on the new version.
+/// Adds the metrics that exist only in this node's configuration to the cluster. If other nodes add
+/// theirs at the same time, this retries with the new version.
 async fn define_new(cluster: &Cluster) {
     let mut refused = None;
     for _ in 0..DEFINE_ATTEMPTS_MAX {

@@ -1,5 +1,5 @@
-//! Authentication at the peer port: TLS, and inside it a handshake that proves the cookie and
-//! identifies the node. Nothing else is read from a connection before.
+//! Authentication at the peer port: TLS, and inside it a handshake that proves knowledge of the
+//! cookie and identifies the node. Nothing else is read from a connection until that is complete.
 
 pub(super) mod credentials;
 pub(super) mod handshake;

@@ -36,7 +36,7 @@ struct FileRequest {
 }
 
 const REQUEST_VERSION: u8 = 1;
-/// Longest JSON of a request, in bytes.
+/// Maximum size of a request's JSON, in bytes.
 const REQUEST_BYTES_MAX: usize = 6 * BULK_NAME_BYTES_MAX + 128;
 
 /// Whether this is a plain file name rather than a path.

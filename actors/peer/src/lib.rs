@@ -63,7 +63,7 @@ use tallymesh_supervision::Supervisor;
 use transport::registry::Registry;
 use transport::{Transport, TransportOptions};
 
-/// What [`Peers`] are started with.
+/// Options for starting [`Peers`].
 pub struct PeerOptions {
     /// Identity of this node, with the address that others dial.
     pub hello: Hello,
@@ -202,8 +202,8 @@ impl Peers {
         }
     }
 
-    /// Sets whom to be connected to: live members, and addresses from the configuration. Existing
-    /// sessions with others are kept.
+    /// Sets the nodes to stay connected to: live members, and addresses from the configuration.
+    /// Existing sessions with other nodes are kept.
     pub fn set_targets(&self, targets: Vec<Target>) {
         self.inner.transport.set_targets(targets);
     }
@@ -219,8 +219,8 @@ impl Peers {
         self.inner.transport.drop_session(node, boot);
     }
 
-    /// Whether this run of a node has sent anything recently. If so it is alive, whatever gossip
-    /// says.
+    /// Whether this run of a node has sent anything recently. If so it is alive, regardless of what
+    /// gossip reports.
     pub fn heard_recently(&self, node: NodeId, boot: BootId) -> bool {
         self.inner.registry.liveness.lock().heard_recently(node, boot)
     }
@@ -232,7 +232,7 @@ impl Peers {
         self.inner.transport.cluster_changed();
     }
 
-    /// Watches who is connected.
+    /// Returns a receiver that tracks which peers are connected.
     pub fn watch(&self) -> watch::Receiver<PeerTable> {
         self.inner.registry.table.subscribe()
     }

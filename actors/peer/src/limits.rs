@@ -1,4 +1,4 @@
-//! Limits of the transport. Whatever is queued, in flight or being received is bounded for each
+//! Limits of the transport. All data that is queued, in flight or being received is bounded per
 //! peer.
 
 use std::time::Duration;
@@ -8,57 +8,59 @@ use tallymesh_protocol::limits::ENTRY_BYTES_MAX;
 /// Frame versions that this build speaks.
 pub const VERSION_MIN: u8 = 1;
 pub const VERSION_MAX: u8 = 1;
-/// Largest body of one frame, in bytes. Kept small so that urgent frames do not wait long behind
-/// it.
+/// Maximum size of a frame's body, in bytes. Kept small so that urgent frames do not wait long
+/// behind it.
 pub const CHUNK_BYTES_MAX: usize = 128 << 10;
-/// Largest frame, in bytes.
+/// Maximum size of a frame, in bytes.
 pub const FRAME_BYTES_MAX: usize = 256 << 10;
 /// Overhead that each frame is charged in the flow-control window, in bytes.
 pub const FRAME_COST_BYTES: usize = 256;
-/// Largest request or answer, in bytes: a log entry and its metadata. Files are transferred by
-/// [`super::bulk`].
+/// Maximum size of a request or answer, in bytes: a log entry and its metadata. Files are
+/// transferred by [`super::bulk`].
 pub const MESSAGE_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
-/// Largest request or answer in the urgent lane, in bytes. Larger ones use the normal lane.
+/// Maximum size of a request or answer in the urgent lane, in bytes. Larger ones use the normal
+/// lane.
 pub const URGENT_BYTES_MAX: usize = 16 << 10;
 /// Flow-control window of the normal lane: bytes sent to a peer and not yet credited.
 pub const WINDOW_BYTES: usize = 1 << 20;
 /// Flow-control window of the urgent lane, which the normal lane cannot use up.
 pub const URGENT_WINDOW_BYTES: usize = 128 << 10;
-/// Bytes that may be queued for one peer in each lane. More is refused.
+/// Maximum number of bytes queued for one peer in each lane. Further messages are refused.
 pub const QUEUED_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
-/// Total size of the messages that may be incomplete from one peer, in bytes, as announced by their
-/// first frames. More is refused.
+/// Maximum total size of partly received messages from one peer, in bytes, as announced by their
+/// first frames. Further messages are refused.
 pub const ARRIVING_BYTES_MAX: usize = 3 * MESSAGE_BYTES_MAX;
-/// Calls to one peer that may be pending.
+/// Maximum number of pending calls to one peer.
 pub const CALLS_MAX: usize = 4_096;
-/// Requests of one peer that may be processed at the same time.
+/// Maximum number of requests from one peer that are processed at the same time.
 pub const REQUESTS_MAX: usize = 1_024;
 /// Time after the caller's deadline at which a request is aborted. With the same deadline on both
 /// sides, callers would see either a timeout or a refusal, at random.
 pub const WORK_AFTER_DEADLINE_MAX: Duration = Duration::from_millis(100);
-/// Longest detail of a refusal, in bytes. The rest is cut off.
+/// Maximum length of a refusal's detail text, in bytes. The rest is cut off.
 pub const DETAIL_BYTES_MAX: usize = 1_024;
 
-/// Unauthenticated connections to the peer port.
+/// Maximum number of unauthenticated connections to the peer port.
 pub const HANDSHAKES_MAX: usize = 64;
-/// The same for each address. Nodes on one host share it.
+/// Maximum number of unauthenticated connections from one address. Nodes on the same host share
+/// this limit.
 pub const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
-/// Time for a new connection to be authenticated and ready for use.
+/// Timeout for a new connection to be authenticated and ready for use.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
-/// Largest message of a handshake, in bytes.
+/// Maximum size of a handshake message, in bytes.
 pub const HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// A refused connection is kept open this long, and at most this many bytes of it are read, so that
 /// the other side can read the reason.
 pub const LINGER_TIME_MAX: Duration = Duration::from_millis(500);
 pub const LINGER_BYTES_MAX: usize = 64 << 10;
-/// Warnings of an expiring certificate begin this long before, and are repeated at this interval.
+/// How long before a certificate expires the warnings begin, and how often they are repeated.
 pub const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 3_600);
 pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How often certificate files are checked while no connections are made.
 pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Invalid frames are logged at most this often.
 pub const INVALID_FRAME_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for a TCP connection to be established.
+/// Timeout for establishing a TCP connection.
 pub const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 /// TCP user timeout: a connection ends when sent data stays unacknowledged for this long. Gossip
 /// usually notices earlier; the system's default is about 15 minutes.
@@ -69,17 +71,17 @@ pub const REDIAL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Of two nodes that know each other, the one with the lower id dials. The other one waits this
 /// long before it tries as well.
 pub const DIAL_GRACE: Duration = Duration::from_millis(700);
-/// A dial that began at most this long after a connection was made did not know of it: the two
-/// crossed.
+/// A dial that began at most this long after another connection was established counts as
+/// simultaneous: the dialling node did not know of that connection, so the two crossed.
 pub const CROSS_TIME_MAX: Duration = DIAL_GRACE;
 /// How often the dialer checks what is due.
 pub const DIAL_TICK: Duration = Duration::from_millis(50);
 
-/// Concurrent bulk transfers that a node serves, to all peers together.
+/// Maximum number of concurrent bulk transfers that a node serves, to all peers together.
 pub const BULK_STREAMS_MAX: usize = 4;
-/// Largest block of a bulk transfer, in bytes. Each block has a checksum.
+/// Maximum size of a block in a bulk transfer, in bytes. Each block has a checksum.
 pub const BULK_BLOCK_BYTES: usize = 256 << 10;
-/// Longest name of a bulk file, in bytes.
+/// Maximum length of a bulk file's name, in bytes.
 pub const BULK_NAME_BYTES_MAX: usize = 256;
 /// A bulk transfer without progress for this long is aborted.
 pub const BULK_STALL_MAX: Duration = Duration::from_secs(10);

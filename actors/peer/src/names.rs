@@ -6,7 +6,7 @@ use std::fmt;
 
 use parking_lot::RwLock;
 
-/// Names that are remembered. Further nodes are shown by number.
+/// Maximum number of names that are remembered. Further nodes are shown by number.
 const NAMES_MAX: usize = 4_096;
 
 static NAMES: RwLock<BTreeMap<u64, String>> = RwLock::new(BTreeMap::new());

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::NodeId;
 use super::names::NodeName;
 
-/// The numbers are part of the wire format and never reused.
+/// The kind of a request. The numbers are part of the wire format and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum RpcKind {
@@ -28,7 +28,7 @@ pub enum RpcKind {
     /// A query to a replica that need not be the leader. It asks the leader for the read index
     /// first.
     FollowerQuery = 35,
-    /// Requests around the metadata group: members, placement, definitions and status.
+    /// Requests concerning the metadata group: members, placement, definitions and status.
     Metadata = 48,
 }
 
@@ -51,7 +51,7 @@ impl RpcKind {
         Self::ALL.into_iter().find(|kind| *kind as u16 == number)
     }
 
-    /// Whether nodes that do not share a cluster yet may send it.
+    /// Whether this kind of request is allowed between nodes that do not share a cluster yet.
     pub fn allowed_before_bootstrap(self) -> bool {
         matches!(self, Self::Bootstrap | Self::Join)
     }

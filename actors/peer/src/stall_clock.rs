@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Monotonic time that excludes periods in which this process did not run. On an overloaded machine
-/// messages of peers lie unread, and by any other clock they all seem dead; the elections and
-/// reconnects that follow would keep the machine overloaded. Pure.
+/// Monotonic time that excludes periods in which this process did not run. On an overloaded
+/// machine, messages from peers remain unread, so by any other clock all peers would seem dead; the
+/// resulting elections and reconnects would keep the machine overloaded. Pure.
 #[derive(Clone, Debug)]
 pub struct StallAwareClock {
     /// How often [`Self::tick`] is called while the process runs on time.
@@ -18,15 +18,16 @@ impl StallAwareClock {
         Self { interval, last_tick: None, time: Duration::ZERO }
     }
 
-    /// Notes that the process is running and returns the time. Up to twice the interval counts in
-    /// full, so that small delays do not slow the clock. Of a longer gap only that much counts.
+    /// Records that the process is running and returns the time. A gap of up to twice the interval
+    /// counts in full, so that small delays do not slow the clock. A longer gap counts as twice the
+    /// interval.
     pub fn tick(&mut self, now: Duration) -> Duration {
         self.time = self.at(now);
         self.last_tick = Some(now);
         self.time
     }
 
-    /// The time between two ticks.
+    /// Returns the time on this clock at `now`, without recording a tick.
     pub fn at(&self, now: Duration) -> Duration {
         let passed =
             self.last_tick.map_or(Duration::ZERO, |last_tick| now.saturating_sub(last_tick));

@@ -69,7 +69,7 @@ impl ClusterBidiStream for Connected {
         (Box::new(reader), Box::new(writer))
     }
 
-    /// Identifies the `ractor_cluster` session that is made of this connection.
+    /// Identifies the `ractor_cluster` session that runs over this connection.
     fn peer_label(&self) -> Option<String> {
         Some(label(self.negotiated.connection))
     }
@@ -106,7 +106,7 @@ enum Event {
     ClusterChanged,
 }
 
-/// What a transport is started with.
+/// Options for starting a transport.
 #[derive(Clone)]
 pub struct TransportOptions {
     pub me: Arc<RwLock<Hello>>,
@@ -191,7 +191,7 @@ impl Shared {
         let registry = start.registry.clone();
         let end_sessions =
             |reason: &str| registry.clear().iter().for_each(|session| session.end(reason));
-        // Sessions of a run that panicked.
+        // End the sessions left over from a run that panicked.
         end_sessions("connections are restarted");
         *registry.liveness.lock() = LivenessTracker::default();
         let node_servers = NodeServers::start(&start, &self.events).await?;
@@ -246,7 +246,7 @@ struct ConnectionLoop {
     /// One of the servers has stopped.
     has_lost_node_server: bool,
     events: mpsc::UnboundedSender<Event>,
-    /// Clock of all times in this struct.
+    /// The clock that all times in this struct refer to.
     clock: StallAwareClock,
     dialer: Dialer,
     open: HashMap<u64, Open>,
@@ -257,11 +257,11 @@ struct ConnectionLoop {
     /// Addresses whose failure was logged.
     logged_unreachable: BTreeSet<String>,
     logged_refusals: BTreeMap<(String, String), Duration>,
-    /// When to check the certificate files next, should nobody connect before.
+    /// When to check the certificate files next, unless a connection is made before then.
     next_certificate_check: Duration,
 }
 
-/// Addresses and refusals that are remembered as logged.
+/// Maximum number of addresses and refusals that are remembered as already logged.
 const LOGGED_MAX: usize = 256;
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
@@ -438,7 +438,7 @@ impl ConnectionLoop {
     fn dialled(&mut self, address: String, result: Result<Connected, HandshakeError>) {
         let now = self.now();
         let outcome = match result {
-            // It is closed, and the next handshake states the right cluster.
+            // The connection is closed, and the next handshake states the right cluster.
             Ok(connected) if self.is_outdated(&connected) => Dialled::Failed,
             Ok(connected) => {
                 let peer = &connected.negotiated.peer;
@@ -487,8 +487,8 @@ impl ConnectionLoop {
         self.dialer.dialled(&address, outcome, now);
     }
 
-    /// Whether this node has joined its cluster since the handshake. The peer would otherwise treat
-    /// it as a node without one for as long as the connection lasts.
+    /// Whether this node has joined its cluster since the handshake. If the connection were kept,
+    /// the peer would treat this node as having no cluster for as long as it lasts.
     fn is_outdated(&self, connected: &Connected) -> bool {
         connected.as_member_of != self.start.me.read().cluster_id
     }
@@ -509,8 +509,9 @@ impl ConnectionLoop {
                 return;
             }
             if stale.peer.boot != peer.boot && stale.peer.address != peer.address {
-                // Either the data directory was copied or the node moved. That is known once the
-                // existing session turns out dead; until then it counts.
+                // Either the data directory was copied or the node moved. A move only shows once
+                // the existing session turns out to be dead; until then that session takes
+                // precedence.
                 let reason = format!(
                     "node {} is connected from {} already, with the same id: one of the two \
                      directories is a copy; empty that one",

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tallymesh_protocol::error::ErrorCode;
 use tallymesh_protocol::hash::ShardId;
 
-/// Longest wait for space in a full queue or log. After that the client has to retry.
+/// Maximum wait for space in a full queue or log. After that the client has to retry.
 pub const OVERLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// A batch for a shard. `request` is the same for all attempts of one request; 0 if there is only
-/// one.
+/// A batch for a shard. `request` is the same for all attempts of one request, or 0 if there is
+/// only one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentPart {
     pub shard: ShardId,

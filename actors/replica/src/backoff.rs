@@ -13,12 +13,12 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// For batches. A full queue often has space again within milliseconds.
+    /// Backoff for batches. A full queue often has space again within milliseconds.
     pub const fn append() -> Self {
         Self { pause: Duration::from_millis(5), pause_max: Duration::from_millis(40) }
     }
 
-    /// For queries, which only wait for a new leader.
+    /// Backoff for queries, which only wait for a new leader.
     pub const fn query() -> Self {
         Self { pause: Duration::from_millis(20), pause_max: Duration::from_millis(20) }
     }

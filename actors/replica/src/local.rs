@@ -1,8 +1,8 @@
 //! All shard replicas on this node, and the log that they share.
 //!
-//! This module knows no other node. Callers pass in what a shard has to know about the rest of the
-//! cluster ([`ClusterContext`]). Whoever opens a replica of a larger Raft group provides the
-//! connection to the other members ([`ReplicaContext`]).
+//! This module knows nothing about other nodes. Callers pass in what a shard has to know about the
+//! rest of the cluster ([`ClusterContext`]). A caller that opens a replica of a larger Raft group
+//! provides the connection to the other members ([`ReplicaContext`]).
 
 mod actors;
 mod append;
@@ -49,10 +49,10 @@ use log_writer::LogWriter;
 use read::journeys::row_cache::RowCache;
 use replicas::{Member, Replicas, Slot};
 
-/// Longest wait at shutdown until queued batches are durable.
+/// Maximum wait at shutdown for queued batches to become durable.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(20);
-/// At a clean shutdown, a shard with more log than this writes a snapshot, so that the next start
-/// does not have to replay it, in bytes.
+/// At a clean shutdown, a shard with more than this many bytes of log writes a snapshot, so that
+/// the next start does not have to replay the log.
 const END_SNAPSHOT_LOG_BYTES_MIN: u64 = 1 << 20;
 /// After this time, shutdown starts no further snapshots.
 const END_SNAPSHOTS_TIME_MAX: Duration = Duration::from_secs(2);
@@ -70,8 +70,8 @@ pub struct LocalOptions {
     pub log_segment_bytes: u64,
     /// Memory for recent log entries, in bytes.
     pub log_cache_bytes_max: usize,
-    /// Size of the log on disk, over all shards, from which the shards that keep it from being
-    /// truncated write snapshots, in bytes.
+    /// Size of the shared log on disk, in bytes, at which the shards that keep it from being
+    /// truncated write snapshots.
     pub log_bytes_max: u64,
     /// Memory for deduplication entries, over all shards, in bytes.
     pub dedup_memory_bytes: u64,
@@ -101,9 +101,9 @@ struct Inner {
     /// Number of threads that one query is spread over.
     query_threads: usize,
     rows: RowCache,
-    /// Opens files with windows that are no longer in memory. Set after the start, because its
-    /// store is opened for a cluster id, and a new node gets that only by joining with these
-    /// shards.
+    /// Opens files with windows that are no longer in memory. It is set after the start, because
+    /// opening its store requires the cluster id, which a new node only gets by joining the cluster
+    /// with these shards.
     history: OnceLock<Arc<dyn HistoryReader>>,
     removed: Mutex<RemovedReplicas>,
     /// Locked while replicas are opened or closed.
@@ -170,7 +170,7 @@ impl LocalShards {
         self.inner.log.stats()
     }
 
-    /// What this node has of every shard of the cluster.
+    /// Returns the state of every shard of the cluster on this node.
     pub fn slots(&self) -> Vec<Slot> {
         self.inner.replicas.all()
     }
@@ -309,7 +309,7 @@ impl LocalShards {
                 return;
             }
             shard.parts.replica.trigger_snapshot();
-            // If it takes longer, the replica's shutdown waits for it.
+            // If the snapshot takes longer, the replica's shutdown waits for it.
             let _ = tokio::time::timeout(left, shard.parts.replica.wait_for_snapshot()).await;
         }
     }

@@ -25,8 +25,8 @@ pub struct LogSpacePermit {
 
 impl LogSpaceLimiter {
     pub fn new(wal: Wal, log_bytes_max: u64) -> Self {
-        // The rest, up to twice the limit, is for record headers, ticks and the one batch that is
-        // admitted just below the limit and exceeds it.
+        // The log counts as full at 1.75 times the limit. The rest, up to twice the limit, is for
+        // record headers, ticks and the one batch that is admitted just before the log is full.
         Self {
             wal,
             full_bytes: log_bytes_max.saturating_add(log_bytes_max / 4 * 3),

@@ -67,7 +67,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// Outcome of one log entry. Without parts for ticks, settings, and entries of Raft itself.
+/// Outcome of one log entry. It has no parts for ticks, settings and Raft's own entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandOutcome {
     pub parts: Vec<PartOutcome>,

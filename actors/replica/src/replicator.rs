@@ -37,8 +37,8 @@ pub trait Replicator: Send + Sync + 'static {
         .boxed()
     }
 
-    /// Waits until the local state includes everything acknowledged so far. Returns an index that
-    /// is applied.
+    /// Waits until the local state includes everything acknowledged so far. Returns a log index
+    /// that has been applied.
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, ReplicatorError>>;
 
     fn status(&self) -> ReplicaStatus;
@@ -47,8 +47,8 @@ pub trait Replicator: Send + Sync + 'static {
     /// either, and has no effect while a snapshot is being written.
     fn trigger_snapshot(&self);
 
-    /// Waits until a snapshot covers everything that is applied now. If the replica ends first, it
-    /// waits for ever. This does not request the snapshot.
+    /// Waits until a snapshot covers everything that is applied now. Never completes if the replica
+    /// ends first. This does not request the snapshot.
     fn wait_for_snapshot(&self) -> BoxFuture<'static, ()>;
 
     /// Stops the replica and waits until it uses no file any more. Idempotent.
@@ -63,9 +63,9 @@ pub struct Committed {
     pub parts: Vec<PartOutcome>,
 }
 
-/// Outcome of the batch of one request, or of a change of the cluster's metadata. Not the type that
-/// the shard's state returns, because metadata has other errors, and `openraft` requires an outcome
-/// that can be deserialised.
+/// Outcome of the batch of one request, or of a change to the cluster's metadata. This differs from
+/// the type that the shard's state returns, because metadata has different errors and `openraft`
+/// requires an outcome that can be deserialised.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PartOutcome {
     pub counted: u32,
@@ -103,7 +103,7 @@ pub struct ReplicaStatus {
     pub is_leader: bool,
     pub term: u64,
     pub last_log_index: u64,
-    /// Last entry that this replica knows to be committed, also if it has not applied it yet.
+    /// Last entry that this replica knows to be committed, even if it has not applied it yet.
     pub committed_index: u64,
     pub applied_index: u64,
     pub snapshot_index: u64,

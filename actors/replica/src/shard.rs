@@ -88,7 +88,8 @@ pub struct Shard {
     late: Arc<LateChanges>,
     /// Set during a leadership transfer: no batch is accepted.
     is_paused: Arc<AtomicBool>,
-    /// Caches that the shard has the cluster's settings. Without them it could not count correctly.
+    /// Caches whether the shard has the cluster's settings, without which it could not count
+    /// correctly.
     is_configured: Arc<AtomicBool>,
 }
 
@@ -132,7 +133,7 @@ impl Shard {
         self.latest(&self.stats, ShardState::stats)
     }
 
-    /// Whether events were counted that are in no snapshot yet. Also true while an entry is being
+    /// Whether some counted events are not in a snapshot yet. Also true while an entry is being
     /// applied.
     pub fn has_unsaved_events(&self) -> bool {
         let saved = self.parts.snapshots.gauges().events;
@@ -140,8 +141,8 @@ impl Shard {
     }
 
     /// Whether a new snapshot would free disk space, because the newest one still refers to files
-    /// of windows that were deleted for lack of space, or of raw events that expired. For raw
-    /// events this only counts while no new events arrive, which would cause a snapshot anyway.
+    /// of windows that were deleted for lack of space, or of raw events that expired. Expired raw
+    /// events only count if no new events have arrived, since those would cause a snapshot anyway.
     pub fn makes_room(&self) -> bool {
         let saved = self.parts.snapshots.gauges();
         let Some(applied) = self.parts.state.try_read() else { return false };

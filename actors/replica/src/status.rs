@@ -54,7 +54,7 @@ pub struct ShardStatus {
     pub snapshot_bytes: u64,
     /// Wall time of the last snapshot, UTC milliseconds.
     pub last_snapshot_ms: Option<i64>,
-    /// Events that are only in the log, and in no snapshot yet.
+    /// Number of events that are only in the log and not in a snapshot yet.
     #[serde(default)]
     pub unsaved_events: u64,
     pub watermark_ms: i64,
@@ -78,9 +78,9 @@ pub struct ReplicaReport {
 /// Windows and raw events that a shard has outside its blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardHistory {
-    /// In files beside the shard, on every node with a replica.
+    /// History in files beside the shard, on every node with a replica.
     pub here: HistoryStats,
-    /// In the history store.
+    /// History in the history store.
     pub stored: HistoryStats,
     /// Windows that were deleted before they expired, for lack of disk space.
     pub given_up: u64,
@@ -89,8 +89,8 @@ pub struct ShardHistory {
     pub expired: u64,
     /// Start of the oldest window in memory, UTC milliseconds.
     pub oldest_ms: Option<i64>,
-    /// Raw events: how many were ever kept, how many are not in Parquet files yet, and the bytes of
-    /// those.
+    /// Total number of raw events ever stored. The next two fields give the number and size in
+    /// bytes of those not in Parquet files yet.
     #[serde(default)]
     pub raw_events: u64,
     #[serde(default)]

@@ -22,7 +22,7 @@ struct Shared {
     /// One queue for each tenant with a waiting request.
     queues: Mutex<HashMap<Tenant, Arc<Queue>>>,
     waiting: AtomicUsize,
-    /// Limit for the waiting requests of one tenant.
+    /// Maximum number of waiting requests per tenant.
     waiters_max: usize,
 }
 

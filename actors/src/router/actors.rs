@@ -24,8 +24,8 @@ impl ShardRouter {
         self.inner.services.actors(self.local())
     }
 
-    /// Problems of this node that neither its log, its shards nor [`Self::readiness`] report. Text
-    /// for operators.
+    /// Returns messages for operators about problems of this node that are not reported by its log,
+    /// its shards or [`Self::readiness`].
     pub fn troubles(&self) -> Vec<String> {
         self.inner.services.troubles(self.local(), Some(&self.inner.meta))
     }
@@ -41,14 +41,16 @@ impl ShardRouter {
         join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Counts accepted events of a tenant that has a limit, for the other nodes.
+    /// Records accepted events of a tenant with a rate limit, so that the other nodes learn of
+    /// them.
     pub fn record_ingested(&self, tenant: &Tenant, events: u64) {
         if self.cluster().is_some() {
             self.inner.services.usage.record(tenant, events);
         }
     }
 
-    /// Events of a tenant with a limit that the other nodes have accepted since this node started.
+    /// Returns how many events of a rate-limited tenant the other nodes have accepted since this
+    /// node started.
     pub fn ingested_elsewhere(&self, tenant: &Tenant) -> u64 {
         self.inner.services.usage.elsewhere(tenant)
     }

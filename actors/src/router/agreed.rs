@@ -1,6 +1,6 @@
 //! The settings, metric definitions and tenants that the cluster has agreed on, compiled for use.
-//! They come from the metadata group, also on a single node. The configuration file does not count
-//! where it differs.
+//! They come from the metadata group, even on a single node, and take precedence over the
+//! configuration file.
 
 mod decide;
 
@@ -34,7 +34,7 @@ pub struct Agreed {
     settings: ShardSettings,
     definitions: Definitions,
     identities: BTreeMap<Tenant, IdentityKeys>,
-    /// Only for tenants that have schemas.
+    /// Compiled schemas, only for tenants that have any.
     schemas: BTreeMap<Tenant, Arc<CompiledSchemas>>,
     no_schemas: Arc<CompiledSchemas>,
 }
@@ -43,7 +43,7 @@ pub struct Agreed {
 #[derive(Clone, Debug)]
 struct Definitions {
     of_default: Arc<DefinitionSet>,
-    /// Only for tenants with metrics of their own.
+    /// Definitions by tenant, only for tenants with metrics of their own.
     of_others: BTreeMap<Tenant, Arc<DefinitionSet>>,
     /// The built-in metrics, for all other tenants.
     ready_made: Arc<DefinitionSet>,
@@ -85,8 +85,8 @@ impl Agreed {
             .iter()
             .map(|(tenant, record)| (tenant.clone(), record.identities()))
             .collect();
-        // Definitions from the configuration file may change without a new version before the first
-        // event. Those of tenants never do.
+        // Before the first event, definitions from the configuration file may change without a new
+        // version. Definitions of tenants never change without one.
         let known = before.filter(|before| {
             before.settings.definitions_version == settings.definitions_version
                 && before.settings.definitions == settings.definitions
@@ -123,12 +123,12 @@ impl Agreed {
         self.schemas.get(tenant).unwrap_or(&self.no_schemas)
     }
 
-    /// The retention that holds for every metric of every tenant.
+    /// Returns the retention that is guaranteed for every metric of every tenant.
     pub fn retention(&self) -> Retention {
         self.retention_of_each(self.state.tenants.keys().map(|tenant| (tenant, "*")))
     }
 
-    /// The retention that holds for all of the given metrics.
+    /// Returns the retention that is guaranteed for all of the given metrics.
     pub fn retention_of_each<'a>(
         &self,
         metrics: impl Iterator<Item = (&'a Tenant, &'a str)>,
@@ -162,7 +162,8 @@ impl Agreed {
         )
     }
 
-    /// The longest retention, by which shards keep data. A single metric may have a shorter one.
+    /// Returns the longest retention, which determines how long shards keep data. An individual
+    /// metric may have a shorter one.
     pub fn retention_of_shards(&self) -> Retention {
         Retention::of(&self.settings, self.state.whole_since)
     }
@@ -188,7 +189,7 @@ impl Agreed {
     }
 }
 
-/// Reuses schemas that have not changed.
+/// Compiles the schemas of all tenants, reusing those that have not changed.
 fn schemas_of(
     state: &MetaState,
     before: Option<&Agreed>,
@@ -287,13 +288,13 @@ impl ShardRouter {
         self.decide(command).await
     }
 
-    /// Waits for a short time until this node has applied a decision for which `is_there` is true.
-    /// The next request to this node then sees it.
+    /// Waits briefly until `is_there` is true for the metadata applied on this node. The next
+    /// request to this node then sees that decision.
     pub async fn has_heard(&self, is_there: impl Fn(&MetaState) -> bool) {
         self.inner.meta.has_heard(is_there).await;
     }
 
-    /// Notifies of every change that this node learns of.
+    /// Returns a receiver that is notified of every metadata change that this node learns of.
     pub fn agreed_changes(&self) -> watch::Receiver<Arc<MetaState>> {
         self.inner.meta.watch()
     }

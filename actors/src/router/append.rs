@@ -31,8 +31,8 @@ fn number(request: u64, parts: Vec<(ShardId, Bytes)>) -> Vec<SentPart> {
     parts.into_iter().map(|(shard, batch)| SentPart { shard, request, batch }).collect()
 }
 
-/// Draws request numbers that are unique with high probability, also among other nodes and after a
-/// restart. A shard compares more than the number.
+/// Generates request numbers that are unique with high probability, even across nodes and restarts.
+/// A shard does not rely on the number alone to recognise a request.
 pub(super) struct RequestNumbers {
     key: u64,
     next: AtomicU64,
@@ -64,7 +64,7 @@ impl ShardRouter {
         self.append_as(self.request_number(), parts, timeout).await
     }
 
-    /// For [`ShardRouter::append_as`].
+    /// Returns a new request number for [`ShardRouter::append_as`].
     pub fn request_number(&self) -> RequestNumber {
         // If an answer is lost and the batch is sent again, shards can only recognise it by a
         // number, which needs the newer entry format.
@@ -148,8 +148,8 @@ fn is_temporary(outcome: &Outcome, began: Instant) -> bool {
     })
 }
 
-/// Groups parts (by position) into messages for each member, no larger than a node accepts. One
-/// member may lead all shards of a large request.
+/// Groups parts (by position) into messages for each member, none larger than a node accepts.
+/// Splitting is needed because one member may lead all shards of a large request.
 fn in_messages(
     there: BTreeMap<u64, Vec<usize>>,
     bytes_of: impl Fn(usize) -> usize,

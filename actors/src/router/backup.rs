@@ -1,5 +1,5 @@
-//! Backups: [`capture`] reads a consistent snapshot of each shard, and [`restore`] makes the data
-//! directory of a new cluster of them.
+//! Backups: [`capture`] reads a consistent snapshot of each shard, and [`restore`] builds the data
+//! directory of a new cluster from these snapshots.
 
 pub(super) mod capture;
 pub(super) mod restore;

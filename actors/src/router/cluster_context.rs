@@ -1,5 +1,5 @@
-//! What this node's shards have to know about the rest of the cluster. On a single node there is
-//! none.
+//! Gives this node's shards the information that they need about the rest of the cluster. A single
+//! node has no such information.
 
 use bytes::Bytes;
 use futures::FutureExt;

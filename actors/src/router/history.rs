@@ -14,11 +14,11 @@ use tallymesh_storage::windows::KeptFile;
 use super::ShardRouter;
 
 impl ShardRouter {
-    /// Opens the files that pinned windows need, wherever they are. Costs nothing if all windows
-    /// are in memory.
+    /// Opens the files that pinned windows need, wherever they are stored. Costs nothing if all
+    /// windows are in memory.
     ///
     /// # Errors
-    /// Why one of them is not available.
+    /// Fails if one of the files is not available.
     pub async fn open_history(
         &self,
         pinned: &mut PinnedWindows,
@@ -27,10 +27,10 @@ impl ShardRouter {
         self.local().open_history(self, pinned, timeout).await
     }
 
-    /// The days (their start, UTC milliseconds) for which a file has windows.
+    /// Returns the days for which a file has windows, each as its start in UTC milliseconds.
     ///
     /// # Errors
-    /// Why the file is not available or cannot be read.
+    /// Fails if the file is not available or cannot be read.
     pub async fn days_of_history(
         &self,
         kept: &Arc<KeptFile>,

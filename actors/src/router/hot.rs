@@ -25,7 +25,8 @@ use load::Meter;
 
 /// Name of the actor in the supervision tree.
 const HOT_EVENTS: &str = "hot-events";
-/// Interval between checks while a change is planned or requested, and otherwise.
+/// Intervals between checks: one while a change is planned or requested, and one for all other
+/// times.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for the answer of a shard.
@@ -80,8 +81,8 @@ impl ShardRouter {
         let asked = (0..self.shards())
             .map(|shard| self.changes_since(ShardId(shard), meter.since(shard), ASK_TIME_MAX));
         let answers = join_all(asked).await.into_iter().map(Result::ok).collect();
-        // Taken after the answers: everything that a shard counts later, it counts with the
-        // definitions that it reported or newer ones.
+        // The time is read after the answers have arrived. From then on, each shard counts with the
+        // definitions that it reported, or with newer ones.
         let now_ms = self.clock().wall_ms();
         let seen = meter.take(now_ms, answers);
         let Some(command) = engine.step(&self.inner.meta.state(), &seen, now_ms) else { return };

@@ -1,4 +1,4 @@
-//! Sends requests to the leaders of shards, and again while a shard has none.
+//! Sends requests to the leaders of shards, and retries while a shard has no leader.
 
 use std::collections::BTreeMap;
 
@@ -37,20 +37,21 @@ impl ShardRouter {
 pub(super) struct Rounds<R, A> {
     /// The requests that still need an answer, with their shard and its leader in the last round.
     waiting: Vec<(R, ShardId, Route)>,
-    /// The latest answer to each request. The sender of a round adds what it gets.
+    /// The latest answer to each request. The caller that sends a round adds the answers that it
+    /// receives.
     pub answers: BTreeMap<R, A>,
     has_begun: bool,
     backoff: Backoff,
-    /// No round begins later, unless new leaders were found for all requests that it would send.
+    /// No round begins after this time, unless all of its requests have found new leaders.
     give_up: Instant,
-    /// No round begins later.
+    /// No round begins after this time.
     deadline: Instant,
 }
 
 /// The requests of one round, grouped by the leader of their shard.
 pub(super) struct Round<R> {
     pub here: Vec<R>,
-    /// By the number of the member that leads them.
+    /// Requests for other nodes, by the member number of the leader.
     pub there: BTreeMap<u64, Vec<R>>,
     pub nowhere: Vec<R>,
 }
@@ -105,8 +106,9 @@ impl<R: Copy + Ord, A> Rounds<R, A> {
         Some(round)
     }
 
-    /// Whether another node took over each shard while its old leader was asked. That may have
-    /// taken longer than the usual wait for a leader, and the new one can answer at once.
+    /// Whether each waiting shard got a new leader while its old leader was being asked. That
+    /// request may have outlasted the usual wait for a leader, but the new leader can answer at
+    /// once.
     fn have_new_leaders(&self, route: &impl Fn(ShardId) -> Route) -> bool {
         self.waiting.iter().all(|(_, shard, before)| {
             let now = route(*shard);
@@ -152,8 +154,8 @@ mod tests {
     const LED: ShardId = ShardId(0);
     const MOVED: ShardId = ShardId(1);
 
-    /// The round after the usual wait for a leader. The first round asked member 7 for both shards,
-    /// and only [`LED`] was answered.
+    /// Returns the round that follows the usual wait for a leader. The first round asked member 7
+    /// for both shards, and only [`LED`] was answered.
     async fn second_round(leader_of_moved: Route) -> Option<Round<ShardId>> {
         let (give_up, deadline) =
             (Instant::now() + Duration::from_secs(1), Instant::now() + Duration::from_secs(9));

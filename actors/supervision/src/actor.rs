@@ -15,7 +15,7 @@ pub(super) enum Message {
 /// Not serialisable: it never leaves the process.
 impl ractor::Message for Message {}
 
-/// The supervisor. It runs no code of the node, so none of it can make the supervisor fail.
+/// The supervisor. It runs none of the node's code, so that code cannot make it fail.
 pub(super) struct SupervisorActor;
 
 impl Actor for SupervisorActor {

@@ -61,22 +61,25 @@ impl Failures {
         }
     }
 
-    /// Number of consecutive failures to report while the current run has lasted this long.
+    /// Returns the number of consecutive failures to report, given how long the current run has
+    /// lasted.
     pub fn count_while_running(self, running: Duration) -> u32 {
         if running >= HEALTHY_AFTER { 0 } else { self.0 }
     }
 }
 
-/// Error of an actor that a restart would not help. The tree shows the reason, and the actor stays
-/// down until the node restarts.
+/// An actor error that a restart would not fix. The tree shows the reason, and the actor stays down
+/// until the node restarts.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct PermanentFailure(pub String);
 
-/// What a run may return: nothing, or a result. An error counts as a panic does.
+/// The return type of a run: `()` or a `Result`. An error is treated like a panic.
 pub trait RunResult {
+    /// Converts the return value of a run to a `Result`.
+    ///
     /// # Errors
-    /// Why it failed.
+    /// Returns the error of a run that failed.
     fn result(self) -> Result<(), ActorProcessingErr>;
 }
 
@@ -129,7 +132,7 @@ pub struct ActorStatus {
     pub restarts: u32,
     /// Reason of the last failure.
     pub failure: Option<String>,
-    /// Failures since it last ran for a while without one.
+    /// Number of failures since the actor last ran for a while without failing.
     #[serde(default, rename = "in_a_row")]
     pub consecutive_failures: u32,
     /// `None` for actors without a queue.
@@ -170,7 +173,7 @@ struct Shared {
     children: Arc<Children>,
 }
 
-/// In the order in which they were started.
+/// The actors of a supervisor, in the order in which they were started.
 #[derive(Default)]
 struct Children {
     actors: Mutex<Vec<Arc<Child>>>,
@@ -207,7 +210,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Waits for `event`. Returns `None` as soon as the actor is to stop.
+    /// Waits for `event`. Returns `None` as soon as the actor is asked to stop.
     pub async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -220,7 +223,7 @@ impl Context {
         }
     }
 
-    /// Waits for this time. Returns false as soon as the actor is to stop.
+    /// Sleeps for `time`. Returns false as soon as the actor is asked to stop.
     pub async fn pause(&mut self, time: Duration) -> bool {
         self.wait(tokio::time::sleep(time)).await.is_some()
     }
@@ -371,7 +374,7 @@ impl Supervisor {
 }
 
 impl Drop for Shared {
-    /// For a node that was dropped without [`Supervisor::end`].
+    /// Handles a node that was dropped without a call to [`Supervisor::end`].
     fn drop(&mut self) {
         for child in &*self.children.actors.lock() {
             child.end.send_replace(true);
@@ -418,8 +421,8 @@ impl Child {
         matches!(self.lifecycle.borrow().state, ActorState::Ended | ActorState::Failed)
     }
 
-    /// Returns what creates the next run, or `None` if the actor is to stop. From here on it counts
-    /// as running, so that `end` waits for that run.
+    /// Returns the factory for the next run, or `None` if the actor has been asked to stop. From
+    /// here on the actor counts as running, so that `end` waits for that run.
     fn claim_next_run(&self) -> Option<RunFactory> {
         let new_run = self.new_run.lock().clone()?;
         let mut starts = false;
@@ -459,7 +462,8 @@ impl Child {
         });
     }
 
-    /// Notes a failure and returns the delay before the restart, or `None` if there is none.
+    /// Records a failure and returns the delay before the restart, or `None` if the actor will not
+    /// be restarted.
     fn record_failure(&self, why: &ActorProcessingErr) -> Option<Duration> {
         let text = why.to_string();
         if why.is::<PermanentFailure>() {

@@ -33,7 +33,8 @@ use super::{FOUNDED_WITHIN, Findings, Fleet, FleetOptions};
 
 /// Time without faults at the beginning and at the end, for comparison.
 const QUIET: Duration = Duration::from_secs(2);
-/// Limits the length of a schedule; a step takes some seconds.
+/// Upper bound on steps per second, which limits the length of a schedule. A step takes a few
+/// seconds.
 const STEPS_PER_SECOND: f64 = 0.5;
 /// Share of late events if history is to be moved to files.
 const LATE_PERCENT: u8 = 50;
@@ -56,8 +57,8 @@ pub struct CampaignOptions {
     pub read_every: Duration,
     /// Interval between two probes of one shard through one node.
     pub probe_every: Duration,
-    /// If set, the fleet starts with one node and grows before the first fault. This is what goes
-    /// wrong while it grows.
+    /// If set, the fleet starts with one node and grows before the first fault. The value is the
+    /// mishap to inject while it grows.
     pub grows: Option<Mishap>,
     /// A change of the cluster's settings during the run, as for `PUT /v1/settings`.
     pub asked_then: Option<Value>,
@@ -65,8 +66,8 @@ pub struct CampaignOptions {
     pub power_cut_at_end: bool,
     /// A ClickHouse to which the nodes export. It is killed repeatedly, and compared at the end.
     pub clickhouse: Option<Arc<ClickHouse>>,
-    /// Whether history is in a store, which has faults, too. The schedule needs to know before the
-    /// store exists.
+    /// Whether history is kept in an object store, into which faults are injected too. The schedule
+    /// needs this before the store exists.
     pub with_store: bool,
     pub store: Option<Arc<Store>>,
 }
@@ -129,7 +130,7 @@ impl CampaignOptions {
         Ok(())
     }
 
-    /// The steps of the schedule, as far as time allows.
+    /// Returns the steps of the schedule: `steps_max` of them, or enough to fill the time.
     pub fn schedule(&self) -> Vec<Step> {
         let most = (self.time.as_secs_f64() * STEPS_PER_SECOND).ceil() as usize;
         let steps = self.steps_max.unwrap_or(most);
@@ -185,10 +186,11 @@ pub async fn run(options: &CampaignOptions, progress: &watch::Sender<Progress>) 
     report
 }
 
-/// Runs the campaign on a fleet that is ready, or on its first node if it is to grow.
+/// Runs the campaign on a fleet that is ready. If the fleet is meant to grow, only its first node
+/// is running.
 ///
 /// # Errors
-/// Not even the first events were accepted.
+/// Fails if the first events are not accepted.
 pub async fn run_on(
     fleet: &Arc<Fleet>,
     options: &CampaignOptions,
@@ -223,7 +225,7 @@ pub async fn run_on(
 /// Runs clients while `harm` injects faults of any kind, and compares everything at the end.
 ///
 /// # Errors
-/// Not even the first events were accepted. Errors of `harm` are findings.
+/// Fails if the first events are not accepted. Errors of `harm` are reported as findings.
 pub async fn during(
     fleet: &Arc<Fleet>,
     options: &CampaignOptions,

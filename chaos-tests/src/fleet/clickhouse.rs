@@ -19,16 +19,16 @@ use super::load::stream::NAMES;
 use super::verify::truth::{Tallies, Truth, compare};
 use super::{Findings, LOOK_EVERY};
 
-/// It usually starts within a second.
+/// Time limit for ClickHouse to start. It usually takes less than a second.
 const UP_WITHIN: Duration = Duration::from_secs(60);
 const ASK_TIME_MAX: Duration = Duration::from_secs(60);
 /// Everything must be in ClickHouse within this time after the last event. Meanwhile, leaders find
 /// out where to continue, write open hours, and repair what was lost.
 const EQUAL_WITHIN: Duration = Duration::from_secs(120);
-/// Time between two kills, and time until it is restarted, in seconds.
+/// How long ClickHouse runs before it is killed, and how long it stays down, in seconds.
 const UP_SECONDS: std::ops::Range<f64> = 4.0..15.0;
 const DOWN_SECONDS: std::ops::Range<f64> = 0.1..4.0;
-/// The error stated in the documentation of its views.
+/// The error margin that the documentation of the ClickHouse views states.
 const STATED_ERROR: f64 = 0.02;
 const QUANTILE_ERROR: f64 = 0.0101;
 const DAY_MS: i64 = 86_400_000;
@@ -63,7 +63,8 @@ impl ClickHouse {
         Ok(Arc::new(server))
     }
 
-    /// Settings for nodes that export to it. They write often, so that more can go wrong.
+    /// Returns the settings for nodes that export to this server. They write often, so that more
+    /// can go wrong.
     pub fn settings(&self) -> [String; 3] {
         [
             format!("clickhouse.url=http://{}", self.address),
@@ -79,7 +80,7 @@ impl ClickHouse {
         }
     }
 
-    /// Starts it if necessary, and waits until it answers.
+    /// Starts the server if necessary, and waits until it responds.
     async fn up(&self) -> Result<()> {
         if self.child.lock().is_none() {
             // The last query keeps the process running.
@@ -110,7 +111,7 @@ impl ClickHouse {
         Ok(())
     }
 
-    /// The rows of an answer as lists.
+    /// Runs a query and returns its rows, each as a JSON array.
     async fn ask(&self, sql: &str) -> Result<Vec<Value>> {
         let url = format!(
             "http://{}/?default_format=JSONCompactEachRow&output_format_json_quote_64bit_integers=0",
@@ -123,7 +124,7 @@ impl ClickHouse {
         text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
     }
 
-    /// Kills it and restarts it later, until the clients stop.
+    /// Repeatedly kills and restarts the server, until the clients stop.
     pub async fn harm(self: Arc<Self>, load: Arc<Load>, seed: u64) {
         let mut random = StdRng::seed_from_u64(seed);
         while load.pause(Duration::from_secs_f64(random.random_range(UP_SECONDS))).await {
@@ -133,7 +134,8 @@ impl ClickHouse {
         }
     }
 
-    /// Waits until its rows match the truth. Returns the number of compared values.
+    /// Waits until the rows in ClickHouse match the expected values in `truth`. Returns the number
+    /// of values compared.
     pub async fn verify(&self, truth: &Truth, findings: &Findings) -> usize {
         let want = truth.tally(|event| {
             let day = super::wall_clock::step_time(event.at_ms - event.at_ms.rem_euclid(DAY_MS));

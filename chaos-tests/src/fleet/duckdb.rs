@@ -27,12 +27,12 @@ const HOUR_MS: i64 = 3_600_000;
 /// Time-out for one query, generous enough for a busy machine.
 const ASK_TIME_MAX: Duration = Duration::from_secs(90);
 const LOOK_TIME_MAX: Duration = Duration::from_secs(25);
-/// Tables must be complete this long after the last event: each node writes its part every minute,
-/// and one of them merges the parts as often.
+/// Tables must be complete this long after the last event. Each node writes its part once a minute,
+/// and one node merges the parts once a minute.
 const EQUAL_WITHIN: Duration = Duration::from_secs(240);
 /// Pause between two reads during a run.
 const READ_EVERY: Duration = Duration::from_secs(20);
-/// The error that the documentation of the macros states.
+/// The error margin that the documentation of the macros states.
 const STATED_ERROR: f64 = 0.02;
 
 /// The tables to compare, with a query for each that returns by hour and event name: events, their

@@ -1,5 +1,5 @@
-//! A fleet that grows as most do: a single node with data, which accepts writes, is restarted with
-//! a peer port, and others join it. The seed decides what goes wrong meanwhile.
+//! Grows a fleet in the usual way: a single node that has data and accepts writes is restarted with
+//! a peer port, and other nodes join it. The seed decides what goes wrong meanwhile.
 
 use std::fmt;
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Mishap {
         Self::PauseFirst,
     ];
 
-    /// Successive seeds go through all of them in turn.
+    /// Returns the mishap for a seed. Successive seeds cycle through all mishaps.
     pub fn of(seed: u64) -> Self {
         Self::ALL[(seed / GROWS_ONE_IN % Self::ALL.len() as u64) as usize]
     }
@@ -95,10 +95,11 @@ pub async fn start_alone(options: FleetOptions) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// Grows from one node to all, and waits until every shard has all replicas.
+/// Grows the fleet from one node to its full size, and waits until every shard has all its
+/// replicas.
 ///
 /// # Errors
-/// That does not happen in time.
+/// Fails if the replicas are not complete in time.
 pub async fn grow(load: &Load, mishap: Mishap) -> Result<()> {
     let fleet = &load.fleet;
     load.victims.lock().extend(0..fleet.nodes.len());

@@ -28,9 +28,9 @@ use stream::{Batch, Request, request};
 
 /// How long a writer waits for an ack. It is longer than a node tries (`ingest.append_timeout`).
 pub const SEND_TIME_MAX: Duration = Duration::from_secs(12);
-/// Distinct reasons for failures that are counted.
+/// Maximum number of distinct failure reasons that are counted.
 const REASONS_MAX: usize = 60;
-/// Reasons that are kept with their time.
+/// Maximum number of failure reasons that are kept with their timestamps.
 const REASONS_TOLD_MAX: usize = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ impl Load {
         self.records.lock().clone()
     }
 
-    /// Counts a failure by its reason, without the numbers in it.
+    /// Counts a failure by its reason, ignoring any numbers in the text.
     pub fn reason(&self, what: &str, detail: &str) {
         let without_numbers: String =
             detail.chars().map(|c| if c.is_ascii_digit() { '#' } else { c }).take(160).collect();

@@ -23,8 +23,8 @@ use plan::{Kind, Step};
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// A drained node must lead no shards after this time.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
-/// Longest time for moving a shard: two leadership transfers, each some seconds apart, and a new
-/// replica in between.
+/// Time limit for moving a shard, which takes two leadership transfers a few seconds apart, and a
+/// new replica in between.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(90);
 /// All replicas must be back within this time after a fault.
 const WHOLE_WITHIN: Duration = Duration::from_secs(90);
@@ -115,7 +115,7 @@ pub async fn well(fleet: &Fleet, patience: Duration) -> Result<()> {
 /// Waits until every shard has all its voting replicas, and each of them answers.
 ///
 /// # Errors
-/// They are not there in time.
+/// Fails if that does not happen in time.
 pub async fn whole(fleet: &Fleet) -> Result<()> {
     let copies = fleet.options.copies().min(fleet.nodes.len());
     let until = fleet.until("every shard has all its copies", WHOLE_WITHIN, async || {
@@ -133,11 +133,12 @@ pub async fn whole(fleet: &Fleet) -> Result<()> {
     until.await.map(drop)
 }
 
-/// Waits until the replicas of every shard have had equal state at the same log index since the
-/// fault. As clients continue to write, they are not all at the same index at one moment.
+/// Waits until, at some point since the fault, the replicas of each shard have had equal state at
+/// the same log index. Clients keep writing, so the replicas of all shards are not level at the
+/// same moment.
 ///
 /// # Errors
-/// That does not happen in time.
+/// Fails if that does not happen in time.
 pub async fn equal(fleet: &Fleet) -> Result<()> {
     let mut seen = BTreeSet::new();
     let until = fleet.until("the replicas of every shard are equal", WHOLE_WITHIN, async || {
@@ -181,7 +182,7 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
         | Kind::StoreLostAnswers
         | Kind::StoreDenied
         | Kind::StoreAway => BTreeSet::new(),
-        // With a store, files exist only where they were written or read.
+        // With an object store, a node only has the files that it wrote or read.
         Kind::Damage => (0..nodes)
             .map(|i| (step.target + i) % nodes)
             .find(|&node| keeps_history(&load.fleet.nodes[node]))
@@ -225,8 +226,7 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 fleet.nodes[victim].kill().await?;
             }
             old.set_disk_back().await?;
-            // The node with the older disk starts first. It must not become leader just because of
-            // that.
+            // The node with the rolled-back disk starts first. That alone must not make it leader.
             old.start().await?;
             load.pause(HEAD_START).await;
             for &victim in victims.iter().filter(|victim| **victim != step.target) {
@@ -270,8 +270,8 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 load.damaged_files.fetch_add(files as u64, Ordering::Relaxed);
                 fleet.nodes[victim].start().await?;
             }
-            // Otherwise, three such faults could damage all copies of a file that nobody reads
-            // meanwhile.
+            // Wait for the repair. Otherwise, three such faults could damage all copies of a file
+            // that is not read in between.
             mended(fleet).await?;
         }
         Kind::StoreErrors
@@ -309,7 +309,7 @@ async fn has_history(fleet: &Fleet) -> Result<()> {
     until.await.map(drop)
 }
 
-/// Lets the nodes check all their files, until no file with history is damaged.
+/// Has the nodes check all their files, until no history file is damaged.
 async fn mended(fleet: &Fleet) -> Result<()> {
     fleet.all_ready(HEALED_WITHIN).await?;
     let node = &fleet.nodes[0];
@@ -336,7 +336,7 @@ async fn mended(fleet: &Fleet) -> Result<()> {
     until.await.map(drop)
 }
 
-/// Asks any other node, as an operator may.
+/// Drains `victim`, or undoes the drain. The request goes to another node, as an operator's might.
 async fn drain(load: &Load, victim: usize, undo: bool) -> Result<()> {
     let fleet = &load.fleet;
     let via = &fleet.nodes[(victim + 1) % fleet.nodes.len()];
@@ -351,7 +351,7 @@ async fn drain(load: &Load, victim: usize, undo: bool) -> Result<()> {
     }
 }
 
-/// Waits until a node leads nothing.
+/// Waits until a node no longer leads any shard.
 async fn led_away(load: &Load, victim: usize) -> Result<()> {
     let mut patience = Patience::new(DRAIN_TIME_MAX);
     while !load.watch.led_by(victim).is_empty() {

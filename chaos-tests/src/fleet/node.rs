@@ -336,8 +336,8 @@ fn pid(child: Option<&Child>) -> Result<Pid> {
     Pid::from_raw(i32::try_from(id)?).context("a process id")
 }
 
-/// User and system time, from `/proc/PID/stat` (proc(5): fields 14 and 15, counted behind the name
-/// in brackets).
+/// Returns the user and system CPU time from `/proc/PID/stat` (proc(5): fields 14 and 15, located
+/// by counting from the end of the name in parentheses).
 fn cpu_seconds(child: &Child) -> f64 {
     let read = || {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id()?)).ok()?;

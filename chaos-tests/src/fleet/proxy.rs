@@ -22,7 +22,7 @@ use super::Addresses;
 use datagrams::{ProxySockets, number_of};
 use links::Links;
 
-/// Port of all nodes, and of the proxy, which has an address of its own for each node.
+/// The peer port of all nodes and of the proxy, which has a separate address for each node.
 pub const PEER_PORT: u16 = 7071;
 pub const HTTP_PORT: u16 = 7070;
 /// Host number of the first node, and of the first address that the proxy has for a node.
@@ -58,7 +58,7 @@ impl Subnet {
         self.address(FIRST_NODE + node as u8, PEER_PORT)
     }
 
-    /// The address at which others reach it.
+    /// The address at which other nodes reach a node.
     pub fn advertised(self, node: usize) -> SocketAddr {
         self.address(FIRST_ADVERTISED + node as u8, PEER_PORT)
     }

@@ -23,7 +23,7 @@ pub struct Report {
     /// Mutual TLS between the nodes.
     pub tls: bool,
     pub replication: String,
-    /// The run began with one node, and this failed while nodes were added.
+    /// Set if the run began with one node: the mishap that was injected while nodes were added.
     pub grown: Option<Mishap>,
     pub shards: u16,
     pub took_s: f64,
@@ -38,19 +38,19 @@ pub struct Report {
     pub faults: BTreeMap<Kind, OfKind>,
     /// Response times in milliseconds of healthy nodes while other nodes had a fault.
     pub read_ms_during_faults: Times,
-    /// The same for requests that accept partial answers.
+    /// Like `read_ms_during_faults`, for requests that accept partial answers.
     pub partial_read_ms_during_faults: Times,
     pub read_ms_quiet: Times,
     pub write_ms_quiet: Times,
-    /// Requests that failed although only graceful operations were in progress, and those of them
-    /// for which the machine was too slow ([`SLOW`]).
+    /// Requests that failed although only graceful operations were in progress. Failures while the
+    /// machine was too slow ([`SLOW`]) are counted in `failed_while_slow` instead.
     pub failed_while_graceful: usize,
     pub failed_while_slow: usize,
     /// Set if the nodes keep their history in an object store.
     pub store: Option<StoreReport>,
     /// Median slowdown of the machine compared with idle.
     pub times_slower: f64,
-    /// Leader changes, and those that no fault explains.
+    /// Number of leader changes. The next field counts those that no fault explains.
     pub leader_changes: usize,
     pub leader_changes_unexplained: usize,
     pub cpu_seconds: f64,
@@ -79,13 +79,13 @@ pub struct StoreReport {
     pub tables_read: u64,
 }
 
-/// All times in milliseconds.
+/// The results for one kind of fault. All times are in milliseconds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct OfKind {
     pub times: usize,
     /// Longest time without an ack, for each shard that an affected node led.
     pub write_gap: Times,
-    /// The same for all other shards.
+    /// Like `write_gap`, for all other shards.
     pub write_gap_others: Times,
     /// Longest time without a complete answer, from any node.
     pub read_gap: Times,
@@ -165,9 +165,10 @@ impl Material<'_> {
         )
     }
 
-    /// Requests that failed after a graceful operation and before any other fault: those a node is
-    /// to blame for, and those for which the machine was too slow. A node that has exited refuses
-    /// connections until it is back; such requests were never sent.
+    /// Counts the requests that failed after a graceful operation and before any other fault.
+    /// Returns two numbers: failures that a node is to blame for, and failures while the machine
+    /// was too slow. Requests that a stopped node refused are not counted, because they were never
+    /// sent.
     pub fn failed_while_graceful(&self) -> [usize; 2] {
         let failed = |record: &&Record| {
             matches!(record.outcome, Outcome::Unknown) && self.is_graceful(record.ended_ms)

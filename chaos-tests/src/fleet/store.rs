@@ -14,7 +14,7 @@ use super::{Fleet, LOOK_EVERY};
 use crate::process::{Node, tool};
 use fault_proxy::FaultProxy;
 
-/// The server usually starts within one or two seconds.
+/// Time limit for the server to start. It usually takes one or two seconds.
 const UP_WITHIN: Duration = Duration::from_secs(60);
 const REGION: &str = "us-east-1";
 const BUCKET: &str = "history";

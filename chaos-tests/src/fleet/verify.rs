@@ -1,4 +1,4 @@
-//! Compares every answer of every node with the truth, once the cluster has settled.
+//! Compares every answer of every node with the independent count, once the cluster has recovered.
 
 pub mod people;
 pub mod truth;
@@ -17,7 +17,7 @@ const ROWS_MAX: &str = "100000";
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
 const EVERYTHING: &str = "count,events,sum,min,max,avg,users,sessions,p50,p90,p99";
-/// How many differences are reported for one question.
+/// Maximum number of differences that are reported for one query.
 const SHOWN_MAX: usize = 5;
 
 /// The result of the comparison.
@@ -33,7 +33,7 @@ pub struct Verdict {
     pub differences: Vec<String>,
 }
 
-/// A question and the expected answer.
+/// A query and its expected answer.
 struct Question {
     query: Vec<(&'static str, String)>,
     labels: Vec<&'static str>,
@@ -43,10 +43,10 @@ struct Question {
     is_finest: bool,
 }
 
-/// Sends every question to every node.
+/// Sends every query to every node and compares the answers.
 ///
 /// # Errors
-/// A node does not answer. Differences are no error; they are in the verdict.
+/// Fails if a node does not answer. Differences are not errors; they are reported in the verdict.
 pub async fn verify(fleet: &Fleet, truth: &Truth) -> Result<Verdict> {
     let (questions, people) = (questions(truth), Expected::of(truth));
     let mut verdict = Verdict::default();
@@ -194,7 +194,7 @@ fn dimensions(event: &Event) -> Group {
     ]
 }
 
-/// Start of the step that contains an event, as answers write it.
+/// Returns the start of the step that contains an event, formatted as in answers.
 fn start_of(event: &Event, step_ms: i64) -> String {
     step_time(event.at_ms - event.at_ms.rem_euclid(step_ms))
 }

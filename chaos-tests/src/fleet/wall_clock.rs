@@ -1,4 +1,4 @@
-//! The wall clock, in one place.
+//! All access to the wall clock.
 
 /// UTC, milliseconds since 1970.
 pub fn wall_ms() -> i64 {
@@ -16,7 +16,7 @@ pub fn rfc3339(ms: i64) -> String {
         .map_or_else(|_| ms.to_string(), |t| t.strftime("%Y-%m-%dT%H:%M:%S.%3fZ").to_string())
 }
 
-/// The start of a step as answers write it, in whole seconds.
+/// Formats the start of a step as answers do, in whole seconds.
 pub fn step_time(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms)
         .map_or_else(|_| ms.to_string(), |t| t.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())

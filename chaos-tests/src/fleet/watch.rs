@@ -156,8 +156,8 @@ impl Watch {
         self.is_ready(node) || self.last_resorts().contains(&node)
     }
 
-    /// Returns the preferred node if it is ready, else another ready node, else one of the last
-    /// resorts.
+    /// Returns the preferred node if it is ready, otherwise another ready node, and otherwise one
+    /// from `last_resorts`.
     pub fn ready_node(&self, preferred: usize, random: &mut impl Rng) -> usize {
         let (preferred, ready) = (preferred % self.fleet.nodes.len(), read(&self.ready));
         if ready[preferred] {

@@ -53,7 +53,8 @@ async fn ask<T: Send + 'static>(
     Some(answer)
 }
 
-/// The node to try as leader: usually the one that some node names, occasionally a random one.
+/// Picks the node to try as leader: usually one that believes it leads the shard, occasionally a
+/// random one.
 fn guess(world: &World, shard: ShardId, random: &mut Random) -> Option<u64> {
     let nodes = world.all_nodes();
     let ids: Vec<u64> = nodes.iter().map(|node| node.id).collect();

@@ -198,7 +198,8 @@ pub fn query(name: usize, random: &mut Random) -> ShardQuery {
 #[derive(Clone)]
 pub struct Write {
     pub shard: ShardId,
-    /// One number for all attempts until the write is acked or abandoned.
+    /// The request number, which stays the same across attempts until the write is acked or
+    /// abandoned.
     pub request: u64,
     pub events: Arc<Vec<Event>>,
     pub bytes: Bytes,

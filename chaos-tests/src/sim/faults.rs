@@ -18,8 +18,8 @@ use super::world::net::NetConditions;
 use super::world::node::{End, LOG_DIR, Node};
 use super::world::{OUTSIDE, Order, World};
 
-/// If the replicas are not equal again within this time after a fault, the next fault that requires
-/// this is skipped.
+/// Time limit for the replicas to become equal again after a fault. If it passes, the next fault
+/// that needs equal replicas is skipped.
 const QUIET_WITHIN: Duration = Duration::from_secs(20);
 
 struct Faults {
@@ -300,8 +300,8 @@ impl Faults {
         });
     }
 
-    /// Waits until there is no other fault and all replicas are equal, and returns whether that was
-    /// reached. Other replicas then have everything that a rolled-back disk loses, and must not
+    /// Ends all other faults and waits until all replicas are equal. Returns whether that happened
+    /// in time. The other replicas then have everything that a rolled-back disk loses, and must not
     /// lose it too.
     async fn quiet(&mut self) -> bool {
         self.world.net.mend_all();
@@ -357,8 +357,8 @@ impl Faults {
         nodes
     }
 
-    /// Restarts all of them while an election waits for them. No other fault happens until all
-    /// replicas are equal.
+    /// Restarts these nodes after random delays, while an election waits for them. No other fault
+    /// happens until all replicas are equal.
     async fn power_comes_back(&mut self, nodes: &[Arc<Node>]) {
         for node in nodes {
             let back = self.random.millis(20, 3_000);
@@ -368,8 +368,8 @@ impl Faults {
         self.quiet().await;
     }
 
-    /// Makes another replica lag behind: of three, only the third then has the newest acked
-    /// entries, and it must become leader.
+    /// Makes a replica on another node lag behind. With three replicas, only the third then has the
+    /// newest acked entries, so it must become leader.
     async fn lag(&mut self, node: &Arc<Node>) -> bool {
         let others: Vec<u64> = self
             .world
@@ -403,9 +403,9 @@ impl Faults {
         });
     }
 
-    /// The disk reports syncs as done but loses them when the power fails: on this node while all
-    /// replicas are equal, or on all nodes while another one lags. If the remaining files are not
-    /// from one point in time, the node is replaced.
+    /// Makes the disk report syncs as done but lose the data when the power fails. The power fails
+    /// either on this node while all replicas are equal, or on all nodes while another replica
+    /// lags. If the remaining files are not from one point in time, the node is replaced.
     async fn lying_disk(&mut self, node: &Arc<Node>) {
         if !self.quiet().await || node.running().is_none() || !self.fleet.doubt(node.id) {
             return;

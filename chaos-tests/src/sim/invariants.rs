@@ -1,4 +1,4 @@
-//! The invariants, one file for each. The judge is told of everything that happens, and keeps what
+//! The invariants, one per file. The judge is notified of everything that happens, and keeps what
 //! it needs for its checks.
 
 mod acked;
@@ -22,7 +22,7 @@ use super::events::{Catalogue, Event, Write};
 use super::random::Random;
 use history::History;
 
-/// How many violations are reported; more of the same add no information.
+/// Maximum number of violations to report. More of the same add no information.
 const VIOLATIONS_MAX: usize = 8;
 
 /// Statistics of a run, to check that it exercised what it was meant to.
@@ -154,7 +154,7 @@ impl Judge {
         self.acked.newest(shard)
     }
 
-    /// Called when a read has been answered that must see the log up to `floor`.
+    /// Called when a read has been answered. The answer must include the log up to `floor`.
     pub fn read(&mut self, node: u64, shard: ShardId, floor: Option<u64>, answer: &PartialAnswer) {
         self.stats.reads += 1;
         let result = reads::check(node, shard, floor, answer);
@@ -173,8 +173,8 @@ impl Judge {
         self.check("answers are true", result);
     }
 
-    /// Called when everything ever sent has been acked: `totals` is a plain count over the log of
-    /// each shard.
+    /// Called when everything ever sent has been acked. `totals` holds the counts that were read
+    /// from the replicas, by shard and event name.
     pub fn settled(&mut self, totals: &BTreeMap<(ShardId, usize), u64>) {
         let results = self.acked.settled(totals);
         results.into_iter().for_each(|result| self.check("acked survives", result));

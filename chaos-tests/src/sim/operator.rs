@@ -38,7 +38,7 @@ struct State {
     /// A node that is being removed; it stops when it is no longer a member of any group.
     leaving: Option<u64>,
     /// A node that may have to be replaced because its disk is damaged. No other node may be lost
-    /// before that, or a majority would be gone.
+    /// until then, or the majority would be gone.
     in_doubt: Option<u64>,
     back_at: BTreeMap<u64, Instant>,
     next_id: u64,
@@ -136,7 +136,7 @@ fn peer(id: u64) -> Peer {
     Peer { address: format!("n{id}") }
 }
 
-/// The replica that believes to be the leader.
+/// Returns a replica that believes it is the leader.
 pub fn leader_of(world: &World, shard: ShardId) -> Option<(u64, Arc<RaftReplica>)> {
     world.all_nodes().iter().find_map(|node| {
         if world.is_held(node.id) {
@@ -164,7 +164,7 @@ async fn configure(world: &Arc<World>, shard: ShardId) {
     }
 }
 
-/// What `node` can tell of the leader that its replica knows.
+/// Returns the status of `leader` as seen from `node`, whose replica considers it the leader.
 fn leader_status(world: &World, node: u64, shard: ShardId, leader: Option<u64>) -> LeaderStatus {
     let Some(leader) = leader else { return LeaderStatus::Lost };
     let is_reached = world.net.passes(node, leader) && world.net.passes(leader, node);
@@ -270,7 +270,7 @@ async fn ticks(world: Arc<World>) {
     }
 }
 
-/// Starts nodes that are due, and ends and restarts nodes whose replicas have stopped.
+/// Starts nodes that are due to come back, and restarts nodes whose replicas have stopped.
 async fn starts(world: Arc<World>, fleet: Arc<Fleet>) {
     loop {
         for node in world.all_nodes().iter().filter(|node| !world.is_held(node.id)) {
@@ -352,7 +352,7 @@ async fn members_of_all(world: Arc<World>, fleet: Arc<Fleet>) {
     }
 }
 
-/// Makes one step. Returns whether nothing was left to do.
+/// Performs one step of a membership change. Returns true if nothing was left to do.
 async fn members_of(world: &Arc<World>, fleet: &Arc<Fleet>, shard: ShardId) -> bool {
     let Some((id, raft)) = leader_of(world, shard) else { return false };
     let wanted: BTreeSet<u64> = fleet.wanted().into_iter().collect();

@@ -1,5 +1,5 @@
-//! What a seed stands for: the size of the fleet, how unreliable its environment is, and which
-//! faults are likely. Drawn once, from the seed alone.
+//! The plan of a run: the size of the fleet, how unreliable its environment is, and which faults
+//! are likely. It is derived once, from the seed alone.
 
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ pub struct Plan {
     pub cut_at_install: u64,
     /// The power fails on all nodes at the end, when everything has been acked.
     pub cut_at_end: bool,
-    /// Some log entries are kept behind a snapshot.
+    /// Whether some log entries are kept after a snapshot has covered them.
     pub keeps_entries: bool,
     /// A new member becomes a voter before it has caught up.
     pub hasty: bool,
@@ -95,8 +95,8 @@ impl Plan {
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed, "plan");
         let r = &mut random;
-        // Some faults are frequent with a seed and others absent: all at once would hide each
-        // other.
+        // Each seed makes some faults frequent and omits others, because faults would mask each
+        // other if all happened at once.
         let mut weight =
             |often: u64, usual: u64| if r.per_mille(often) { usual * r.range(1, 4) } else { 0 };
         let weights = Weights {

@@ -30,7 +30,7 @@ impl Random {
         from + self.next() % to.saturating_sub(from).max(1)
     }
 
-    /// True with this probability per thousand.
+    /// Returns true with a probability of `often` per thousand.
     pub fn per_mille(&mut self, often: u64) -> bool {
         self.range(0, 1_000) < often
     }

@@ -187,7 +187,7 @@ impl World {
         while !tasks.iter().all(AbortHandle::is_finished) {
             tokio::task::yield_now().await;
         }
-        // Dropping them may have spawned further tasks of the node.
+        // Dropping the cancelled tasks may have spawned further tasks of the node.
         let late = self.tasks.lock().remove(&scope).unwrap_or_default();
         late.iter().for_each(AbortHandle::abort);
     }

@@ -106,7 +106,7 @@ impl Receivers {
         Ok(Told { webhook, slack, pager, mail })
     }
 
-    /// Whether any of them gets another connection within a second.
+    /// Whether any receiver gets another connection within a second.
     async fn are_called(&self) -> bool {
         let called = async {
             tokio::select! {
@@ -171,8 +171,8 @@ async fn an_incident_is_one_also_when_its_messenger_dies_before_it_can_say_so() 
     let sender = fleet.nodes.iter().position(|node| node.name == leader).context("a node")?;
     fleet.nodes[sender].kill().await?;
     let mut second = receivers.next().await?;
-    // Webhook, pager and mail messages carry an id that identifies duplicates. Slack messages do
-    // not, so their text says it.
+    // Webhook, pager and mail messages carry an id that identifies duplicates. Slack messages have
+    // none, so their text says that they are repeated.
     let (one, other) = (&first.webhook.0["tallymesh"], &second.webhook.0["tallymesh"]);
     ensure!(
         one["id"] == other["id"] && one["repeated"] == false && other["repeated"] == true,

@@ -57,8 +57,8 @@ async fn three_nodes_keep_their_promises_over_tls() -> Result<()> {
     passes(&options).await.map(drop)
 }
 
-/// Fewer shards than usual: every shard can show the errors in question, and two processors run all
-/// nodes.
+/// Returns the options for a five-node campaign. It uses fewer shards than usual, because any shard
+/// can reveal the bugs in question, and all nodes may have to share two processors.
 fn five(seed: u64, replication: &str, kinds: &[Kind]) -> Result<CampaignOptions> {
     let mut options = CampaignOptions::new(5, seed, binary()?);
     options.fleet.shards = 4;

@@ -1,4 +1,5 @@
-//! What a cluster keeps outside of itself: backups, an object store, ClickHouse.
+//! Tests of the external systems in which a cluster stores data: backups, an object store and
+//! ClickHouse.
 
 mod backups;
 mod clickhouse;

@@ -100,8 +100,8 @@ async fn no_leader_changes_at_full_load() -> Result<()> {
     let mut options = options(34, &[], 0)?;
     options.steps_max = None;
     options.time = Duration::from_secs(60 * times(30) as u64);
-    // High load from many small requests. These cost more than their events, and all events of half
-    // an hour have to be compared at the end.
+    // High load from many small requests. Requests cost more than the events in them, and all
+    // events of the half-hour run have to be compared at the end.
     options.writers = 12;
     options.writing.batches_per_second = 200.0;
     options.writing.events_max = 100;

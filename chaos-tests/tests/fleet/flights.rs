@@ -23,8 +23,8 @@ const KILL_MOMENT_US_MAX: u64 = 25_000;
 /// Requests in progress when the node is killed, so that some are durable but not acked, and some
 /// are neither.
 const REQUESTS_AT_A_KILL: usize = 35;
-/// A batch may hit a kill, a restart and a busy moment. If more attempts are needed, the node does
-/// not recover.
+/// Maximum number of attempts for a batch, which may run into a kill, a restart and a busy moment.
+/// Needing more means that the node does not recover.
 const TRIES_MAX: usize = 20;
 /// A request in progress during a kill may never be answered. It is then unknown whether it
 /// counted, and it is sent again.
@@ -111,8 +111,8 @@ impl Import {
     async fn send_and_kill(&mut self, batch: &[String]) -> Result<(u64, u64)> {
         let pieces: Vec<&[String]> = batch.chunks(BATCH_EVENTS / REQUESTS_AT_A_KILL).collect();
         let requests: Vec<_> = pieces.iter().map(|piece| self.post(piece)).collect();
-        // Between the first byte and shortly after the last ack. The moment need not be
-        // reproducible.
+        // Kill the node at some point between the first byte and shortly after the last ack. The
+        // moment need not be reproducible.
         let moment = Duration::from_micros(self.random.random_range(0..KILL_MOMENT_US_MAX));
         let _ = tokio::time::timeout(moment, std::future::pending::<()>()).await;
         self.kills += 1;
@@ -133,8 +133,8 @@ impl Import {
     }
 }
 
-/// The ack in an answer. `None` if the outcome is unknown or the request was refused temporarily,
-/// so that it must be retried.
+/// Extracts the ack from a response. Returns `None` if the request must be retried, because its
+/// outcome is unknown or it was refused temporarily.
 async fn settled(answer: reqwest::Result<reqwest::Response>) -> Result<Option<(u64, u64)>> {
     let answer = match answer {
         Ok(answer) => answer,

@@ -16,7 +16,7 @@ use tallymesh_chaos_tests::process::binary;
 
 use super::test_cluster::PATIENCE;
 
-/// Nine of ten events are page views, as a browser sends them.
+/// Builds a request body in which nine out of ten events are page views, as a browser sends them.
 fn body(ids: std::ops::Range<u64>, at_ms: i64) -> Result<Vec<u8>> {
     let mut body = String::new();
     for id in ids {
@@ -116,8 +116,9 @@ const COOL_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// Period over which the load of shards is compared, in seconds.
 const COMPARED: u64 = 20;
 
-/// The promised figure: after at most 15 minutes no shard gets more than twice the average load,
-/// and every answer on the way is correct, although nodes are killed and events are sent again.
+/// Checks the promised balance: after at most 15 minutes, no shard gets more than twice the average
+/// load. Every answer along the way is correct, although nodes are killed and events are sent
+/// again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make chaos-figures"]
 async fn a_site_that_begins_in_one_shard_is_spread_while_it_is_counted() -> Result<()> {

@@ -80,7 +80,8 @@ async fn packets_dropped_by_the_kernel_and_pulled_cables() -> Result<()> {
         Ok(())
     };
     endures(&options, prepare, async |load: &Arc<Load>| {
-        // Partitions in one direction, in the other, of a single pair, and a link that is down.
+        // Cut outgoing traffic, then incoming traffic, then a single pair of nodes, and finally
+        // take a link down.
         for cuts in [vec![(0, 1), (0, 2)], vec![(1, 0), (2, 0)], vec![(1, 2), (2, 1)]] {
             for (from, to) in cuts {
                 network.cut(from, to)?;
@@ -108,7 +109,7 @@ async fn a_full_disk_of_one_node() -> Result<()> {
     let mut options = CampaignOptions::new(nodes(), SEED, binary()?);
     options.fleet.dir = Some(dir.path().to_owned());
     let victim = nodes() / 2;
-    // The log itself must hit the end of the disk, not only the check of free space.
+    // The log itself must run out of disk space; triggering the free-space check is not enough.
     options.fleet.settings.extend(["log.segment=1MiB", "log.max=32MiB"].map(str::to_owned));
     let disk = SmallDisk::mount(&dir.path().join(format!("n{}", victim + 1)), 400)?;
     endures(
@@ -120,7 +121,7 @@ async fn a_full_disk_of_one_node() -> Result<()> {
                 disk.fill()?;
                 load.pause(A_WHILE).await;
                 disk.free()?;
-                // A replica that hit the end of its disk stays stopped until its process restarts.
+                // A replica that ran out of disk space stays stopped until its process restarts.
                 if load.fleet.all_ready(A_WHILE).await.is_err() {
                     restart(load, victim).await?;
                 }
@@ -220,7 +221,8 @@ async fn clocks_that_are_off_and_jump() -> Result<()> {
         Ok(())
     };
     endures(&options, prepare, async |load: &Arc<Load>| {
-        // Within the tolerance for future timestamps, so that no event is rejected.
+        // No clock falls behind by more than the tolerance for future timestamps, so no event is
+        // rejected.
         for (node, offset) in [
             (0, "+30s"),
             (1, "-90s"),

@@ -1,5 +1,5 @@
-//! Shared by the single-fault tests: a cluster, small numbers of writes, and the comparison at the
-//! end.
+//! Helpers for the single-fault tests: a cluster, small numbers of writes, and the comparison at
+//! the end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The query time limit at the node is three seconds, but on a busy machine the answer may take
 /// longer.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(40);
-/// Fewer than a cluster has by default: every node still leads one, and the tests take half the CPU.
+/// Fewer shards than the default. Every node still leads one, and the tests use half the CPU.
 pub const SHARDS: u16 = 4;
 const SEED: u64 = 5;
 const EVENTS_MAX: u16 = 200;

@@ -1,4 +1,4 @@
-//! What a batch adds up to, computed from its plain columns.
+//! Computes the expected totals of a batch from its plain columns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,8 @@ pub(super) struct Expected {
     by_event: BTreeMap<String, Totals>,
 }
 
-/// `None` if an event has an impossible time. Nothing is counted then.
+/// Computes the expected totals. Returns `None` if an event has an impossible time, in which case
+/// nothing is counted.
 pub(super) fn count(batch: &ShardBatch) -> Option<Expected> {
     if batch.times.iter().any(|t| !(-TIME_MS_MAX..=TIME_MS_MAX).contains(t)) {
         return None;

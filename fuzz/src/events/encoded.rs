@@ -124,7 +124,7 @@ pub(super) fn check(format: BodyFormat, limits: BodyLimits, body: &[u8]) {
     assert_eq!(found, encoding.expected);
 }
 
-/// The expected rows of one event, that of its default metric first.
+/// Returns the expected rows of one event. The row of its default metric comes first.
 fn rows(index: u32, facts: &Facts) -> Vec<Row> {
     let mut key = Vec::new();
     let dimensions = [&facts.source, &facts.device_type, &facts.country_code];

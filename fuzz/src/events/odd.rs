@@ -1,5 +1,5 @@
-//! Simple implementations of the rules for invalid values: which of them do not affect other
-//! events, or not even their own event.
+//! Reference implementations of the rules for invalid values. The rules define which values leave
+//! other events unaffected, and which do not even invalidate their own event.
 
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -97,8 +97,8 @@ pub(super) fn list_with_bad_items(
     (items.iter().all(is_one) && items.iter().any(|item| is_json(item))).then_some(items)
 }
 
-/// Whether this is a single value, judging by its brackets. Each string must be between
-/// punctuation.
+/// Whether this is a single value, judging by its brackets. Each string must have punctuation on
+/// both sides.
 fn is_one_broken_value(item: &[u8]) -> bool {
     let Some(first) = item.first() else { return false };
     if !b"{[\"".contains(first) {
@@ -135,9 +135,9 @@ fn is_one_broken_value(item: &[u8]) -> bool {
     true
 }
 
-/// Replaces a value of the wrong type as the parser does: by null for a `value` that is not a
-/// number, and by the object itself for `properties` that are the text of an object. Other events
-/// stay as they are.
+/// Replaces a value of the wrong type as the parser does: a `value` that is not a number becomes
+/// null, and `properties` that are an object encoded as a string become that object. Other events
+/// are left unchanged.
 pub(super) fn without_misfit(text: &str, field: &str) -> String {
     let Ok(Value::Object(event)) = serde_json::from_str(text) else { return text.to_owned() };
     let sent = event.get(field);
@@ -157,7 +157,7 @@ pub(super) fn without_misfit(text: &str, field: &str) -> String {
     }
 }
 
-/// A number in quotes.
+/// Parses a number that was sent as a string.
 pub(super) fn number_in_text(text: &str) -> Option<f64> {
     let number = text.trim_ascii();
     let is_plain = number.chars().all(|c| "0123456789+-.eE".contains(c));

@@ -1,5 +1,5 @@
-//! The meaning of a request body, determined with serde_json and everything in memory, without
-//! regard to speed.
+//! The reference parser for request bodies. It uses serde_json, keeps everything in memory, and
+//! ignores speed.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +29,9 @@ pub(super) struct Facts {
     pub source: Option<String>,
     pub device_type: Option<String>,
     pub country_code: Option<String>,
-    /// Bits of the value.
+    /// The bit pattern of the `f64` value.
     pub value: Option<u64>,
-    /// In millionths.
+    /// The weight, in millionths.
     pub weight: u64,
     pub schema_version: Option<String>,
     pub properties: Option<String>,
@@ -165,7 +165,7 @@ fn one(item: &[u8], limits: BodyLimits) -> Result<Facts, (Code, Vec<u8>)> {
     }
     let text = std::str::from_utf8(item).map_err(|_| (Code::BadJson, item.to_vec()))?;
     let depth = limits.depth.min(JSON_DEPTH_MAX);
-    // If only such values are wrong, the event is accepted without them.
+    // If these values are all that is wrong, the event is accepted without them.
     let (mut text, mut outcome) = match event(text, depth) {
         Err(Code::BadJson) => {
             let replaced = odd::replaced(text, |_| "null".to_owned());
@@ -354,7 +354,7 @@ impl Object<'_> {
                 .contains(&plain.as_str());
             key.len() <= 16 && key != "timestamp" && is_name
         };
-        // The last one that is not null counts.
+        // Of several members with the same name, the last one that is not null wins.
         let members =
             serde_json::from_str::<Members<'_>>(self.text).map_or(Vec::new(), |members| members.0);
         members
@@ -363,7 +363,7 @@ impl Object<'_> {
             .map_or(Ok(None), |(_, value)| time_of(value))
     }
 
-    /// In millionths.
+    /// Returns the weight, in millionths.
     fn weight(&self) -> Result<u64, Code> {
         match self.number("weight")?.map(f64::from_bits) {
             None => Ok(1_000_000),
@@ -374,7 +374,7 @@ impl Object<'_> {
         }
     }
 
-    /// Bits of a number.
+    /// Returns a numeric member as the bit pattern of an `f64`.
     fn number(&self, key: &str) -> Result<Option<u64>, Code> {
         let value = match self.get(key) {
             None => return Ok(None),
@@ -387,7 +387,8 @@ impl Object<'_> {
         value.map(|value: f64| Some(value.to_bits())).ok_or(Code::WrongType)
     }
 
-    /// An object; PHP writes an empty one as a list.
+    /// Returns a member that is an object. An empty list counts as absent, because PHP writes empty
+    /// objects that way.
     fn map(&self, key: &str) -> Result<Option<Object<'_>>, Code> {
         match self.get(key) {
             None => Ok(None),

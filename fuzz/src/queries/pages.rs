@@ -14,7 +14,8 @@ use super::{DEFINITIONS, Setting};
 use crate::mutate::Random;
 
 const SHARDS: u32 = 2;
-/// Paging is not tested with more steps or rows, because each page is a query of its own.
+/// Maximum numbers of steps and rows for which paging is tested, because each page is a separate
+/// query.
 const STEPS_MAX: usize = 40;
 const ROWS_MAX: usize = 60;
 

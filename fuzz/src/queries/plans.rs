@@ -1,5 +1,5 @@
-//! Checks plans: they read every moment of their range exactly once, for the right step, and only
-//! complete windows.
+//! Checks that a plan reads every instant of its range exactly once, assigns it to the right step,
+//! and reads only complete windows.
 
 use tallymesh_protocol::limits::POINTS_PER_GROUP_MAX;
 use tallymesh_protocol::query::plan::QueryPlan;
@@ -7,14 +7,13 @@ use tallymesh_protocol::query::prepared::PreparedQuery;
 use tallymesh_protocol::query::request::StepWidth;
 use tallymesh_protocol::time::DAY_MS;
 
-/// A step consists of days, and of hours and minutes at both of its edges.
+/// Maximum number of slices per step: whole days, plus hours and minutes at both of its edges.
 const SLICES_A_STEP_MAX: usize = 5;
 
 pub(super) fn check(prepared: &PreparedQuery) {
     let (plan, asked) = (&prepared.current.plan, prepared.range);
     check_current(plan);
-    // Each edge is at the nearest border between windows. In the future there are only whole
-    // minutes.
+    // Each edge is rounded to the nearest window boundary. Future times only have whole minutes.
     let moved =
         (plan.range.from_ms - asked.from_ms).abs().max((plan.range.to_ms - asked.to_ms).abs());
     assert!(
@@ -48,7 +47,7 @@ fn check_current(plan: &QueryPlan) {
         );
     }
     assert!(!slices.is_empty());
-    // Days may begin at the nearest border.
+    // The start of a day may be rounded to the nearest window boundary.
     if plan.step < Some(StepWidth::Day) || !plan.rounded {
         assert!(starts[0] <= range.from_ms, "{starts:?} {range:?}");
         for slice in slices {

@@ -1,5 +1,5 @@
 //! Recovers logs from arbitrary files. The input can request correct checksums, so that recovery
-//! also sees nonsense that a checksum confirms.
+//! also sees garbage with a valid checksum.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,9 +18,9 @@ const RECORD_BYTES: usize = 48;
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 const MEMORY_FACTOR_MAX: usize = 100;
 
-/// For each file the input has flags, a length of two bytes, and the content. The flags are 1 to
-/// correct the segment header, 2 the headers of records, 4 the checksums of their payloads, and 8
-/// to skip a segment number.
+/// For each file, the input has flags, a two-byte length, and the content. Flag 1 corrects the
+/// segment header, 2 corrects the record headers, 4 corrects the payload checksums, and 8 skips a
+/// segment number.
 pub(super) fn run(mut input: Input<'_>) {
     let mut files = BTreeMap::new();
     let mut number = 0;

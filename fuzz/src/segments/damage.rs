@@ -14,8 +14,8 @@ use crate::input::Input;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Up to where the log is marked as synced: the last file, and the number of its bytes before the
-/// mark. Earlier files are covered completely.
+/// The position up to which the log is marked as synced: the last file, and the offset of the mark
+/// in it. Earlier files are completely synced.
 struct Marked {
     path: PathBuf,
     bytes: usize,
@@ -92,7 +92,7 @@ fn check(files: &Files, workload: &Workload, is_damaged: bool, is_covered: bool)
     for (group, state) in &states {
         let history = &workload.groups[group];
         match state {
-            // Stopped, which has to be reported.
+            // The group is stopped, so recovery must have reported damage.
             None => assert!(
                 is_damaged && !first.recovered.damage.is_empty(),
                 "group {group} is stopped without damage"

@@ -11,7 +11,7 @@ use crate::caller::{Caller, Scope};
 pub enum Access {
     /// Everybody, without a key. Such routes reveal no data. Load balancers use some of them.
     Public,
-    /// Every caller that gets in, whatever its scopes.
+    /// Any authenticated caller, regardless of its scopes.
     Authenticated,
     /// Keys with this scope. Keys that are restricted to a part of the data are refused, because
     /// the route returns or changes all of it.
@@ -51,8 +51,8 @@ const TABLE: [(&str, &str, Access); 131] = [
     ("DELETE", "/v1/profiles/{user}", Tenant(Admin)),
     ("GET", "/v1/query", Filtered(Query)),
     ("POST", "/v1/query", Filtered(Query)),
-    // The handler checks the key again: the parameter `named` needs another permission than
-    // `query`.
+    // The handler checks the key again, because the parameters `named` and `query` need different
+    // permissions.
     ("GET", "/v1/live", Named),
     ("GET", "/v1/ws", Filtered(Query)),
     ("GET", "/api/metrics/daily", Filtered(Query)),
@@ -142,8 +142,8 @@ const TABLE: [(&str, &str, Access); 131] = [
     ("POST", "/v1/cluster/rebalance", Cluster(Admin)),
     ("POST", "/v1/cluster/recover", Cluster(Admin)),
     ("POST", "/v1/cluster/remove", Cluster(Admin)),
-    // The handler checks the key again: `name` returns metrics of the tenant, but without it the
-    // answer has those of the node.
+    // The handler checks the key again: with `name`, the route returns the tenant's metrics, and
+    // without it, the node's.
     ("GET", "/metrics", Filtered(Query)),
     ("GET", "/prometheus/api/v1/query", Filtered(Query)),
     ("POST", "/prometheus/api/v1/query", Filtered(Query)),
@@ -181,7 +181,7 @@ const TABLE: [(&str, &str, Access); 131] = [
     ("GET", "/sdk/{*name}", Public),
 ];
 
-/// Paths of the dashboard beside `/`. The application reads the rest of the URL itself.
+/// Paths of the dashboard other than `/`. The application reads the rest of the URL itself.
 pub const PAGES: [&str; 13] = [
     "/dashboards",
     "/dashboards/{name}",
@@ -215,8 +215,10 @@ pub fn of(method: &Method, route: &str) -> Access {
 }
 
 impl Access {
+    /// Checks that the caller has this permission.
+    ///
     /// # Errors
-    /// 403 naming what is missing.
+    /// 403, naming the missing permission.
     pub fn check(self, caller: &Caller) -> Result<(), Problem> {
         let refused = |detail: &str| Err(Problem::new(ErrorCode::Forbidden, detail));
         match self {

@@ -54,8 +54,8 @@ fn seen_version(uri: &Uri) -> Result<Option<u64>, Problem> {
     })
 }
 
-/// Saves a document in place of the newest version, or of the one in `seen`. Without a text, the
-/// document is deleted.
+/// Saves a document, replacing version `seen` or, if that is not given, the newest version. Without
+/// a text, the document is deleted.
 ///
 /// # Errors
 /// 412 if somebody else has changed it in the meantime; 422 if there are too many documents.

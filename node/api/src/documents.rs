@@ -17,15 +17,16 @@ use utoipa_axum::router::OpenApiRouter;
 use super::{App, AppState};
 use crate::caller::Caller;
 
-/// Longest name of a document, in bytes.
+/// Maximum length of a document's name, in bytes.
 const NAME_BYTES_MAX: usize = 80;
 
 pub(super) fn router() -> OpenApiRouter<AppState> {
     dashboards::router().merge(annotations::router())
 }
 
-/// Checks that the caller may save documents. Everybody who may query can, because earlier versions
-/// are kept. Keys for web pages and for signed tokens cannot, because anybody can copy them.
+/// Checks that the caller may save documents. Any caller that may query is allowed to, because
+/// earlier versions are kept. Keys for web pages and for signed tokens are not allowed to, because
+/// anybody can copy them.
 ///
 /// # Errors
 /// 403 for such a key.

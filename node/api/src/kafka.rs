@@ -117,7 +117,7 @@ impl Shared {
                 waiters_max: config.kafka.connections_max,
             }),
             decompressions: Arc::new(Semaphore::new(cores)),
-            // Checked at boot.
+            // The address was validated at startup.
             advertised: Broker::parse(&config.kafka.advertise),
             brokers: config
                 .kafka
@@ -170,7 +170,7 @@ struct LogLimiter(AtomicU64);
 impl LogLimiter {
     /// Returns whether to log now. `now` is monotonic.
     fn allows(&self, now: Duration) -> bool {
-        // 0 stands for never.
+        // Add 1, because 0 means that nothing has been logged yet.
         let now = now.as_millis() as u64 + 1;
         let last = self.0.load(Ordering::Relaxed);
         let is_due = last == 0 || now.saturating_sub(last) >= KAFKA_LOG_INTERVAL.as_millis() as u64;

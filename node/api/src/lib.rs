@@ -1,6 +1,6 @@
-//! The protocols that clients use: HTTP, of which this is the router, Kafka ([`kafka`]) and
+//! The protocols that clients use: HTTP (this module has its router), Kafka ([`kafka`]) and
 //! PostgreSQL ([`postgres`]). Handlers parse a request, call a service of
-//! `tallymesh_node_services`, and write the answer.
+//! `tallymesh_node_services`, and write the response.
 
 mod access;
 mod admin;
@@ -43,8 +43,9 @@ pub use server::tls::{ClientTls, Wire};
 pub use server::waiting::{COME_BACK_TIME, refuse_while_waiting};
 pub use tallymesh_node_services::{App, AppState};
 
-/// All routes with their descriptions. Every module registers its own in `router()`. Web pages from
-/// `origins` may send events, and also read, unless the origin is `*`.
+/// Builds all routes with their descriptions. Every module registers its own routes in `router()`.
+/// Web pages from `origins` may send events and read data, except that the origin `*` only allows
+/// sending.
 fn routes_with(origins: &[String]) -> OpenApiRouter<AppState> {
     OpenApiRouter::default()
         .merge(write::ingest::router(origins))
@@ -98,7 +99,8 @@ pub fn router(app: AppState) -> Router {
 pub async fn answer(app: &AppState, router: &Router, request: Request) -> Response {
     if write::ingest::bypasses_router(&request) {
         let id = server::context::RequestId::of(&request, &app.ids);
-        // Boxed, so that it is moved only once, and idle connections do not reserve memory for it.
+        // The future is boxed, so that it is moved only once and idle connections do not reserve
+        // memory for it.
         let run = |request, caller| {
             Box::pin(server::context::catch_panic(
                 &app.metrics,

@@ -34,9 +34,10 @@ use crate::caller::{Caller, authenticator};
 use crate::limits::ACCEPT_PAUSE;
 use crate::{AppState, ClientTls, access};
 
-/// Connections at once. Programs keep a pool of a few each.
+/// Maximum number of concurrent connections. Each client program keeps a pool of a few.
 const CONNECTIONS_MAX: usize = 200;
-/// Connections beyond the limit that get an error at once. More wait in the kernel's bounded queue.
+/// Maximum number of excess connections that are being refused with an error at the same time.
+/// Further ones wait in the kernel's bounded queue.
 const REFUSED_AT_ONCE: usize = 16;
 /// TCP keepalive: finds clients that vanished without closing.
 const KEEPALIVE: Duration = Duration::from_secs(60);

@@ -48,8 +48,8 @@ pub(super) fn for_pages(
         )
         .max_age(PREFLIGHT_AGE);
     let (routes, description) = router.split_for_parts();
-    // Inside the CORS layer. Otherwise the fallback would answer preflight requests before the
-    // layer sees them.
+    // The fallback goes inside the CORS layer. Otherwise it would answer preflight requests before
+    // the layer sees them.
     OpenApiRouter::with_openapi(description)
         .merge(routes.method_not_allowed_fallback(method_not_allowed).layer(cors).into())
 }

@@ -39,9 +39,9 @@ use context::Peer;
 use stream::{ClientStream, LastRead};
 use tls::{ClientTls, Wire};
 
-/// Time without input after which an HTTP/1 connection is closed during shutdown. Earlier, a
-/// request that is already on its way would be lost. Connections with requests close with their
-/// next response.
+/// During shutdown, an HTTP/1 connection is closed after this long without input. Closing it sooner
+/// would lose a request that is already on its way. Connections with active requests close after
+/// their next response.
 const IDLE_TIME_MIN: Duration = Duration::from_millis(500);
 /// Time to finish TCP handshakes that the kernel has begun when the listener closes.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(20);
@@ -60,8 +60,10 @@ pub struct Server {
 }
 
 impl Server {
+    /// Binds a listener to `addr`.
+    ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the error of the operating system.
     pub async fn bind(addr: &str) -> std::io::Result<TcpListener> {
         TcpListener::bind(addr).await
     }
@@ -183,7 +185,7 @@ impl Connections {
         .limit(limit as u64)
         .retry_after_ms(RETRY_AFTER_MS);
         if self.tls.is_some() {
-            // The response would need a TLS handshake, which costs more than the refusal should.
+            // Sending a response would need a TLS handshake, which is too expensive for a refusal.
             return;
         }
         // Uses a blocking write: tokio does not know yet that the new socket is writable. Errors
@@ -205,8 +207,8 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
         };
         tokio::select! {
             biased;
-            // Connections that are already established are still accepted. Left in the kernel's
-            // queue, they would be reset.
+            // Connections that are already established are still accepted. If they were left in the
+            // kernel's queue, they would be reset.
             () = close.cancelled(), if until.is_none() => {
                 until = Some(tokio::time::Instant::now() + HANDSHAKE_TIME);
                 refuse_handshakes(&listener);
@@ -288,20 +290,20 @@ async fn connection(
     let serving = builder.serve_connection_with_upgrades(io, service);
     let first_request = app.config.http.header_timeout.duration();
     tokio::pin!(serving);
-    // Hyper's header timeout only starts once it knows the HTTP version, so silent clients need
-    // their own.
+    // Hyper's header timeout only starts once it knows the HTTP version, so clients that send
+    // nothing need a separate timeout.
     let first_request_timer = tokio::time::sleep(first_request);
     tokio::pin!(first_request_timer);
     let mut is_timed = true;
     let mut is_stopping = false;
     loop {
         tokio::select! {
-            // Errors are the client's: it disconnected, or does not speak HTTP.
+            // Errors are caused by the client: it disconnected, or does not speak HTTP.
             _ = serving.as_mut() => return,
             () = async {
                 stop.cancelled().await;
-                // HTTP/2 tells the client which requests are still handled, so it needs no quiet
-                // time.
+                // HTTP/2 tells the client which requests will still be handled, so there is no need
+                // to wait until the connection is idle.
                 if !is_http2.load(Ordering::Relaxed) {
                     last_read.idle_for(idle_time).await;
                 }

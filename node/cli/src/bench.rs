@@ -186,7 +186,7 @@ pub async fn run(args: BenchArgs) -> Result<(), CliError> {
     }
 }
 
-/// Events that are generated and written at a time.
+/// Number of events that are generated and written at a time.
 const STREAM_OUT_EVENTS: u64 = 10_000;
 
 fn stream_out(args: &StreamOutArgs) -> Result<(), CliError> {
@@ -199,8 +199,8 @@ fn stream_out(args: &StreamOutArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The stream begins at the start of yesterday (UTC), so all its windows, including the day, are
-/// over.
+/// Returns the end of the stream. The stream begins at the start of yesterday (UTC), so all its
+/// windows, including the daily one, are in the past.
 fn end_ms(shape: Shape) -> i64 {
     Grain::Day.floor(SystemClock::new().wall_ms()) - DAY_MS + shape.span_ms()
 }

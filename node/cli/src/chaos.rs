@@ -172,7 +172,7 @@ pub async fn run(args: ChaosArgs) -> Result<(), CliError> {
         }
     };
     drop(sender);
-    // The task ends with the sender.
+    // The task ends when the sender is dropped.
     let _ = shown.await;
     print(&report, args.output.format)?;
     if report.passed() {
@@ -247,7 +247,8 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     } else if !args.faults.is_empty() {
         options.kinds.clone_from(&args.faults);
     } else if args.nodes < 3 {
-        // Without a majority, the cluster cannot recover from the other faults.
+        // With fewer than three nodes, keep only the faults that the cluster can recover from
+        // without a majority.
         options.kinds.retain(|kind| {
             matches!(kind, Kind::KillLeader | Kind::Kill | Kind::KillAll | Kind::Pause)
                 || kind.trouble().is_some()

@@ -14,9 +14,9 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 
 use tallymesh_config::Secret;
 
-/// Longest wait for a connection.
+/// Timeout for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much of an error answer is read, in bytes. Whatever answers may not be a Tallymesh node.
+/// Maximum number of bytes read from an error response. The server may not be a Tallymesh node.
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The node that a command talks to.
@@ -58,8 +58,8 @@ impl ServerArgs {
         Self { url: url.into(), key, ca: None }
     }
 
-    /// The same options for another node of the cluster. A key that was sent over TLS is never sent
-    /// to an address without it.
+    /// Returns the same options for another node of the cluster. A key that was sent over TLS is
+    /// never sent to an address without TLS.
     pub fn for_node(&self, url: String) -> Self {
         let is_downgrade = self.url.starts_with("https:") && !url.starts_with("https:");
         if is_downgrade { Self::at(url) } else { Self { url, ..self.clone() } }

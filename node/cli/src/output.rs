@@ -168,7 +168,8 @@ pub fn print_text(text: &str) -> Result<(), CliError> {
     }
 }
 
-/// How to call this program: by its name if the shell would find it, else by its path.
+/// Returns the command that runs this program: its name if the shell would find it, otherwise its
+/// path.
 pub fn program() -> String {
     let own = std::env::current_exe().unwrap_or_else(|_| NAME.into());
     let here = std::env::current_dir().unwrap_or_default();

@@ -125,7 +125,8 @@ impl CertsDir {
                 .map_err(|error| CertsError::CaKey { path: key_path, error })?;
             let params = ca_params(&key)?;
             if !cert_path.exists() {
-                // An earlier call was interrupted between the two files.
+                // An earlier call was interrupted after writing the key but before writing the
+                // certificate.
                 write(&cert_path, &self_signed(params.clone(), &key, clock)?.pem(), EVERYBODY)?;
             }
             return Ok((Issuer::new(params, key), FileStatus::Kept));
@@ -236,7 +237,7 @@ fn valid_for(mut params: CertificateParams, days: u32, clock: &dyn Clock) -> Cer
     params
 }
 
-/// Replaces a file atomically. Not even for a moment does it have wider permissions than `mode`.
+/// Replaces a file atomically. The file never has wider permissions than `mode`, not even briefly.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     let beside = path.with_extension("new");
     let written = (|| {

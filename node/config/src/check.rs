@@ -15,7 +15,7 @@ use crate::faults::{Warning, at_least, between, invalid};
 use crate::network::blocks;
 use crate::tables::TableName;
 
-/// With less, history would be written to files that are too small to be efficient.
+/// With less memory, history would be written to files that are too small to be efficient.
 const LAKE_MEMORY_MIN: ByteSize = ByteSize::mib(1);
 const EVENTS_PER_REQUEST_MAX: u32 = 1_000_000;
 const PERIOD_MAX: Period = Period::days(366);
@@ -52,10 +52,10 @@ impl Config {
         at_least("lake.raw", self.lake.raw.0, LAKE_MEMORY_MIN.0)
     }
 
-    /// The open tables that are always kept up to date.
+    /// Returns the open tables that are always kept up to date.
     ///
     /// # Errors
-    /// A name that is not that of a table.
+    /// A configured name is not the name of a table.
     pub fn lake_tables(&self) -> Result<Vec<TableName>, ConfigError> {
         let names = self.lake.tables.iter().map(|name| name.parse());
         names
@@ -74,7 +74,7 @@ impl Config {
         self.check_cardinality()
     }
 
-    /// What the operator should be told when the node starts.
+    /// Returns the warnings to show to the operator when the node starts.
     pub fn warnings(&self) -> Vec<Warning> {
         self.peer.warnings()
     }
@@ -449,11 +449,11 @@ impl Config {
     }
 }
 
-/// Event names that may be sampled; every node keeps the list in memory.
+/// Maximum number of event names that may be sampled; every node keeps the list in memory.
 const SAMPLED_MAX: usize = 1_000;
 /// Prefixes of event names about money and accounts. Each of these events matters by itself.
 const NEVER_SAMPLED: [&str; 6] =
     ["purchase", "signup", "payment", "checkout", "refund", "subscription"];
 
-/// Metrics with a budget of their own; each shard keeps the list in its settings.
+/// Maximum number of metrics with a budget of their own; each shard keeps the list in its settings.
 const OWN_BUDGETS_MAX: usize = 1_000;

@@ -1,4 +1,4 @@
-//! What is wrong with a setting: errors that stop the start, and warnings.
+//! Problems with settings: errors that prevent startup, and warnings.
 
 use crate::ConfigError;
 use crate::units::Period;

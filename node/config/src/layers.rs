@@ -45,8 +45,8 @@ pub(super) fn merge(sources: &Sources) -> Result<Config, ConfigError> {
         file = read_file(path)?;
         refuse_unknown(&file, &defaults, &path.display().to_string())?;
     }
-    // Everything that overrides the file is collected apart from it, because `[[nodes]]` comes
-    // between the two.
+    // The overrides are collected separately from the file, because `[[nodes]]` is applied between
+    // the two.
     let mut merged = Table::new();
     for (name, text) in &sources.env {
         let Some(path) = name.strip_prefix(ENV_PREFIX).filter(|rest| rest.contains("__")) else {
@@ -135,7 +135,8 @@ fn unknown(known: &Table, section: Option<&str>, key: &str, origin: &str) -> Con
             std::iter::once(name.clone()).chain(keys)
         })
         .collect();
-    // Guess a typing error within the section first, then a key that belongs to another section.
+    // Suggest a fix for a typo within the section first, then a key that belongs to another
+    // section.
     let within = section.and_then(|s| {
         let keys = known.get(s)?.as_table()?.keys().map(String::as_str);
         nearest(key, keys).map(|guess| format!("{s}.{guess}"))

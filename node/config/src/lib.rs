@@ -69,8 +69,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Replicas of each shard. `auto` is resolved here: three as soon as three nodes found the
-    /// cluster, else one.
+    /// Returns the number of replicas of each shard. `auto` is resolved here: three if the cluster
+    /// has at least three founding nodes, otherwise one.
     pub fn replication(&self) -> u8 {
         match self.cluster.replication {
             units::OrAuto::Set(n) => n,
@@ -79,7 +79,7 @@ impl Config {
         }
     }
 
-    /// How many nodes found the cluster together.
+    /// Returns the number of founding nodes of the cluster.
     fn founding_nodes(&self) -> usize {
         if self.cluster.bootstrap_expect > 0 {
             usize::from(self.cluster.bootstrap_expect)
@@ -142,8 +142,8 @@ impl Config {
         }))
     }
 
-    /// The settings that determine a shard's state. They travel through its log, so that all
-    /// replicas apply the same.
+    /// The settings that determine a shard's state. They are replicated through its log, so that
+    /// all replicas apply the same settings.
     pub fn shard_settings(&self) -> ShardSettings {
         // A shard serves all metrics and tenants, so it keeps everything for as long as the longest
         // of their retentions.

@@ -4,31 +4,32 @@ use std::time::Duration;
 
 pub use tallymesh_protocol::limits::RETRY_AFTER_MS;
 
-/// Rejected events that an answer explains one by one; for more, it only gives their number.
+/// Maximum number of rejected events that a response explains individually; any others are only
+/// counted.
 pub const REJECTIONS_SHOWN_MAX: usize = 1_000;
 /// Bytes of rejected events that one request may add to the dead-letter store in full. Of each
 /// further event, only an excerpt is kept.
 pub const REQUEST_LETTER_BYTES_MAX: usize = 8 << 20;
 /// Length of that excerpt, in bytes.
 pub const LETTER_EXCERPT_BYTES: usize = 256;
-/// Longest wait for the dead-letter store before the request is answered without it.
+/// Maximum wait for the dead-letter store before the request is answered without it.
 pub const LETTER_WAIT: Duration = Duration::from_secs(5);
-/// Dead letters that are retried together.
+/// Number of dead letters that are retried together.
 pub const RETRY_PAGE: usize = 256;
-/// Ids that one retry request may name.
+/// Maximum number of ids in one retry request.
 pub const RETRY_IDS_MAX: usize = 10_000;
 
 /// Memory reserved for a request body before any of it has arrived, and the smallest step by which
 /// that grows, in bytes. This is all that a client can occupy by merely announcing a body.
 pub const BODY_RESERVED_FIRST_BYTES: usize = 16 << 10;
-/// Memory reserved ahead of what has arrived, at most, in bytes.
+/// Maximum memory reserved beyond the bytes that have arrived, in bytes.
 pub const BODY_RESERVED_AHEAD_BYTES_MAX: usize = 256 << 10;
 /// Time over which the speed of a body is measured.
 pub const BODY_RATE_WINDOW: Duration = Duration::from_secs(5);
-/// The same while other requests wait for memory.
+/// The shorter measuring window that applies while other requests are waiting for memory.
 pub const BODY_RATE_WINDOW_BUSY: Duration = Duration::from_secs(1);
-/// Smaller chunks of a body are joined, in bytes: each chunk has an overhead, which a body sent
-/// byte by byte would multiply.
+/// Chunks of a body that are smaller than this many bytes are joined: each chunk has an overhead,
+/// which a body sent byte by byte would multiply.
 pub const PIECE_BYTES_MIN: usize = 4 << 10;
 /// Compressed bodies up to this size are decompressed on the thread that received them; larger ones
 /// on the blocking pool, because their decompressed size is not known in advance. In bytes.
@@ -38,11 +39,11 @@ pub const INLINE_COMPRESSED_BYTES_MAX: usize = 1 << 10;
 /// arrives and freed piece by piece, since it would otherwise hold on to the buffer of its
 /// connection; its sender is asked to retry.
 pub const BODY_KEPT_BYTES_MAX: usize = 64 << 10;
-/// Events of a request that may wait for the profiles of their users, in bytes; further ones are
-/// counted without.
+/// Maximum size, in bytes, of the events of one request that may wait for their users' profiles;
+/// further events are counted without a profile.
 pub const WAITING_EVENTS_BYTES_MAX: usize = 16 << 20;
-/// Events up to this size are decoded on the thread that received them; larger bodies on the
-/// blocking pool. In bytes.
+/// Bodies of events up to this many bytes are decoded on the thread that received them; larger ones
+/// on the blocking pool.
 pub const INLINE_EVENTS_BYTES_MAX: usize = 64 << 10;
 /// Largest decompressed body with user profiles, in bytes.
 pub const PROFILES_BODY_BYTES_MAX: usize = 16 << 20;
@@ -56,22 +57,23 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Read buffer of one HTTP/1 connection, in bytes. It also limits the head of a request and one
 /// chunk of a body.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 256 << 10;
-/// Concurrent streams of one HTTP/2 connection.
+/// Maximum number of concurrent streams on one HTTP/2 connection.
 pub const HTTP2_STREAMS_MAX: u32 = 128;
 /// How often an HTTP/2 connection is pinged, and how long the answer may take.
 pub const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
 pub const HTTP2_PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time that a client may stop reading an answer before its connection is closed.
+/// Maximum time for which a client may stop reading a response before its connection is closed.
 pub const WRITE_STALL_MAX: Duration = Duration::from_secs(30);
 /// Pause after the operating system refused another connection.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Topics in one request of a Kafka client, and partitions of all of them together.
+/// Maximum number of topics in one request of a Kafka client, and of partitions across those
+/// topics.
 pub const KAFKA_LIST_MAX: usize = 1_000;
 /// Largest request of a Kafka client that has not authenticated yet, in bytes.
 pub const KAFKA_UNAUTHENTICATED_BYTES_MAX: usize = 64 << 10;
-/// A request over the size limit is read to its end and refused up to this size, in bytes; beyond
-/// it, the connection is closed.
+/// A request that exceeds the size limit but not this many bytes is read to its end and refused.
+/// For a larger one, the connection is closed.
 pub const KAFKA_REFUSED_BYTES_MAX: usize = 128 << 20;
 /// Size of the pieces in which a batch is ingested, in bytes, and how many partitions are ingested
 /// at the same time.
@@ -80,41 +82,42 @@ pub const KAFKA_PARTS_AT_ONCE: usize = 8;
 /// A Kafka connection is closed after this much silence. Clients themselves close theirs after nine
 /// minutes.
 pub const KAFKA_IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long the node retries a batch itself before it asks the producer to. A producer waits 30 s
-/// for an answer.
+/// How long the node retries a batch itself before it asks the producer to retry. A producer waits
+/// 30 s for an answer.
 pub const KAFKA_RETRY_TIME_MAX: Duration = Duration::from_secs(8);
-/// Failed batches with sequence numbers that are remembered for each connection, until the producer
-/// retries them.
+/// Maximum number of failed batches with sequence numbers that each connection remembers until the
+/// producer retries them.
 pub const KAFKA_GAPS_MAX: usize = 1_000;
-/// Shortest time between two log lines about mistakes of Kafka clients.
+/// Minimum time between two log lines about errors of Kafka clients.
 pub const KAFKA_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// File descriptors that connections leave to the data directory: log segments, blocks, snapshots
-/// being read.
+/// File descriptors reserved for the data directory rather than for connections: log segments,
+/// blocks, snapshots being read.
 pub const FILES_RESERVED: u64 = 1_024;
-/// Client addresses that are counted separately; further ones share one set of limits.
+/// Maximum number of client addresses that are tracked separately; further ones share one set of
+/// limits.
 pub const CLIENTS_TRACKED_MAX: usize = 65_536;
-/// Proxies that are read from the headers of one request.
+/// Maximum number of proxy hops that are read from the headers of one request.
 pub const FORWARDED_HOPS_MAX: usize = 32;
 /// The burst that a client's rate allows, in seconds of that rate.
 pub const RATE_BURST_S: f64 = 2.0;
-/// The same for a tenant's events. It is longer, because events of browsers and batch jobs come in
-/// waves.
+/// The burst that a tenant's event rate allows, in seconds of that rate. It is longer than a
+/// client's, because events from browsers and batch jobs come in waves.
 pub const TENANT_BURST_S: f64 = 10.0;
 /// Wrong keys that an address may try per second before it is refused for a while.
 pub const WRONG_KEYS_PER_S: u64 = 5;
 
-/// How often a request is searched for sample events, in milliseconds, and how many event names one
-/// request adds samples to.
+/// Minimum interval between requests from which sample events are taken, in milliseconds, and the
+/// maximum number of event names sampled from one request.
 pub const SAMPLE_EVERY_MS: i64 = 50;
 pub const SAMPLED_NAMES_OF_REQUEST_MAX: usize = 16;
 /// Longest event that is kept as a sample, in bytes.
 pub const SAMPLE_BYTES_MAX: usize = 4 << 10;
-/// Samples kept per event name, and event names with samples.
+/// Maximum number of samples per event name, and of event names with samples.
 pub const SAMPLES_OF_NAME_MAX: usize = 100;
 pub const SAMPLED_NAMES_MAX: usize = 1_000;
 
-/// User agents whose parsed result is cached.
+/// Maximum number of user agents whose parsed result is cached.
 pub const USER_AGENTS_CACHED_MAX: usize = 4_096;
 /// How much of a user agent is parsed, in bytes.
 pub const USER_AGENT_BYTES_MAX: usize = 512;
@@ -123,66 +126,69 @@ pub const USER_AGENT_BYTES_MAX: usize = 512;
 /// difference is the time that a request takes to arrive.
 pub const CLIENT_CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-/// Queries that one stream or WebSocket can subscribe to.
+/// Maximum number of queries that one stream or WebSocket can subscribe to.
 pub const LIVE_QUERIES_MAX: usize = 64;
 /// Largest message of a WebSocket client, in bytes, and longest id that it may give a query.
 pub const LIVE_SOCKET_MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub const LIVE_ID_BYTES_MAX: usize = 128;
-/// Rows of one live answer. All of them are kept, compared at each evaluation and sent again when
-/// they change.
+/// Maximum number of rows in one live answer. All of them are kept, compared at each evaluation and
+/// sent again when they change.
 pub const LIVE_ROWS_MAX: usize = 20_000;
 /// Live answers up to this many rows are compared on the thread that received them; larger ones on
 /// the blocking pool.
 pub const LIVE_INLINE_ROWS_MAX: usize = 500;
-/// Removed rows that a live answer remembers, for clients that reconnect.
+/// Maximum number of removed rows that a live answer remembers, for clients that reconnect.
 pub const LIVE_REMOVED_MAX: usize = 4_096;
-/// Encoded deltas of one live answer that subscribers share. Most subscribers have the previous
-/// version, and a few are slower.
+/// Maximum number of encoded deltas of one live answer that subscribers share. Most subscribers
+/// have the previous version, and a few are slower.
 pub const LIVE_DELTAS_SHARED_MAX: usize = 4;
-/// Live queries that are evaluated at the same time. Fewer than all that may run, so that
-/// `/v1/query` is not blocked.
+/// Maximum number of live queries that are evaluated at the same time. It is below the limit for
+/// all queries, so that `/v1/query` is not blocked.
 pub const LIVE_EVALUATIONS_MAX: usize = 4;
 /// How long a live query is kept up to date after its last subscriber left, for clients that
 /// reconnect.
 pub const LIVE_TOPIC_GRACE: Duration = Duration::from_secs(30);
-/// Time between two evaluations of a query, for each of its subscribers. With it, a thousand
+/// Time between two evaluations of a query, per subscriber. With this spacing, a thousand
 /// subscribers cost less than twice as much as one.
 pub const LIVE_SPACING_PER_WATCHER: Duration = Duration::from_micros(700);
-/// Longest time between two evaluations for that reason, so that changes are shown within a second.
+/// Upper limit of the total spacing from subscribers, so that changes are shown within a second.
 pub const LIVE_SPACING_MAX: Duration = Duration::from_millis(700);
 /// Pause after an evaluation, as a multiple of its duration. A page that is left open thus keeps a
 /// thread busy for at most a twentieth of the time, even if its query reads raw events.
 pub const LIVE_PAUSE_FACTOR: u32 = 19;
 /// Pause after an evaluation that failed for a temporary reason.
 pub const LIVE_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long browsers wait before they reconnect, in milliseconds, and the random part on top, so
-/// that they do not all come at once.
+/// How long browsers wait before they reconnect, in milliseconds, and the jitter added to that, so
+/// that they do not all reconnect at once.
 pub const LIVE_RECONNECT_MS: u64 = 1_000;
 pub const LIVE_RECONNECT_SPREAD_MS: u64 = 2_000;
-/// Answers up to this size are copied for each subscriber, in bytes; larger ones are shared.
+/// Answers up to this many bytes are copied for each subscriber; larger ones are shared.
 pub const LIVE_COPIED_BYTES_MAX: usize = 8 << 10;
 
-/// Groups of one alert rule.
+/// Maximum number of groups in one alert rule.
 pub const ALERT_GROUPS_MAX: usize = 1_000;
-/// The same for rules with `unusual`, which read seven weeks of each group.
+/// Maximum number of groups in a rule with `unusual`, which reads seven weeks of data for each
+/// group.
 pub const ALERT_UNUSUAL_GROUPS_MAX: usize = 100;
-/// Minutes that may be merged to evaluate one rule. Counts need no merging: they are subtracted.
+/// Maximum number of minute windows that are merged to evaluate one rule. Counts need no merging:
+/// they are subtracted.
 pub const ALERT_MERGES_MAX: usize = 5_000_000;
-/// Alert rules that a node evaluates at the same time, and those whose results it proposes
+/// How many alert rules a node evaluates at the same time, and how many results it proposes
 /// together.
 pub const ALERT_RULES_AT_ONCE: usize = 4;
 pub const ALERT_RULES_PROPOSED: usize = 100;
-/// Longest evaluation of an alert rule, or of a trial over past months.
+/// Timeout for evaluating an alert rule, or for a trial over past months.
 pub const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Incidents, chart points and groups in the result of a trial.
+/// Maximum numbers of incidents, chart points and groups in the result of a trial.
 pub const ALERT_TRIAL_INCIDENTS_MAX: usize = 500;
 pub const ALERT_TRIAL_STEPS: usize = 300;
 pub const ALERT_TRIAL_GROUPS_MAX: usize = 10;
-/// Longest delivery of a message to a channel, and how much of the response is read, in bytes.
+/// Timeout for delivering a message to a channel, and the maximum number of response bytes that are
+/// read.
 pub const CHANNEL_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CHANNEL_ANSWER_BYTES_MAX: usize = 512;
-/// Pause before the first retry of a message, which doubles up to the second value; and the age at
-/// which a message is given up, in milliseconds.
+/// Pause before the first retry of a message, which doubles up to `CHANNEL_PAUSE_MAX`; and the age
+/// at which a message is abandoned, in milliseconds.
 pub const CHANNEL_PAUSE: Duration = Duration::from_secs(1);
 pub const CHANNEL_PAUSE_MAX: Duration = Duration::from_secs(300);
 pub const CHANNEL_GIVE_UP_AFTER_MS: i64 = 6 * 60 * 60 * 1_000;

@@ -4,7 +4,7 @@ use lettre::message::Mailbox;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-/// Recipients of one channel.
+/// Maximum number of recipients of one channel.
 const RECIPIENTS_MAX: usize = 50;
 const HOW_TO_WRITE: &str = "`server` is an SMTP server, such as \
                             smtp://user:password@mail.example.com:587; in the password, write # \
@@ -97,7 +97,7 @@ pub fn mailbox(text: &str) -> Result<Mailbox, String> {
 /// Checks all mail settings of a channel.
 ///
 /// # Errors
-/// The name of the invalid field, and what to write instead.
+/// A field is invalid. The error has its name, and says what to write instead.
 pub fn check(server: &str, from: &str, to: &[String]) -> Result<(), (&'static str, String)> {
     if server.is_empty() {
         let why = "`server` is an SMTP server, such as smtp://user:password@mail.example.com:587; \
@@ -120,8 +120,10 @@ pub struct DefaultMail<'a> {
 }
 
 impl DefaultMail<'_> {
+    /// Checks the default mail settings.
+    ///
     /// # Errors
-    /// The name of the invalid setting, and what to write instead.
+    /// A setting is invalid. The error has its name, and says what to write instead.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let checked = check(self.server, self.from, &[self.from.to_owned()]);
         checked.map_err(|(field, why)| {

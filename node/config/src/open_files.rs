@@ -12,8 +12,8 @@ pub fn raise_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// `connections_max`, or fewer if the limit of open files leaves no room for them beside the data
-/// directory.
+/// Returns `connections_max`, or less if the open-file limit is too low for that many connections
+/// plus the files of the data directory.
 pub fn connections_that_fit(connections_max: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let fit = within(files, connections_max);
@@ -29,7 +29,8 @@ pub fn connections_that_fit(connections_max: usize) -> usize {
 }
 
 fn within(files: u64, connections_max: usize) -> usize {
-    // If the limit is very low, half of it: a node that cannot open files cannot write.
+    // If the limit is very low, connections get only half of it: a node that cannot open files
+    // cannot write.
     let left = files.saturating_sub(FILES_RESERVED).max(files / 2);
     connections_max.min(usize::try_from(left).unwrap_or(usize::MAX)).max(1)
 }

@@ -88,15 +88,15 @@ impl Default for Profiles {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Lake {
-    /// A directory that all nodes share, or `s3://bucket/prefix`; empty means beside the shards on
-    /// each node.
+    /// A directory that all nodes share, or `s3://bucket/prefix`. If empty, each node stores the
+    /// files next to its shards.
     pub url: String,
-    /// Windows of all shards together that stay in memory and mapped files.
+    /// Total size of the windows, over all shards, that stay in memory and mapped files.
     pub hot: ByteSize,
-    /// Raw events of all shards together that are kept in their original batches; older ones move
-    /// to Parquet files.
+    /// Total size of the raw events, over all shards, that are kept in their original batches;
+    /// older ones move to Parquet files.
     pub raw: ByteSize,
-    /// Files of a bucket that are cached on this machine.
+    /// Total size of the bucket's files that are cached on this machine.
     pub warm: ByteSize,
     /// Share of a disk that stored history may use.
     pub disk_max: Share,
@@ -128,15 +128,15 @@ pub struct Cluster {
     /// A power of two, fixed when the data directory is created.
     pub shards: u16,
     pub replication: OrAuto<u8>,
-    /// Peer addresses: of all nodes that found the cluster, or of any members of an existing one.
+    /// Peer addresses: either of all founding nodes, or of any members of an existing cluster.
     pub join: Vec<String>,
-    /// How many nodes found the cluster, if one name in `join` stands for several; 0 means as many
-    /// as `join` lists.
+    /// Number of founding nodes, for when one name in `join` stands for several; 0 means as many as
+    /// `join` lists.
     pub bootstrap_expect: u16,
     /// The shards of a node that has been silent for this long are copied to other nodes.
     pub lost_after: Period,
-    /// How long the files of a replica are kept after it moved to another node. If it returns in
-    /// this time, only newer data has to be transferred.
+    /// How long the files of a replica are kept after it has moved to another node. If it moves
+    /// back within this time, only newer data has to be transferred.
     pub replica_gc_delay: Period,
 }
 
@@ -162,7 +162,7 @@ pub struct Node {
     /// How long connections are still accepted after `/ready` has turned 503; `auto` means 0 s on a
     /// single node.
     pub shutdown_grace: OrAuto<Period>,
-    /// Longest wait for running requests at shutdown.
+    /// Maximum wait for running requests at shutdown.
     pub drain_timeout: Period,
 }
 
@@ -182,14 +182,15 @@ impl Default for Node {
 pub struct Http {
     pub addr: String,
     pub connections_max: usize,
-    /// Longest wait for the head of a request, also of the next one on an idle connection.
+    /// Maximum wait for the headers of a request, including the next request on an idle connection.
     pub header_timeout: Period,
-    /// Longest time for a request body to arrive.
+    /// Maximum time for a request body to arrive.
     pub body_timeout: Period,
     /// Minimum speed of a request body in bytes per second, over any five seconds; 0 means no
     /// limit.
     pub body_rate_min: ByteSize,
-    /// The same over any second, while other requests wait for memory.
+    /// Minimum speed of a request body in bytes per second, over any one second, while other
+    /// requests are waiting for memory.
     pub body_rate_min_busy: ByteSize,
     /// `*`, or the origins whose pages may send events. Origins named explicitly may also read.
     pub cors_origins: Vec<String>,
@@ -231,7 +232,7 @@ impl Http {
 #[serde(deny_unknown_fields, default)]
 pub struct Clients {
     pub connections_max: usize,
-    /// Queries that run or wait at the same time.
+    /// Maximum number of queries running or waiting at the same time.
     pub queries_max: usize,
     /// Queries per second.
     pub query_rate: u32,
@@ -253,7 +254,7 @@ impl Default for Clients {
     }
 }
 
-/// Adds country and device to events from browsers that do not have them.
+/// Adds country and device to browser events that lack them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Visitors {
@@ -286,13 +287,13 @@ pub struct Ingest {
     pub event_bytes_max: ByteSize,
     /// Memory for the bodies and batches of all unanswered requests.
     pub inflight_bytes_max: ByteSize,
-    /// Batches that wait for one shard's log.
+    /// Maximum size of the batches waiting for one shard's log.
     pub shard_queue_bytes_max: ByteSize,
-    /// Longest wait for memory before a request is answered 429.
+    /// Maximum wait for memory before a request is answered with 429.
     pub admission_wait: Period,
-    /// Requests of a tenant that may wait for memory at the same time.
+    /// Maximum number of a tenant's requests that may wait for memory at the same time.
     pub admission_waiters_max: usize,
-    /// Longest wait for a batch to become durable.
+    /// Maximum wait for a batch to become durable.
     pub append_timeout: Period,
     /// How far in the future an event's time may be, by the cluster's clock.
     pub future_tolerance: Period,
@@ -338,7 +339,7 @@ impl Default for Windows {
 pub struct Dedup {
     /// How long event ids are remembered after arrival; a later repeat counts again.
     pub horizon: Period,
-    /// Event ids kept in memory, over all shards; older ones are on disk.
+    /// Memory for event ids, over all shards; older ids are kept on disk.
     pub memory: ByteSize,
 }
 
@@ -351,13 +352,13 @@ impl Default for Dedup {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Cardinality {
-    /// Keys (combinations of dimension values) of one metric.
+    /// Maximum number of keys (combinations of dimension values) of one metric.
     pub keys_per_metric: u32,
-    /// Keys of all metrics.
+    /// Maximum number of keys across all metrics.
     pub keys: u32,
-    /// Event names that one shard distinguishes.
+    /// Maximum number of event names that one shard distinguishes.
     pub event_names: u32,
-    /// Budgets of single metrics, by name, instead of `keys_per_metric`.
+    /// Budgets of individual metrics, by name, which override `keys_per_metric`.
     pub metrics: BTreeMap<String, u32>,
 }
 
@@ -453,7 +454,7 @@ impl From<&HotEvents> for HotSettings {
 #[serde(deny_unknown_fields, default)]
 pub struct Log {
     pub segment: ByteSize,
-    /// Log size at which the shards that hold it back write a snapshot.
+    /// Log size at which the shards that keep the log from being truncated write a snapshot.
     pub max: ByteSize,
 }
 
@@ -467,9 +468,9 @@ impl Default for Log {
 #[serde(deny_unknown_fields, default)]
 pub struct Query {
     pub timeout: Period,
-    /// Queries that run at the same time; more wait, up to their timeout.
+    /// Maximum number of queries that run at the same time; others wait until their timeout.
     pub concurrency: usize,
-    /// Queries of a tenant that may wait.
+    /// Maximum number of a tenant's queries that may wait.
     pub waiters_max: usize,
     /// A folder of `.sql` files, each of which is a named query; empty means none.
     pub named_dir: String,
@@ -505,7 +506,7 @@ impl Default for Cache {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DeadLetters {
-    /// Rejected events kept on disk; the oldest are deleted first.
+    /// Disk space for rejected events; the oldest are deleted first.
     pub bytes_max: ByteSize,
     pub count_max: u64,
     /// How much of one rejected event is kept.
@@ -586,11 +587,12 @@ pub struct Live {
     pub interval: Period,
     /// After this much silence, a stream sends a heartbeat.
     pub heartbeat: Period,
-    /// Streams and WebSockets.
+    /// Maximum number of streams and WebSockets.
     pub subscribers_max: usize,
-    /// Different live queries.
+    /// Maximum number of distinct live queries.
     pub queries_max: usize,
-    /// Memory for their answers; the same again for data on its way to subscribers.
+    /// Memory for the answers of live queries. The same amount again is allowed for data on its way
+    /// to subscribers.
     pub memory: ByteSize,
 }
 

@@ -16,8 +16,8 @@ use super::sections::retention;
 use super::units::{OrAuto, Period};
 use super::{Cardinality, Config, ConfigError, HotEvents, Sampling};
 
-/// The name of each shared setting, and what it means. `cluster.replication` is missing: its valid
-/// values depend on the nodes that there are, so it is changed separately.
+/// The name of each shared setting, and what it means. `cluster.replication` is left out: its valid
+/// values depend on which nodes exist, so it is changed separately.
 pub const SHARED: [(&str, &str); 17] = [
     (
         "windows.lateness",

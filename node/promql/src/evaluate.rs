@@ -50,7 +50,8 @@ impl Labels {
 
 /// The series of the leaves, and what remains of the evaluation limits.
 pub struct EvalContext {
-    /// Taken out when evaluated: each leaf occurs once in the tree.
+    /// The series of each leaf. They are moved out when the leaf is evaluated, since each leaf
+    /// occurs only once in the tree.
     leaves: Vec<Vec<Series>>,
     /// The current time. Nothing is known about later points.
     now_ms: i64,

@@ -22,7 +22,7 @@ use crate::Failure;
 use crate::limits::{PROMQL_BYTES_MAX, PROMQL_REGEXES_MAX, PROMQL_TOKENS_MAX};
 pub use grouping::{Aggregation, Labels};
 
-/// Longest part of an expression that is quoted in an error, in characters.
+/// Maximum length of the part of an expression that is quoted in an error, in characters.
 const SHOWN_CHARS: usize = 120;
 
 /// # Errors
@@ -114,7 +114,7 @@ fn parse(text: &str) -> Result<Expr, Failure> {
     }
 }
 
-/// Counts the tokens outside of strings, which limits the depth of the syntax tree.
+/// Counts the tokens outside of strings. Their number bounds the depth of the syntax tree.
 fn tokens(text: &str) -> usize {
     let (mut count, mut in_word, mut quote, mut escaped) = (0, false, None, false);
     for c in text.chars() {

@@ -1,30 +1,34 @@
 //! Limits of PromQL queries. Names end with the unit.
 
-/// Length of an expression, in bytes and in tokens outside of strings. The tokens limit the depth
-/// of the syntax tree; the bytes leave room for long lists from Grafana variables.
+/// Maximum length of an expression, in bytes and in tokens outside of strings. The token limit
+/// bounds the depth of the syntax tree; the byte limit leaves room for long lists from Grafana
+/// variables.
 pub const PROMQL_BYTES_MAX: usize = 64 << 10;
 pub const PROMQL_TOKENS_MAX: usize = 1_000;
-/// Nested operations, not counting parentheses and signs. Each needs space on the stack.
+/// Maximum nesting depth of operations, not counting parentheses and signs. Each level needs stack
+/// space.
 pub const PROMQL_DEPTH_MAX: usize = 150;
-/// Regular expressions, except plain alternatives. Compiling them takes time.
+/// Maximum number of regular expressions, not counting plain alternatives. Compiling them takes
+/// time.
 pub const PROMQL_REGEXES_MAX: usize = 8;
-/// Selectors of an expression. Each is a query to all shards.
+/// Maximum number of selectors in an expression. Each is a query to all shards.
 pub const PROMQL_SELECTORS_MAX: usize = 16;
 /// Points per series, the same as in Prometheus.
 pub const PROMQL_POINTS_MAX: usize = 11_000;
 /// Points per series in subqueries and ranges: a month in minutes.
 pub const PROMQL_INNER_POINTS_MAX: usize = 45_000;
-/// Series per selector.
+/// Maximum number of series per selector.
 pub const PROMQL_SERIES_MAX: usize = 50_000;
-/// Values (series x points) of all selectors of an expression. Each takes 16 bytes.
+/// Maximum number of values (series x points) across all selectors of an expression. Each takes 16
+/// bytes.
 pub const PROMQL_SAMPLES_MAX: usize = 5_000_000;
-/// Cells that are merged for overlapping ranges of a selector. Counts need no merging, because they
-/// can be subtracted.
+/// Maximum number of cells that are merged for overlapping ranges of a selector. Counts need no
+/// merging, because they can be subtracted.
 pub const PROMQL_MERGES_MAX: usize = 5_000_000;
-/// Samples that subqueries read in total. Overlapping ranges read them again.
+/// Maximum number of samples that subqueries read in total. Overlapping ranges read them again.
 pub const PROMQL_SUBQUERY_SAMPLES_MAX: usize = 50_000_000;
-/// Calls of `label_replace` and `label_join` in an expression. Each may make all labels longer, so
-/// they have their own limits.
+/// Maximum number of calls of `label_replace` and `label_join` in an expression. Each may make all
+/// labels longer, so they have their own limits.
 pub const PROMQL_RELABELS_MAX: usize = 32;
 /// Length of a replacement, and of a compiled regular expression, in bytes.
 pub const PROMQL_TEMPLATE_BYTES_MAX: usize = 1 << 10;
@@ -42,12 +46,13 @@ pub const PROMQL_LOOKBACK_MS: i64 = 5 * 60 * 1_000;
 pub const PROMQL_PRESENCE_DAYS: i64 = 7;
 /// Time range of series and label lookups by default, in milliseconds.
 pub const PROMQL_LOOKUP_MS: i64 = 24 * 60 * 60 * 1_000;
-/// Selectors per lookup, and the queries to the shards that they may need.
+/// Maximum number of selectors per lookup, and of the shard queries that they may need.
 pub const PROMQL_LOOKUPS_MAX: usize = 16;
 pub const PROMQL_LOOKUP_QUESTIONS_MAX: usize = 1_024;
-/// Concurrent queries of a lookup. Each counts towards the limit of running queries.
+/// Maximum number of concurrent queries of a lookup. Each counts towards the limit of running
+/// queries.
 pub const PROMQL_LOOKUPS_AT_ONCE: usize = 4;
-/// Series per query of a lookup.
+/// Maximum number of series per query of a lookup.
 pub const PROMQL_LOOKUP_SERIES_MAX: usize = 100_000;
 
 const _: () = {

@@ -28,11 +28,11 @@ pub struct Found<'a> {
 /// How to decide whether a series exists at a point without events.
 #[derive(Clone, Copy)]
 pub enum Presence<'a> {
-    /// It exists where it has a value.
+    /// The series exists only where it has a value.
     OfValue,
-    /// By the cells of the values, which reach back far enough.
+    /// Use the cells that were fetched for the values; they reach back far enough.
     SameCells,
-    /// By the cells of a separate query.
+    /// Use the cells of a separate query.
     Cells(Found<'a>),
 }
 

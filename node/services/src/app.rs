@@ -136,7 +136,8 @@ impl App {
         };
         let sql = Sql::new(&config, router.clone(), current, queries.clone());
         let named = QueryLibrary::new(&config.query.named_dir, router.clone());
-        // The lower half of an id starts at random as well, so it tells runs of the node apart.
+        // The lower half of an id also starts at a random value, so it distinguishes runs of the
+        // node.
         let live = Arc::new(LiveHub::new(live, ids.next() as u64, router.queries().clone()));
         let backups = Arc::new(Backups::new(&config, router.clone(), tables.history().clone()));
         Ok(Arc::new(Self {

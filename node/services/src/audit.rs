@@ -58,7 +58,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// The order for an audit of the default period, ending now.
+/// Returns the request for an audit of the default period, ending now.
 pub fn order_of_now(now_ms: i64) -> AuditOrder {
     AuditOrder {
         run: now_ms.unsigned_abs(),
@@ -241,8 +241,8 @@ impl Auditor {
         found.differences.extend(copy.differences);
     }
 
-    /// Audits all layers of one replica, except for those that compare nodes, and ClickHouse, which
-    /// is queried once for all shards. Add new layers here.
+    /// Audits the layers of one replica. This excludes the layers that compare nodes, and
+    /// ClickHouse, which is queried once for all shards. Add new layers here.
     async fn copy(
         &self,
         shard: ShardId,

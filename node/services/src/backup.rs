@@ -81,8 +81,8 @@ struct JobState {
 }
 
 impl JobState {
-    /// Forgets what an earlier run of the actor was doing. A request that still waits was accepted
-    /// before this run started, and is carried out.
+    /// Forgets what an earlier run of the actor was doing. A request that is still waiting was
+    /// accepted before this run started, and will be carried out.
     fn forget_interrupted(&mut self) {
         if self.waiting.is_none() {
             self.running = None;
@@ -199,7 +199,7 @@ impl Backups {
                 return;
             }
             if self.is_due() {
-                // A request may have come first.
+                // A requested backup may have started first.
                 let _ = self.begin(Order {
                     url: self.config.url.clone(),
                     keep: self.config.keep,
@@ -320,7 +320,8 @@ impl Backups {
         }
         let others = vault.backups().await?;
         let mut ids = (began_ms / 1_000..).map(|second| rfc3339(second * 1_000).replace(':', "-"));
-        // Several backups within a second can only come from tests or scripts.
+        // If the id is taken, use the next free second. Only tests or scripts make several backups
+        // within a second.
         let id = ids.find(|id| !others.contains(id)).unwrap_or_default();
         record::confirm(&self.router, &self.node, began_ms).await?;
         // The metadata must be newer than all shards: a shard that uses a metric definition which

@@ -34,9 +34,9 @@ use crate::node::metrics::{Counter, Exposition, Kind};
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_millis(500);
-/// Longest wait for a shard.
+/// Maximum wait for a shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for files of history.
+/// Maximum wait for history files.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 /// If ClickHouse gets another shard, it is used from the start of a month that is at least this far
 /// away, so that every node knows of it by then.
@@ -51,7 +51,7 @@ pub struct Progress {
     pub lag: Duration,
     /// Time of the last batch, UTC milliseconds.
     pub written_ms: Option<i64>,
-    /// Start of the last complete comparison, for the shard where it is longest ago; UTC
+    /// Start of the last complete comparison of the least recently compared shard, in UTC
     /// milliseconds.
     pub compared_ms: Option<i64>,
     pub trouble: Option<String>,
@@ -141,7 +141,7 @@ impl Export {
     /// Exports until the node stops. If a write is cut off, the next leader of the shard repeats
     /// it.
     pub async fn run(self: Arc<Self>, mut context: Context) {
-        // Work that an earlier run had started is determined again.
+        // Work that an earlier run had started is planned again from scratch.
         *self.flusher.lock() = Flusher::new(self.options);
         let mut begun: JoinSet<Input> = JoinSet::new();
         let mut ticks = tokio::time::interval(TICK);
@@ -157,7 +157,7 @@ impl Export {
             let Some(input) = context.wait(next).await else { return };
             let now_ms = self.now_ms();
             let Some(input) = input else {
-                // A panic, which has been logged. The work is determined again.
+                // The task panicked, which has been logged. The work is planned again from scratch.
                 begun = JoinSet::new();
                 *self.flusher.lock() = Flusher::new(self.options);
                 continue;
@@ -265,7 +265,7 @@ impl Export {
         }
     }
 
-    /// Has the cluster agree on how rows are spread over the shards of ClickHouse.
+    /// Makes the cluster agree on how rows are spread over the shards of ClickHouse.
     async fn agree_on(&self, over: u16) -> Result<(), Failure> {
         let known = self.spreads().over();
         if known == Some(over) {
@@ -321,7 +321,7 @@ impl Export {
             }
             let from = match progress.flushed.get(&shard) {
                 None => Known::UpTo(0),
-                // It refers to the log of an earlier epoch.
+                // The recorded position refers to the log of an earlier epoch.
                 Some(flushed) if *flushed < first => Known::Outdated,
                 Some(flushed) => Known::UpTo(flushed - first),
             };

@@ -118,7 +118,7 @@ pub struct IngestRequest {
     pub envelope: Option<Envelope>,
     pub request_id: String,
     pub caller: Caller,
-    /// The browser that sent the request, if visitors are told apart.
+    /// The browser that sent the request, if visitor detection is configured.
     pub sender: Option<Sender>,
 }
 
@@ -360,8 +360,8 @@ impl Shared {
                     .saturating_sub(self.clock.monotonic().saturating_sub(started))
             };
             let Some(parts) = reencoder.reencode(&stale, left()).await else { break };
-            // With no time left, the events might still be counted without the client hearing of
-            // it. A refusal is certain.
+            // With no time left, a retry might count the events without the client learning of it.
+            // The refusal, by contrast, is a definite outcome.
             if left().is_zero() {
                 break;
             }

@@ -1,6 +1,6 @@
-//! History in files. Windows and raw events leave the memory of the shards that this node leads for
-//! Parquet files, which may go to a store. [`Tiering`] decides what to do next; this module does
-//! it, and opens files for queries.
+//! Stores history in files. For the shards that this node leads, windows and raw events move from
+//! memory to Parquet files, which may be uploaded to a store. [`Tiering`] decides what to do next;
+//! this module does it, and opens files for queries.
 
 mod audit;
 pub mod columns;
@@ -52,9 +52,9 @@ use store_users::StoreUsers;
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
-/// Longest wait for a shard.
+/// Maximum wait for a shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between attempts to merge files or free keys that did not succeed.
+/// Pause after an unsuccessful attempt to merge files or free keys.
 const RECHECK_MS: i64 = 600_000;
 
 /// The history service of a node, shared as `Arc`.
@@ -88,8 +88,10 @@ const OWN_RETENTION: usize = 3;
 const REWRITE: usize = 4;
 
 impl History {
+    /// Opens the history service and its store.
+    ///
     /// # Errors
-    /// Why the store cannot be opened.
+    /// The store cannot be opened.
     pub fn open(
         config: &config::Config,
         data_dir: &Path,
@@ -145,7 +147,8 @@ impl History {
         while context.pause(TICK).await {
             let mut input = Input::Leads(led(router));
             loop {
-                // In the inner loop, as the work may never run out.
+                // Enforce the disk budget in the inner loop, because that loop may never run out of
+                // work.
                 if context.wait(self.disk_budget.enforce(router, clock.wall_ms())).await.is_none() {
                     return;
                 }
@@ -192,7 +195,7 @@ impl History {
 
     /// Does the most urgent work on a shard. Returns whether there was any.
     async fn maintain(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        // Nodes with older versions would stop at such log entries.
+        // Nodes running older versions cannot apply history log entries, and would stop at them.
         if !router.knows_history() || !router.local().has_room_for(0) {
             return false;
         }
@@ -201,8 +204,8 @@ impl History {
         {
             return apply(router, shard, &entry, &[]).await;
         }
-        // Whatever is moved or merged is in the log and in a new file before its old copy is
-        // deleted, which takes disk space.
+        // Data that is moved or merged is written to the log and to a new file before its old copy
+        // is deleted, which takes extra disk space.
         if !router.local().has_room_for(2 * ENTRY_FILES_BYTES_MAX as u64) {
             return false;
         }
@@ -405,7 +408,7 @@ impl History {
             store.put(&kept.file, content, class.as_deref()).await?;
         }
         let what = Move::Store { name: kept.file.name.clone(), class };
-        // If the shard has no majority, that is no fault of the store.
+        // If the shard has no majority, that is not the store's fault.
         Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
     }
 

@@ -30,14 +30,15 @@ use crate::request::caller::Caller;
 pub const PANEL_METRICS: &str = "kept";
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// A query that is in no saved dashboard counts as shown all the time after so many rounds.
+/// A query that is in no saved dashboard counts as permanently shown once it has been open for this
+/// many rounds.
 const OPEN_ROUNDS: u32 = 10;
-/// Saved dashboards are checked once in so many rounds.
+/// Interval between checks of saved dashboards, in rounds.
 const SAVED_ROUNDS: u32 = 10;
-/// With more groups a day, a metric is not worth its memory, and its panel continues to read
-/// events.
+/// Maximum number of groups per day. With more, a metric is not worth its memory, and its panel
+/// continues to read events.
 const GROUPS_MAX: usize = 1_000;
-/// Maximum number of such metrics of a tenant.
+/// Maximum number of panel metrics per tenant.
 const METRICS_MAX: usize = 10;
 /// Rounds until a metric that was not worth defining is considered again: a day.
 const RETRY_ROUNDS: u32 = 1_440;
@@ -87,8 +88,8 @@ impl PanelMetrics {
         let rounds = self.rounds;
         self.rejected.retain(|_, since| rounds.wrapping_sub(*since) < RETRY_ROUNDS);
         for (tenant, query) in shown {
-            // No metric can be defined for some queries. Dashboards show this to their readers, so
-            // a debug message is enough here.
+            // Some queries cannot be turned into a metric. Dashboards show this to their readers,
+            // so a debug message is enough here.
             if let Err(why) = self.define_if_useful(app, &tenant, &query).await {
                 tracing::debug!(
                     %tenant,
@@ -141,7 +142,7 @@ impl PanelMetrics {
         };
         let is_small = match app.queries.run(&caller, groups).await {
             Ok((_, answer)) => answer.data.len() <= GROUPS_MAX,
-            // Its first events may still arrive.
+            // The metric's first events may not have arrived yet.
             Err(problem)
                 if matches!(
                     problem.code,
@@ -184,7 +185,7 @@ impl PanelMetrics {
         if let Err(problem) = define_with_past(&app.router, &app.ids, &caller, &definition).await {
             self.rejected.insert(key, self.rounds);
             if app.router.definitions_of(tenant).get(&definition.name).is_none() {
-                // Allows another attempt on another day.
+                // Remove the record, so that another attempt can be made on another day.
                 let taken_back = DocumentChange { from: 1, body: None, ..note };
                 let _ =
                     app.router.change(&caller.author(), MetaCommand::Document(taken_back)).await;

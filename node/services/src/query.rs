@@ -75,7 +75,7 @@ struct Shared {
     coverage: CoverageCache,
     journeys: journeys::JourneyState,
     timeout: Duration,
-    /// [`Config::local_url`]
+    /// The result of [`Config::local_url`].
     url: Option<String>,
 }
 
@@ -122,7 +122,7 @@ impl QueryService {
         &self.shared.cache
     }
 
-    /// Takes one of the concurrent queries that the client may run, and one of those of its tenant.
+    /// Acquires a slot from the client's limit of concurrent queries, and one from its tenant's.
     ///
     /// # Errors
     /// 403 for callers that may not query, 429 with the limit that was reached.
@@ -182,7 +182,7 @@ impl QueryService {
         } else {
             Box::pin(self.evaluate(caller, prepared.clone(), timeout)).await
         };
-        // Another client may have started the evaluation, one that may see more names.
+        // The evaluation may have been started by another client that is allowed to see more names.
         let mut answer = answered.map_err(|problem| caller.redact(problem))?;
         self.record_latency(started, &mut answer);
         Ok((prepared, answer))
@@ -409,14 +409,14 @@ impl QueryService {
     }
 }
 
-/// A token asks for an answer that includes a certain write. Only a new answer is certain to have
-/// it.
+/// Whether the answer may come from the cache. A query with a token must include a certain write,
+/// which only a fresh answer is sure to do.
 fn may_be_cached(prepared: &PreparedQuery) -> bool {
     prepared.query.may_be_cached && prepared.query.token.is_none()
 }
 
-/// Metrics whose late events can change the answer. For counts of people that is any event, as each
-/// may link a device to a user.
+/// Returns the metrics whose late events can change the answer. For counts of people this is every
+/// metric, as any event may link a device to a user.
 fn marks_of(prepared: &PreparedQuery) -> Vec<MetricMark> {
     let query = &prepared.current.shard_query;
     if prepared.query.counts_people() {

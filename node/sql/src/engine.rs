@@ -58,13 +58,13 @@ use crate::table::columns::Columns;
 use crate::table::files::Files;
 use crate::table::store::{Store, URL};
 
-/// Longest time to plan a statement. A plan that takes longer does not end by itself.
+/// Maximum time to plan a statement. Planning that takes longer is assumed never to finish.
 const PLAN_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time to send pending answers before the process exits.
 const ANSWER_GRACE: Duration = Duration::from_millis(300);
 /// Cache for the footers of Parquet files, in bytes.
 const FOOTERS_BYTES_MAX: usize = 64 << 20;
-/// The cache of columns takes one part in this many of the memory for queries, in addition to it.
+/// The column cache gets the memory for queries divided by this number, in addition to that memory.
 const CACHE_SHARE: u64 = 2;
 const CATALOG: &str = "tallymesh";
 const SCHEMA: &str = "public";
@@ -230,7 +230,7 @@ impl Engine {
         Names { tables, functions: self.functions.clone() }
     }
 
-    /// Plans a statement. This uses the CPU without pause, and may never end.
+    /// Plans a statement. This is CPU-bound, never yields, and may never finish.
     fn plan(&self, asked: &Asked) -> Result<Planned, Problem> {
         budget::check(&asked.sql)?;
         let names = Arc::new(self.names(&asked.tables));
@@ -284,7 +284,8 @@ impl Engine {
     /// exits, after the client has been told.
     async fn plan_in_time(self: Arc<Self>, asked: Arc<Asked>) -> Result<Planned, Problem> {
         let plan = tokio::task::spawn_blocking(move || self.plan(&asked));
-        // In a separate task, so that it also happens if the client has left.
+        // The timeout runs in a separate task, so that it also applies if the client has
+        // disconnected.
         let watched = tokio::spawn(async move {
             match tokio::time::timeout(PLAN_TIME_MAX, plan).await {
                 Ok(Ok(planned)) => planned,
@@ -334,7 +335,8 @@ impl Engine {
             if answered.is_ok() || !planned.scans.has_failed_fragment.load(Ordering::Relaxed) {
                 return answered;
             }
-            // The files are still lent. If the statement itself is at fault, it fails here, too.
+            // Runs again without fragments; the files are still on loan. If the statement itself is
+            // at fault, it fails here, too.
             let options = planned.state.config_mut().options_mut();
             let settings = Settings::of(options).without_fragments();
             options.extensions.insert(settings);
@@ -356,7 +358,7 @@ impl Engine {
     /// Runs a fragment for another node, until the stream is dropped.
     ///
     /// # Errors
-    /// This build has another plan for the statement.
+    /// This build produces a different plan for the statement.
     pub async fn fragment(
         self: Arc<Self>,
         asked: Asked,

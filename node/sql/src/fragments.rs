@@ -137,7 +137,8 @@ fn resolve(plan: Plan, choose: fn(&Scattered) -> &Plan) -> Result<Plan> {
     .data()
 }
 
-/// A text that is the same on two nodes only if they compute the same states.
+/// Describes a partial aggregate. The text is equal on two nodes only if they compute the same
+/// states.
 fn describe(partial: &Plan) -> String {
     let steps = displayable(partial.as_ref()).set_show_schema(true).indent(true);
     format!("DataFusion {DATAFUSION_VERSION}, states {STATES_VERSION}\n{steps}")

@@ -1,4 +1,4 @@
-//! What one statement may take: the size of its text, and memory.
+//! Limits for one statement: the size of its text, and its memory.
 
 pub mod budget;
 pub mod memory;

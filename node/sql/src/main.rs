@@ -40,7 +40,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Planning is recursive and needs a large stack. It takes memory only as far as it is used.
 const STACK_BYTES: usize = 64 << 20;
-/// Threads for planning. A plan that never ends occupies one until the process exits.
+/// Maximum number of threads for planning. Planning that never finishes occupies one until the
+/// process exits.
 const PLANNERS_MAX: usize = 16;
 /// Memory in addition to that of queries and stacks: plans, answers being sent, and whatever the
 /// memory pool does not count.

@@ -63,7 +63,7 @@ impl QueryPlanner for Planner {
     }
 }
 
-/// The table of a scan, if it is one of files.
+/// Returns the table that a scan reads, if that table consists of files.
 fn table_of(plan: &LogicalPlan) -> Option<Arc<dyn TableProvider>> {
     let LogicalPlan::TableScan(scan) = plan else { return None };
     source_as_provider(&scan.source).ok().filter(|table| table.is::<Files>())

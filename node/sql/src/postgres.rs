@@ -84,7 +84,7 @@ pub fn set_up_session(
     all.register_catalog(client.database.clone(), Arc::new(catalog));
     let options = state.config_mut().options_mut();
     options.catalog.default_catalog.clone_from(&client.database);
-    // DataFusion's own one has other columns.
+    // DataFusion's own `information_schema` has different columns.
     options.catalog.information_schema = false;
     options.execution.time_zone = client.time_zone.parse().ok();
     lookup::register(state, &known)

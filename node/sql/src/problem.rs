@@ -9,7 +9,7 @@ use tallymesh_protocol::error::{ErrorCode, Position, Problem, nearest};
 
 use crate::types::{IDENTITIES, VALUES};
 
-/// Names that an error lists.
+/// Maximum number of names that an error lists.
 const NAMES_MAX: usize = 30;
 
 /// The existing names, for suggestions.
@@ -127,7 +127,7 @@ fn plain_problem(text: &str) -> Problem {
     if let Some((_, why)) = text.split_once("Generic tables error: a shard cannot be reached: ") {
         return Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000);
     }
-    // The last message is that for `copy` if the file name does not end in a format.
+    // The last of these messages is returned for `copy` if the file name has no format extension.
     if has("not supported: ") || has("COPY not supported") || has("Format not explicitly set") {
         return bad(
             "SQL only reads here: begin with `select`, `with`, `explain`, `show` or `describe`",

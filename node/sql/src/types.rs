@@ -22,7 +22,7 @@ pub fn is_sketch(fields: &Fields, names: &[&str]) -> bool {
         && fields.iter().zip(names).all(|(field, name)| field.name() == name)
 }
 
-/// The name of a type, for people.
+/// The human-readable name of a type.
 pub fn type_name(field: &Field) -> &'static str {
     use DataType::*;
     match field.data_type() {
@@ -44,7 +44,7 @@ pub fn type_name(field: &Field) -> &'static str {
     }
 }
 
-/// The same rows in memory of their own, which is no larger than they need.
+/// Copies the rows into buffers of their own, which are no larger than necessary.
 ///
 /// # Errors
 /// The batch has no columns.

@@ -37,7 +37,7 @@ To restore one: tallymesh restore --help";
 
 /// How often the node is asked for its progress.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Pieces that are read at the same time.
+/// Number of pieces that are read concurrently.
 const PIECES_AT_ONCE: usize = 4;
 
 #[derive(Debug, clap::Args)]
@@ -171,7 +171,7 @@ async fn make(args: MakeArgs) -> Result<(), CliError> {
     let mut asked = json!({"keep": args.keep.unwrap_or(0), "dry_run": args.dry_run});
     if let Some(url) = &args.to {
         check_url(url).map_err(CliError::Usage)?;
-        // A relative path would mean another directory to the node.
+        // The node would resolve a relative path against a different directory.
         let whole = as_path(url).and_then(|path| std::path::absolute(path).ok());
         asked["url"] = json!(whole.map_or_else(|| url.clone(), |path| path.display().to_string()));
     }

@@ -1,4 +1,5 @@
-//! `tallymesh clickhouse`: creates the tables, for installations where nodes may not.
+//! `tallymesh clickhouse`: creates the tables, for installations where nodes are not allowed to
+//! create them.
 
 use std::path::PathBuf;
 

@@ -28,9 +28,9 @@ use crate::kafka::event::{Origin, Position, append_line, is_of_interest};
 /// A batch is sent after this time, or when it has this many bytes.
 const LINGER: Duration = Duration::from_millis(200);
 const BATCH_BYTES: usize = 4 << 20;
-/// Longest wait for the node's last answer on shutdown.
+/// Maximum wait for the node's last answer on shutdown.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Shortest time between two messages about temporary errors.
+/// Minimum time between two messages about temporary errors.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
 /// Send the events of Kafka topics to a node.
@@ -203,7 +203,8 @@ impl Reading {
         assigned > 0 && self.at_end.len() >= assigned
     }
 
-    /// Fails for permanent errors. Most are temporary, and librdkafka retries by itself.
+    /// Returns an error only if it is permanent. Most errors are temporary, and librdkafka retries
+    /// by itself.
     fn report_error(&mut self, source: &Source, error: KafkaError) -> Result<(), CliError> {
         use RDKafkaErrorCode::{
             Authentication, Fatal, GroupAuthorizationFailed, TopicAuthorizationFailed,

@@ -97,7 +97,7 @@ async fn node() -> TestNode {
     .await
 }
 
-/// Sends events of one name, some for each minute.
+/// Sends events with one name: `each` of them for every minute in the range.
 async fn send(node: &TestNode, event: &str, minutes_ago: std::ops::Range<i64>, each: usize) {
     let now_ms = node.node().app().now_ms();
     let mut lines = String::new();
@@ -352,7 +352,7 @@ async fn mail_is_tried_out_and_one_who_has_left_does_not_keep_others_from_it() {
     let test = || answer(node.request(Method::POST, "/v1/channels/mail/test"));
     let (tried, mail) = tokio::join!(test(), receiver.next_mail());
     assert_eq!(tried.body, json!({"sent": true, "failure": null}), "{mail}");
-    // \0me\0secret#
+    // The credentials are `\0me\0secret#` in Base64.
     for part in [
         "AUTH PLAIN AG1lAHNlY3JldCM=",
         "RCPT TO:<ops@a.example>",

@@ -178,7 +178,7 @@ async fn clickhouse_has_what_the_node_answers_through_late_events_outages_and_de
     until_equal(&node, &server, "after a deletion").await;
     node.until("tallymesh_clickhouse_repaired_hours_total", |repaired| repaired > 0.0).await;
 
-    // And the table that is read before any rows are written.
+    // The table that is read before any rows are written is dropped as well.
     server.run("DROP TABLE analytics.tallymesh_writes SYNC").await.expect("it is done");
     assert_eq!(node.post_ndjson(events(2_050, 2_070)).await.status, 200);
     until_equal(&node, &server, "after another deletion").await;
@@ -314,8 +314,8 @@ async fn clickhouse_has_what_left_the_shards_for_files() {
     until_equal(&node, &server, "after a deletion").await;
 }
 
-/// Some were moved to files before the export was configured, some are sent twice, and some arrive
-/// while ClickHouse is down.
+/// Some events were moved to files before the export was configured, some are sent twice, and some
+/// arrive while ClickHouse is down.
 #[cfg(feature = "lake")]
 #[tokio::test(flavor = "multi_thread")]
 async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
@@ -475,8 +475,8 @@ async fn a_node_with_older_data_writes_nothing_until_somebody_says_that_it_shall
     assert_eq!(hidden, [(100 + 160,)], "what was withdrawn can be found");
 }
 
-/// The numbers in ops/clickhouse/README.md. A materialized view that adds up distinct users returns
-/// 2 200 and 11 000.
+/// Checks the numbers in ops/clickhouse/README.md. A materialized view that adds up distinct users
+/// returns 2 200 and 11 000.
 #[tokio::test(flavor = "multi_thread")]
 async fn sql_of_the_usual_recipe_gives_right_numbers() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -308,8 +308,8 @@ async fn a_key_does_what_it_is_narrowed_to() {
             "{origin:?}"
         );
     }
-    // Everyone may know that key, so events that it must not send are not counted together with
-    // those of other keys.
+    // Anyone may know that key, so events that it was not allowed to send are retried only by id,
+    // never in bulk with other rejected events.
     let letters = with(&admin, node.request(Method::GET, "/v1/dead-letters")).await;
     let of_weight = &letters.body["data"][0]["id"];
     for (asked, accepted) in
@@ -415,8 +415,8 @@ async fn a_page_reads_with_a_key_and_changes_nothing_without() {
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_tries_many_keys_has_to_wait_and_others_at_that_address_do_not() {
     let (node, admin) = keyed().await;
-    // Sent concurrently: a slow machine might need so long for one after the other that the limit
-    // allows them.
+    // Sent concurrently: on a slow machine, sequential requests might be spread out enough to stay
+    // within the limit.
     let wrong: Vec<String> = (0..60).map(|i| format!("wrong{i}")).collect();
     let told = join_all(wrong.iter().map(|key| with(key, node.request(Method::GET, COUNT)))).await;
     let told: Vec<u16> = told.iter().map(|answer| answer.status).collect();

@@ -227,7 +227,7 @@ async fn no_route_tells_a_key_more_than_it_is_narrowed_to() {
     let now_ms = node.node().app().now_ms();
     let admin = filled(&node, now_ms - 600_000).await;
     let link = json!({"scopes": ["query"], "queries": ["dashboard:shared"]});
-    // Each with whether it may know the other source.
+    // Each key, with whether it may see the other source.
     let keys = [
         ("filter", json!({"scopes": ["query"], "filter": ["source:web"]}), false),
         ("metrics", json!({"scopes": ["query"], "metrics": ["open"]}), true),
@@ -288,7 +288,8 @@ async fn no_route_tells_a_key_more_than_it_is_narrowed_to() {
             }
         }
     }
-    // Otherwise the requests would not have covered anything secret.
+    // The admin must see secret data on these routes. Otherwise the requests above would prove
+    // nothing.
     let told = [
         "GET /api/metrics/daily",
         "GET /metrics",

@@ -153,7 +153,7 @@ fn metric(url: &str, name: &str) -> f64 {
         .unwrap_or_else(|| panic!("{name} in {text}"))
 }
 
-/// What the node says first on a connection, which stays open.
+/// Sends a request and returns the node's first answer. The connection stays open.
 fn first_answer(mut stream: &TcpStream) -> String {
     // A refused connection may be closed already; its answer can still be read.
     let _ = stream.write_all(b"GET /ready HTTP/1.1\r\nhost: x\r\n\r\n");
@@ -195,8 +195,8 @@ fn five_thousand_idle_connections_cost_little_and_the_node_goes_on() {
     let each = (metric(&node.url, "process_resident_memory_bytes") - before) / IDLE as f64;
     println!("{each:.0} bytes of memory for each idle connection");
     assert!(each < 48_000.0, "{each} bytes for each idle connection");
-    // Eight more fit, or fewer while the node has not closed those that read its metrics. So it is
-    // certain that one of nine is refused, but not which.
+    // Eight more connections fit, or fewer while the node has not yet closed those that read its
+    // metrics. So one of nine is certain to be refused, but it is unknown which.
     let more: Vec<TcpStream> =
         (0..9).map(|_| TcpStream::connect(address).expect("connected")).collect();
     let answers: Vec<String> = more.iter().map(first_answer).collect();

@@ -173,7 +173,7 @@ impl Ask {
         format!("/v1/query?{}", pairs.join("&"))
     }
 
-    /// The same as a JSON object: lists as arrays or text, numbers as numbers.
+    /// The parameters as a JSON object: lists as arrays or text, numbers as numbers.
     pub fn body(&self, more: &[(&str, String)]) -> Value {
         let mut body = Map::new();
         for (name, value) in
@@ -241,7 +241,8 @@ impl Ask {
                     *width == Width::Day
                         || (*width < Width::Day && (self.to - self.from) / width.ms() <= 300)
                 };
-                // If windows by the zone's own hours are not kept, those by UTC may be.
+                // If windows aligned to the zone's own hours are not kept, windows aligned to UTC
+                // may be.
                 let utc = Zone::all().remove(0);
                 let tried = |width| {
                     [&self.zone, &utc]

@@ -133,8 +133,8 @@ impl Zone {
             - 1
     }
 
-    /// The same local time this many months earlier, or the end of the month if it lacks that day.
-    /// The flag tells whether it does.
+    /// Returns the same local time this many months earlier, or the end of that month if it lacks
+    /// the day. The flag is set if it lacks the day.
     pub fn months_before(&self, at: i64, months: i64) -> (i64, bool) {
         let local = at + self.offset(at);
         let day = local.div_euclid(DAY);

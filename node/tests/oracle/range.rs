@@ -218,7 +218,8 @@ impl Back {
         Self::Ms(-(from - to).div_euclid(unit) * unit)
     }
 
-    /// Weeks are compared with weeks.
+    /// A shift by this many months. With weekly steps it is rounded to whole weeks, so that weeks
+    /// are compared with weeks.
     fn months(months: i64, width: Option<Width>) -> Self {
         if width == Some(Width::Week) {
             Self::Days(months * Width::Month.ms() / Width::Week.ms() * 7)

@@ -114,7 +114,8 @@ async fn a_late_event_changes_a_closed_window_and_does_not_take_the_watermark_ba
         node.get(&format!("/v1/query?metric=view&agg=count,users&from={}&to={}", at(10), at(11)))
             .await
     };
-    // The expected lateness, and which windows before it are open.
+    // Checks the watermark, and the expected `late_open`: the windows before the watermark that are
+    // still open.
     let check = |answer: &Answer, late: Value| {
         let closed_until = clock.now() - 2 * MINUTE;
         assert_eq!(

@@ -26,7 +26,8 @@ const HISTORY: usize = 12;
 const PAGES: usize = 4;
 /// How often an answer is read again in its other formats before a difference counts.
 const FORMS_TRIED: usize = 4;
-/// Limit of rows per answer: more queries find more than longer answers.
+/// Maximum number of rows per answer: running more queries finds more bugs than reading longer
+/// answers.
 const ROWS_MAX: usize = 2_000;
 
 pub struct World {

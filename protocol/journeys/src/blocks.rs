@@ -23,7 +23,7 @@ const ROWS_MIN: usize = crate::people::LARGE_ROWS;
 /// Maximum number of rows of a block. Merging takes 16 bytes of memory for each.
 const ROWS_MAX: usize = 1 << 22;
 
-/// A block that this many queries did not use may be evicted for a new one.
+/// A block that was not used by this many queries in a row may be evicted for a new one.
 const QUESTIONS_KEPT: u64 = 100;
 
 struct Block {
@@ -35,7 +35,7 @@ struct Block {
     used: AtomicU64,
 }
 
-/// See the module.
+/// The cache of blocks; see the module documentation.
 #[derive(Default)]
 pub struct Blocks {
     all: Mutex<Vec<Arc<Block>>>,
@@ -122,8 +122,8 @@ impl Blocks {
         self.drop_until(0, bytes_max, &|_| false);
     }
 
-    /// Merges runs into blocks, if there is memory for them. Returns at once if another thread does
-    /// so.
+    /// Merges runs into blocks, if there is memory for them. Returns at once if another thread is
+    /// already merging.
     pub fn join(&self, ToJoin(groups): ToJoin, bytes_max: usize) {
         let _making = match self.making.try_lock() {
             Ok(making) => making,
@@ -139,7 +139,7 @@ impl Blocks {
             if self.drop_until(expected, bytes_max, &is_needed) {
                 let block = Arc::new(Block::of(&group, question));
                 let mut all = self.lock();
-                // Smaller blocks of the same runs.
+                // Drops the smaller blocks that contain any of the same runs.
                 all.retain(|old| {
                     !old.members.iter().any(|run| block.members.iter().any(|own| own.ptr_eq(run)))
                 });
@@ -179,8 +179,8 @@ struct Day {
 }
 
 impl Day {
-    /// Which runs to merge. A block is merged again when there are half as many rows beside it. So
-    /// there are few blocks, and a row is not copied often.
+    /// Chooses the runs to merge. A block is merged again once the new rows amount to half of its
+    /// size. This keeps the number of blocks low without copying a row often.
     fn groups(self) -> Vec<Vec<usize>> {
         let Self { mut blocks, single } = self;
         let (mut groups, mut group, mut rows) = (Vec::new(), Vec::new(), 0);

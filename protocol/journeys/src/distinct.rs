@@ -6,7 +6,8 @@ use hashbrown::HashMap;
 
 use crate::{People, Row, Stop, Tally};
 
-/// The cells in which people are counted. A person counts once in each cell with an event of his.
+/// The cells in which people are counted. A person counts once in each cell in which they have an
+/// event.
 #[derive(Clone, Copy, Debug)]
 pub struct Places<'q> {
     /// Time slices, UTC milliseconds, sorted and disjoint, each with the number of its step.
@@ -70,7 +71,7 @@ mod tests {
     #[test]
     fn each_person_counts_once_in_a_place_whatever_he_was_called() {
         let row = |person, time_ms, context| Row { person, time_ms, fits: 1, context };
-        // 9 is the device of 1; between 20 and 30 nothing is asked for.
+        // 9 is a device of person 1. The times from 20 to 30 are outside the query.
         let rows = [
             row(1, 5, 1),
             row(9, 3, 1),

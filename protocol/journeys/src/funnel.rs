@@ -1,8 +1,9 @@
-//! Funnels: how far people came, step by step.
+//! Funnels: how far people got, step by step.
 //!
-//! A person counts once, with the way that led furthest. Of two that led equally far, it is the one
-//! with the later entry: whatever can follow the earlier entry can also follow the later one, so
-//! one pass over a person's rows is exact. The tests compare it with all possible ways.
+//! A "way" is a sequence of a person's events that matches the steps. A person counts once, with
+//! the way that got furthest. Of two that got equally far, the one with the later entry counts:
+//! anything that can follow the earlier entry can also follow the later one, so one pass over a
+//! person's rows is exact. The tests compare the result with all possible ways.
 
 mod any;
 mod entries;
@@ -50,7 +51,7 @@ pub enum Touch {
     Last,
 }
 
-/// What is counted.
+/// The unit that a funnel counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Count {
     /// Each person once, with the way that led furthest.
@@ -62,24 +63,26 @@ pub enum Count {
     Visits,
 }
 
-/// The query. Steps are counted from 0; way `n` leads from step `n` to the next.
+/// A funnel query. Steps are numbered from 0; transition `n` leads from step `n` to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Funnel {
     /// 2 to [`STEPS_MAX`].
     pub steps: usize,
     pub order: Order,
-    /// Longest time from the first event to the last.
+    /// Maximum time from the first event to the last.
     pub window_ms: i64,
-    /// Longest time from each step to the next. Empty if there are no such limits.
+    /// Maximum time from each step to the next. Empty if there are no such limits.
     pub step_windows_ms: Vec<i64>,
-    /// For each excluded event, the ways that it breaks if it lies strictly between their ends.
+    /// For each excluded event, the transitions that it breaks if it occurs strictly between their
+    /// two steps.
     pub exclusions: Vec<Range<usize>>,
     /// A step may be this much earlier than the step before it, because clocks differ. Not used for
     /// people with an event that matches two steps.
     pub grace_ms: i64,
     /// Time range of the first events, UTC milliseconds.
     pub entries: Range<i64>,
-    /// All events before this time are known. People who still had time then count as open.
+    /// All events before this time are known. People whose window had not ended by then count as
+    /// open.
     pub settled_ms: i64,
     pub count: Count,
     /// If set, all steps have to be in one visit, which ends with a pause longer than this. The
@@ -93,7 +96,7 @@ pub enum End {
     Converted,
     /// There is still time for the next step.
     Open,
-    /// The person would have come further without an excluded event.
+    /// The person would have got further without an excluded event.
     Excluded,
     Dropped,
 }
@@ -138,13 +141,14 @@ impl Funnel {
         self.step_windows_ms.get(way).copied()
     }
 
-    /// The entries whose time is over, given [`Self::over_before_ms`].
+    /// Returns the range of entries whose window has ended, given the result of
+    /// [`Self::over_before_ms`].
     fn settled_entries(&self, over_before_ms: i64) -> Range<i64> {
         self.entries.start..self.entries.end.min(over_before_ms)
     }
 
-    /// The time for all steps is over if the person entered before this. `rows` are all of the
-    /// person's rows.
+    /// Returns the cutoff time: a person who entered before it has no time left to complete the
+    /// steps. `rows` are all of the person's rows.
     fn over_before_ms(&self, rows: &[Row]) -> i64 {
         let by_window_ms = self.settled_ms.saturating_sub(self.window_ms);
         let Some(gap_ms) = self.visit_gap_ms else { return by_window_ms };
@@ -157,7 +161,7 @@ impl Funnel {
     }
 }
 
-/// Follows one person after the other, without allocating for each.
+/// Evaluates the funnel for one person after another, without allocating for each.
 #[derive(Debug)]
 pub struct Walker<'f> {
     funnel: &'f Funnel,
@@ -167,7 +171,7 @@ pub struct Walker<'f> {
     entries: Entries,
     /// Whether some event of this person fits two steps.
     is_repeated: bool,
-    /// Places of the rows that make up the last way, one for each step reached.
+    /// Indices of the rows that make up the last way, one for each step reached.
     way: Vec<u32>,
 }
 
@@ -204,7 +208,7 @@ impl<'f> Walker<'f> {
         self.walk_slowly(rows, funnel.entries.clone(), funnel.settled_ms)
     }
 
-    /// Passes everything that counts for a person to `see`, each with the places of its rows.
+    /// Passes each result that counts for a person to `see`, with the indices of its rows.
     pub fn each(&mut self, rows: &[Row], see: &mut dyn FnMut(Found, &[u32])) {
         match self.funnel.count {
             Count::People => {
@@ -235,8 +239,8 @@ impl<'f> Walker<'f> {
         self.is_repeated = rows.iter().any(|row| (row.fits & STEP_BITS).count_ones() > 1);
     }
 
-    /// The best way of the same person with other entries. Only rows that matter for these are
-    /// needed.
+    /// Finds the best way of the same person for another range of entries. Only rows that matter
+    /// for these entries are needed.
     fn walk_from(&mut self, rows: &[Row], entries: Range<i64>) -> Option<Found> {
         if self.funnel.visit_gap_ms.is_none() {
             return self.walk_until(rows, entries, self.funnel.settled_ms);
@@ -245,7 +249,7 @@ impl<'f> Walker<'f> {
             (None, Vec::new(), 0);
         for visit in visits(rows, self.funnel.visit_gap_ms) {
             let found = self.walk_visit(visit, entries.clone());
-            // Of two that lead equally far, the later one.
+            // Of two ways that lead equally far, the later one wins.
             if let Some(found) =
                 found.filter(|found| best.is_none_or(|best| found.reached >= best.reached))
             {

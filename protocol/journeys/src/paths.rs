@@ -48,8 +48,8 @@ impl Tally for ByPath<'_> {
     }
 }
 
-/// Counts people by path. A path has the first `depth` things that a person did from the first
-/// start on, each within `gap_ms` of the one before. The same thing several times in a row counts
+/// Counts people by path. A path consists of a person's first `depth` actions from their first
+/// start event on, each within `gap_ms` of the one before. Consecutive repeats of an action count
 /// as one. `None` if the query was cancelled.
 pub fn paths(
     people: &People,
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_path_has_no_repeats_and_ends_with_a_pause() {
-        // Letters are what they did, and `A` begins.
+        // Letters are actions, and paths begin with `A`.
         let people = [(1, "B0 A1 A2 C3 C4 B5 D6"), (2, "A1 C9"), (3, "A1 C2 B30"), (4, "C1")];
         let row = |person: u64, event: &str| {
             let kind = u32::from(event.as_bytes()[0] - b'A') + 1;

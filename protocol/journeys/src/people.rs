@@ -25,13 +25,13 @@ use joined::Joined;
 pub(crate) use person::Events;
 pub use person::Packed;
 
-/// Maximum number of rows of one person; further ones are left out. Nobody does so much: it is a
-/// script, or an id that many people share.
+/// Maximum number of rows of one person; further ones are left out. No human produces that many: it
+/// is a script, or an id that many people share.
 pub const PERSON_ROWS_MAX: usize = 100_000;
-/// A person with this many rows takes as long as a whole part. Before that, it is checked whether
-/// the query was cancelled.
+/// A person with this many rows takes as long as a whole part, so cancellation is checked before
+/// such a person is processed.
 const PERSON_ROWS_LONG: usize = 1 << 12;
-/// Up to this many rows are finished before other cores would have started.
+/// Up to this many rows, a single core is used: it finishes before other cores would have started.
 const ROWS_ALONE_MAX: usize = 1 << 15;
 /// Runs with at least this many rows are merged while they are read; at most `LARGE_MAX`, the
 /// largest first.
@@ -44,8 +44,8 @@ const KINDS_MAX: usize = (1 << KIND_BITS) - 1;
 const SPAN_MAX: u64 = (1 << (u64::BITS - KIND_BITS)) - 1;
 const NO_KIND: u32 = u32::MAX;
 
-/// What a kind of rows means for a query: the parts that it matches, and its group. `None` if it is
-/// not relevant.
+/// The meaning of a row kind for a query: the parts of the query that it matches, and its group.
+/// `None` if it is not relevant.
 pub type Meaning = Option<(u32, u32)>;
 
 /// A run, and what its kinds mean.
@@ -149,7 +149,7 @@ struct Desk {
     seen: Seen,
 }
 
-/// See the module.
+/// The rows of many runs, grouped by person; see the module documentation.
 #[derive(Debug, Default)]
 pub struct People {
     /// The large runs first, sorted by time.
@@ -170,9 +170,9 @@ pub struct People {
 }
 
 impl People {
-    /// The people with events in a time range, both ends included, UTC milliseconds. What was done
-    /// on a device without a login belongs to its first user. What others do there after a login is
-    /// theirs.
+    /// Selects the people with events in a time range, both ends included, UTC milliseconds. Events
+    /// on a device without a login belong to its first user. Events of other users who logged in
+    /// there belong to those users.
     pub fn new(sources: Vec<Source>, from_ms: i64, to_ms: i64) -> Self {
         Self::reading(sources, from_ms, to_ms, LARGE_ROWS)
     }
@@ -202,7 +202,7 @@ impl People {
 
     /// Reads only one in `so_many` people, chosen at random.
     pub fn one_of(self, so_many: usize) -> Self {
-        // The number of parts is a power of two, so `so_many` is rounded up to one.
+        // The number of parts is a power of two, so `so_many` is rounded up to a power of two.
         Self { parts: 0..PARTS / so_many.clamp(1, PARTS).next_power_of_two(), ..self }
     }
 
@@ -262,7 +262,7 @@ impl People {
         self.rows.load(Ordering::Relaxed)
     }
 
-    /// Number of people of whom it left out rows.
+    /// Number of people for whom the last count left out rows.
     pub fn cut(&self) -> u64 {
         self.cut.load(Ordering::Relaxed)
     }
@@ -367,8 +367,8 @@ impl People {
         }
     }
 
-    /// A function from the time and kind of a row to its key, and whether the row matches the
-    /// query.
+    /// Returns a function that maps the time and kind of a row to its key, and to whether the row
+    /// matches the query.
     #[inline(always)]
     fn keys_of<'k>(&self, kinds: &'k [u32]) -> impl Fn(u64, u32) -> (Key, bool) + use<'k> {
         let (from, length) = (self.from, self.to.saturating_sub(self.from));
@@ -406,8 +406,8 @@ impl People {
         if staged.is_empty() {
             return;
         }
-        // About as many places as rows, by the next bits of the person: nearly every place has one
-        // person.
+        // Uses about as many buckets as rows, indexed by the next bits of the person's number, so
+        // that few people share a bucket.
         let bits = staged.len().ilog2().clamp(1, 14);
         let place = |person: u64| (person >> (REST_BITS - bits)) as usize & ((1 << bits) - 1);
         ends.clear();

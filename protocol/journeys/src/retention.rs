@@ -52,7 +52,7 @@ impl Tally for ByCohort<'_> {
             for row in rows.iter().filter(|row| row.has(RETURN) && row.time_ms > start.time_ms) {
                 let period = match retention.own_clock_ms {
                     Some(length_ms) => ((row.time_ms - start.time_ms) / length_ms) as usize,
-                    // After the last border it is later than all periods.
+                    // An event after the last border is later than all periods.
                     None => retention.period_of(row.time_ms).map_or(usize::MAX, |at| at - cohort),
                 };
                 came[retention.periods + 1] |= period == 0 || retention.is_or_later;
@@ -156,7 +156,7 @@ mod tests {
             tally(&people, |retention| retention.own_clock_ms = Some(10)),
             [[4, 2, 1, 2], [1, 0, 0, 0]]
         );
-        // The first cohort begins at 10: whoever had started before is in none.
+        // The first cohort begins at 10: people who started earlier are in no cohort.
         let later = |retention: &mut Retention| {
             (retention.borders, retention.is_ever) = (vec![10, 20, 30, 40, 50], true)
         };

@@ -19,7 +19,8 @@ const PART_BITS: u32 = 10;
 pub(crate) const PARTS: usize = 1 << PART_BITS;
 /// Bits of a person's number that do not follow from the part.
 pub(crate) const REST_BITS: u32 = PERSON_BITS - PART_BITS;
-/// These bits, and one that says whether a link may resolve the id to a user.
+/// Bytes per stored person: the `REST_BITS`, and one bit that says whether a link may resolve the
+/// id to a user.
 const PERSON_BYTES: usize = 5;
 const _: () = assert!(REST_BITS < 8 * PERSON_BYTES as u32);
 /// 0001-01-01T00:00:00Z, from which times are counted, in milliseconds. No event is earlier than
@@ -62,7 +63,8 @@ fn load(bytes: &[u8], at: usize) -> u64 {
         .map_or(0, |word| u64::from_le_bytes(*word))
 }
 
-/// A link as it is stored. Times are in steps of the run, counted from its first moment.
+/// A link as it is stored. Times are counted from the run's first moment, without the low bits that
+/// `link_shift` drops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct KeptLink {
     id: u64,
@@ -71,8 +73,8 @@ struct KeptLink {
     last: u32,
 }
 
-/// See the module. A row is, from the lowest bit on: its kind, its time since `base`, and whether
-/// it is the first of its person.
+/// A run of rows; see the module documentation. From the lowest bit up, a row holds its kind, its
+/// time since `base`, and whether it is the first row of its person.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Run {
     /// For each part, the index at which it ends in `people`, `rows` and `links`.
@@ -119,7 +121,7 @@ impl Run {
         !self.is_empty() && first_ms <= to_ms && last_ms >= from_ms
     }
 
-    /// Whether all of it happened between two moments since the year 1, both included.
+    /// Whether the whole run lies between two times since the year 1, both included.
     pub(crate) fn is_within(&self, from: u64, to: u64) -> bool {
         from <= self.base && self.last <= to
     }
@@ -180,7 +182,7 @@ impl Run {
             .map(move |said| (part as u64) << REST_BITS | said >> 1)
     }
 
-    /// Number of low bits that the times of links lack.
+    /// Number of low bits that are dropped from the times of links.
     fn link_shift(&self) -> u32 {
         self.time_bits.saturating_sub(u32::BITS)
     }

@@ -94,10 +94,10 @@ impl Tally for ByPlace<'_> {
     }
 }
 
-/// Counts visits that began within `range` and have a row that [fits](Row::fits), by the step of
-/// time in which they began and the line of their first event. `line_of` maps groups to lines:
-/// people count once in each line. `starts` has the start of each step, and is empty if there is
-/// only one. `None` if the query was cancelled.
+/// Counts visits that began within `range` and have a row that [fits](Row::fits), by the time step
+/// in which they began and the line of their first event. `line_of` maps groups to lines: people
+/// count once in each line. `starts` has the start of each step, and is empty if there is only one.
+/// `None` if the query was cancelled.
 pub fn visits(
     people: &People,
     gap_ms: i64,

@@ -20,10 +20,10 @@ const OFF_MIN: f64 = 5.0;
 const SEEN_MIN: f64 = 10.0;
 /// Minimum relative change of a share right at the moment.
 const CHANGE_MIN: f64 = 0.33;
-/// The same while there is no previous day to compare with. It is higher because the shares of
-/// countries change from hour to hour.
+/// Minimum relative change while there is no previous day to compare with. It is higher because the
+/// shares of countries change from hour to hour.
 const CHANGE_MIN_AT_FIRST: f64 = 0.6;
-/// Number of steps from which a trend line is fitted. With fewer their mean is used.
+/// Minimum number of steps for fitting a trend line. With fewer, their mean is used.
 const LINE_STEPS_MIN: usize = 6;
 /// Factor for the deviation at the moment itself: at its end, a fitted line is half as certain as
 /// the mean.
@@ -33,14 +33,14 @@ const BY_DAY: f64 = 1.4;
 /// Deviation, in standard errors, that chance stays below in nine of ten cases.
 const USUAL: f64 = 1.65;
 
-/// What was found, kept with the incident so that everybody sees it.
+/// The result of the search. It is stored with the incident, so that everybody sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Cause {
-    /// When it was looked for, UTC milliseconds.
+    /// Time of the search, UTC milliseconds.
     pub at_ms: i64,
-    /// What stands out, most first; none where all changed alike.
+    /// The values that stand out, strongest first. Empty if all values changed alike.
     pub suspects: Vec<Suspect>,
-    /// Properties that were looked at.
+    /// Properties that were examined.
     pub looked: Vec<String>,
 }
 
@@ -48,14 +48,15 @@ pub struct Cause {
 pub struct Suspect {
     pub dimension: String,
     pub value: Option<String>,
-    /// From when on it was otherwise.
+    /// Time at which the value's share changed.
     pub since_ms: i64,
-    /// Events since then, and how many there would be, had it changed as all others did.
+    /// Number of events since the change, and the number expected if this value had changed like
+    /// all others.
     pub now: f64,
     pub expected: f64,
 }
 
-/// What an incident is: fewer events than there should be, or more.
+/// The direction of an incident: fewer events than there should be, or more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     Less,

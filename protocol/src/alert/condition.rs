@@ -1,5 +1,5 @@
-//! The condition of a rule (`when`): what an incident is, which data has to be read, and the
-//! decision.
+//! The condition of a rule (`when`): what counts as an incident, which data has to be read, and how
+//! it is judged.
 
 mod bounds;
 mod history;
@@ -23,7 +23,8 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// Whether a number that returns from beyond `limit` has reached `clear`.
+    /// Whether the threshold `clear`, at which an incident ends, equals `limit` or lies on its
+    /// healthy side.
     pub(super) fn is_well_at(self, clear: f64, limit: f64) -> bool {
         match self {
             Self::Above | Self::AtLeast => clear <= limit,
@@ -55,7 +56,7 @@ pub enum Condition {
     Change { way: Way, by: f64, against: Against },
     /// `absent`
     Absent,
-    /// `unusual`: the deviation exceeds this many usual deviations.
+    /// `unusual`: the deviation exceeds this multiple of the usual deviation.
     Unusual { limit: f64 },
     /// Any value is an incident. Used for PromQL expressions with their own condition.
     Given,
@@ -92,7 +93,7 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// Number of events at which a total would be equally certain.
+    /// Returns the number of events at which a total would be as certain as this value.
     fn sure(&self) -> f64 {
         if self.error > 0.0 {
             bounds::as_sure_as(self.value.unwrap_or_default(), self.error)
@@ -208,9 +209,9 @@ impl Against {
         }
     }
 
-    /// How long ago the same change is compared, to find out what is usual: every hour at night has
-    /// fewer events than the one before, and every Saturday fewer than a Friday. The first period
-    /// with enough data is used.
+    /// The offsets of earlier periods with which a change is compared, to find out what is usual:
+    /// every hour at night has fewer events than the one before, and every Saturday fewer than a
+    /// Friday. The first period with enough data is used.
     pub(super) const fn usual(self) -> &'static [i64] {
         match self {
             Self::Hour => &[WEEK_MS, DAY_MS],
@@ -311,7 +312,7 @@ impl Terms {
             (None, _) if now.number == 0.0 => {
                 Finding { verdict: Verdict::Well, ..Finding::default() }
             }
-            // A division of zero by zero says neither.
+            // A division of zero by zero is not judged.
             (None, _) => Finding::default(),
             (Some(value), Condition::Compare { is, limit }) => {
                 self.compare(is, limit, value, (value, value))
@@ -422,7 +423,7 @@ impl Terms {
             return found(Verdict::NotJudged);
         }
         let clear = self.clear.unwrap_or(by);
-        // Chance influences totals, but not the mean of given events.
+        // Totals are subject to random variation, but the mean of given events is not.
         let by_chance = |total: f64| {
             let number = total / (earlier / before.sure());
             if self.is_total {
@@ -458,8 +459,8 @@ impl Terms {
         rises && self.per.is_none() && self.is_count
     }
 
-    /// Time after the first event during which a total is too low to be judged, if less is an
-    /// incident: half an hour has fewer events than an hour.
+    /// For rules that fire on low values, the time after the first event during which a total is
+    /// too low to be judged: half an hour has fewer events than an hour.
     pub(super) fn grows_for_ms(&self) -> i64 {
         let is_less = matches!(
             self.condition,

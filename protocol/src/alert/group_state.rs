@@ -7,7 +7,7 @@ use crate::time::MINUTE_MS;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// Start of the first minute in the current row in which the condition held.
+    /// Start of the current streak of minutes in which the condition held.
     held_since_ms: Option<i64>,
     held_minutes: u32,
     well_minutes: u32,
@@ -25,7 +25,7 @@ pub enum Transition {
 }
 
 impl GroupState {
-    /// Continues for a group that is part of an incident, or not.
+    /// Resumes the state of a group. `firing_since_ms` is set if the group is part of an incident.
     pub fn resumed(firing_since_ms: Option<i64>) -> Self {
         Self { firing_since_ms, ..Self::default() }
     }
@@ -73,7 +73,7 @@ impl GroupState {
         self.held_since_ms.filter(|_| !self.is_firing())
     }
 
-    /// End of the minute that began then.
+    /// Returns the end of the minute that begins at `start_ms`.
     pub const fn end_of(start_ms: i64) -> i64 {
         start_ms + MINUTE_MS
     }

@@ -7,7 +7,7 @@ use super::rule::{Rule, Severity};
 use super::standing::{Affected, Incident, Kind};
 use super::{Terms, named};
 
-/// Number of groups that a message names. Of the others it gives the number.
+/// Maximum number of groups that a message names. The others are only counted.
 const NAMED_MAX: usize = 10;
 
 /// A message for any channel. It contains everything that is needed to send it later.

@@ -14,15 +14,16 @@ use crate::time::{DAY_MS, MINUTE_MS};
 
 /// Limit for `over`, `for` and `keep`, because that much data is read for every minute.
 const STRETCH_MS_MAX: i64 = DAY_MS;
-/// Shortest interval between two messages about the same incident.
+/// Minimum interval between two messages about the same incident.
 const REPEAT_MS_MIN: i64 = 5 * MINUTE_MS;
-/// Longest text for people in a rule, in bytes.
+/// Maximum length of each free-text field of a rule, in bytes.
 const TEXT_BYTES_MAX: usize = 2_000;
-/// Minutes that cannot be judged do not count for `for` and `keep`. If there may be any, this many
-/// times the required minutes are read, but no more additional ones than the second constant says.
+/// Minutes that cannot be judged do not count for `for` and `keep`. If there may be any, the number
+/// of minutes to read is multiplied by this factor, but grows by at most
+/// `WARM_UP_MORE_MINUTES_MAX`.
 const WARM_UP_TIMES: u32 = 4;
 const WARM_UP_MORE_MINUTES_MAX: u32 = 240;
-/// Limit for the channels of a rule.
+/// Maximum number of channels of a rule.
 const CHANNELS_MAX: usize = 10;
 
 /// How serious an incident is. Channels pass it on.
@@ -137,7 +138,7 @@ fn is_kept(unknown: &Unknown) -> bool {
     *unknown == Unknown::Keep
 }
 
-/// Longest name of a formula or expression, in characters.
+/// Maximum length of the name of a formula or expression, in characters.
 const CALLED_CHARS_MAX: usize = 80;
 
 impl Rule {

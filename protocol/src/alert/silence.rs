@@ -23,7 +23,7 @@ const DAYS: [(&str, Weekday); 7] = [
     ("sun", Weekday::Sunday),
 ];
 
-/// Incidents that are not told. They are judged and listed all the same.
+/// Suppresses the notifications for some incidents. They are still judged and listed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Silence {
     /// A rule, or `*` for all of them.
@@ -31,13 +31,13 @@ pub struct Silence {
     /// Only groups with these values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// UTC milliseconds; none is until somebody lifts it.
+    /// End of the silence, UTC milliseconds. `None` if it lasts until somebody lifts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
     /// Only in these hours.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weekly: Option<Weekly>,
-    /// For people.
+    /// The reason for the silence, as free text.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }

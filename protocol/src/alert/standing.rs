@@ -19,7 +19,7 @@ const PAST_MAX: usize = 20;
 const PAST_GROUPS_MAX: usize = 5;
 /// Minimum interval between messages about more groups joining an incident.
 const MORE_EVERY_MS: i64 = 5 * MINUTE_MS;
-/// Longest reason why a rule cannot be judged, in characters.
+/// Maximum length of the reason why a rule cannot be judged, in characters.
 const WHY_CHARS_MAX: usize = 300;
 /// If data is missing for a shorter time, nobody is alerted: nodes restart, and shards change their
 /// leader.
@@ -80,7 +80,7 @@ pub struct Incident {
     /// The reason why the rule could not be judged, if that is the incident.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
-    /// The cause, if somebody had it searched.
+    /// The cause, if somebody requested a search for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
     /// Current number of affected groups that are not stored individually.
@@ -237,8 +237,8 @@ impl Standing {
         self.unjudged = Some(Unjudged { since_ms, why, is_young: false, until_ms: None });
     }
 
-    /// Starts an incident if the rule could not be judged for long and has `unknown: alert`. Does
-    /// nothing if there already is an incident, because its recipients are informed.
+    /// Starts an incident if the rule has `unknown: alert` and could not be judged for a long time.
+    /// Does nothing if there already is an incident, because its recipients have been notified.
     pub fn begins_unknown(&mut self, rule: &Rule, at_ms: i64) {
         let Some(Unjudged { since_ms, why, is_young: false, .. }) = &self.unjudged else { return };
         if rule.unknown == Unknown::Keep
@@ -263,7 +263,7 @@ impl Standing {
         });
     }
 
-    /// Ends such an incident, because the rule can be judged again.
+    /// Ends an incident that `begins_unknown` started, because the rule can be judged again.
     pub fn ends_unknown(&mut self, at_ms: i64) {
         if self.open.as_ref().is_some_and(|incident| incident.unknown.is_some()) {
             self.ends(&Group::new(), at_ms);

@@ -47,7 +47,7 @@ pub fn templates() -> &'static [Template] {
     &TEMPLATES
 }
 
-/// The file of one.
+/// Returns the file content of the template with this name.
 pub fn text(name: &str) -> Option<&'static str> {
     FILES.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }

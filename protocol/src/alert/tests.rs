@@ -470,7 +470,7 @@ proptest! {
                 "when": "> 10", "clear": "5", "for": format!("{lasts}m"), "keep": format!("{keep}m")
             })
         );
-        // Well, between, holds.
+        // The values give the verdicts `Well`, `Between` and `Holds`.
         let values: Vec<f64> =
             numbers.iter().map(|number| [0.0, 7.0, 20.0][usize::from(*number)]).collect();
         let mut states = Vec::new();
@@ -487,7 +487,8 @@ proptest! {
         }
     }
 
-    /// One node judges everything, or another one every minute, which only knows the stored state.
+    /// Compares one node that judges all minutes with a new node for every minute, which only knows
+    /// the stored state.
     #[test]
     fn another_node_that_takes_over_a_rule_finds_and_reports_the_same(
         numbers in proptest::collection::vec((0u8..20, 0u8..20), 1..60),

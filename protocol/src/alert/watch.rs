@@ -69,7 +69,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Judges the minutes. Those that end at `decided_ms` or before only provide the history.
-    /// `each` is called after every other one, with its end and the findings.
+    /// `each` is called after each of the remaining minutes, with its end and the findings.
     pub fn pass(
         &mut self,
         batch: &Batch,
@@ -120,7 +120,7 @@ impl<'a> Watch<'a> {
             };
             if *awaits_first && has_events() {
                 *awaits_first = false;
-                // The events in the very first minute may be a continuation.
+                // Events in the very first minute may continue earlier ones that were not read.
                 if minute > 0 {
                     *whole_from_ms = start_of(minute) + terms.grows_for_ms();
                 }

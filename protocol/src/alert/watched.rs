@@ -13,7 +13,7 @@ use crate::error::Problem;
 use crate::query::request::{Aggregate, MetricQuery, Period, QueryParams};
 use funnel::Followed;
 
-/// Longest expression of a rule, in bytes. Messages contain it.
+/// Maximum length of a rule's expression, in bytes. Messages contain the expression.
 const EXPRESSION_BYTES_MAX: usize = 4 << 10;
 
 /// What an alert rule observes. Fields have the same meaning as in a query.
@@ -91,10 +91,10 @@ pub(super) const fn five_minutes() -> Span {
     Span::minutes(5)
 }
 
-/// Deserialises a list, or a single text in its place.
+/// Deserialises a list of strings, or a single string in its place.
 ///
 /// # Errors
-/// It is neither.
+/// The value is neither.
 pub fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "a text or a list of texts")]
@@ -108,7 +108,7 @@ pub fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<
     })
 }
 
-/// The same as queries.
+/// The data that a rule observes, in the form of queries.
 pub(super) struct Asked {
     pub query: MetricQuery,
     pub per: Option<MetricQuery>,

@@ -9,7 +9,7 @@ use crate::error::{ErrorCode, Problem};
 use crate::filter::Filter;
 use crate::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX};
 
-/// Limit for the names in one list of a [`Narrowing`].
+/// Maximum number of names in one list of a [`Narrowing`].
 pub const NARROWING_NAMES_MAX: usize = 100;
 
 /// What an API key is allowed to do. `ingest`: send events; such a key reads nothing, so it may be

@@ -44,8 +44,9 @@ thread_local! {
     static SPARE: RefCell<Vec<Spare>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Columns that threads share after their own limit. Large bodies arrive in parallel, each needs
-/// columns for every shard until its end, and new memory costs more than writing to it.
+/// Spare columns shared by all threads, used once a thread has reached its own limit. Large bodies
+/// arrive in parallel, each needs columns for every shard until its end, and allocating memory
+/// costs more than writing to it.
 static SHARED: Mutex<Shared> = Mutex::new(Shared { spare: Vec::new(), bytes: 0 });
 
 struct Shared {
@@ -53,11 +54,12 @@ struct Shared {
     bytes: usize,
 }
 
-/// Limit of columns per thread.
+/// Maximum number of spare columns per thread.
 const SPARE_MAX: usize = 32;
 /// Columns larger than this are freed instead of reused, in bytes.
 const SPARE_BYTES_MAX: usize = 512 << 10;
-/// Limit of the shared columns, in bytes. Sixteen bodies of 10 000 events need this much.
+/// Maximum size of the shared spare columns, in bytes. Sixteen bodies of 10 000 events need this
+/// much.
 const SHARED_BYTES_MAX: usize = 32 << 20;
 
 impl Shared {
@@ -71,7 +73,7 @@ impl Shared {
         Some(spare)
     }
 
-    /// Returns the columns if there is no room for them.
+    /// Stores spare columns for reuse, or hands them back if there is no room.
     fn give(&mut self, spare: Spare) -> Option<Spare> {
         if self.bytes + spare.grown > SHARED_BYTES_MAX {
             return Some(spare);
@@ -156,7 +158,7 @@ impl ShardColumns {
             }
             Some(self)
         });
-        // Memory is freed without the lock.
+        // Columns that do not fit are freed outside the lock.
         drop(left.and_then(|left| Shared::with(|shared| shared.give(left))));
     }
 

@@ -40,7 +40,7 @@ impl People {
         Self { at_hand, known: HashMap::new() }
     }
 
-    /// Whether the profile need not be fetched.
+    /// Whether the result of looking up the profile is available without fetching it.
     pub fn has(&mut self, person: u64) -> bool {
         if self.known.contains_key(&person) {
             return true;

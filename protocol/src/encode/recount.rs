@@ -15,7 +15,7 @@ use crate::hash::{IdentityKeys, key_hash};
 use crate::key::{MetricKind, encode_key};
 use crate::tenant::Tenant;
 
-/// Computes such rows for many events, one after the other.
+/// Recomputes the rows of many stored events, one after the other.
 pub struct Recounter {
     tenant: Tenant,
     definitions: DefinitionSet,

@@ -10,8 +10,8 @@ use crate::weight::{WEIGHT_MAX, WEIGHT_ONE};
 
 /// Version of the archived layout of [`ShardBatch`], at the beginning of every encoded batch.
 pub const BATCH_VERSION: u32 = 2;
-/// The same layout, followed by the raw events ([`super::raw`]), whose length is in bytes 8 to 16.
-/// Used if raw events are stored.
+/// Version of a batch that stores raw events. The archive has the same layout and is followed by
+/// the raw events ([`super::raw`]), whose length is in bytes 8 to 16 of the header.
 pub const BATCH_VERSION_RAW: u32 = 3;
 /// First bytes of an encoded batch, before the version.
 pub const BATCH_MAGIC: [u8; 4] = *b"TMSB";

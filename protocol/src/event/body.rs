@@ -32,21 +32,22 @@ pub enum BodyFormat {
 /// Limits of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BodyLimits {
-    /// Number of items, valid or not.
+    /// Maximum number of items, valid or not.
     pub events_max: u32,
-    /// Size of one item, in bytes. A larger one is rejected, the others are processed.
+    /// Maximum size of one item, in bytes. A larger item is rejected; the others are still
+    /// processed.
     pub event_bytes_max: usize,
-    /// Size of the decompressed body, in bytes.
+    /// Maximum size of the decompressed body, in bytes.
     pub decoded_bytes_max: u64,
-    /// Nesting depth of one item, at most [`crate::limits::JSON_DEPTH_MAX`].
+    /// Maximum nesting depth of one item, at most [`crate::limits::JSON_DEPTH_MAX`].
     pub depth: usize,
 }
 
 /// Receives the items of a body in order. `index` counts array items or non-empty lines from 0.
 pub trait EventSink {
     fn event(&mut self, index: u32, event: &Event<'_>);
-    /// Called before an event that was only accepted without an invalid value, once for each such
-    /// value.
+    /// Called once for each invalid value that had to be repaired, before the repaired event is
+    /// delivered.
     fn repaired(&mut self, _index: u32, _detail: &'static str) {}
     /// Called for a rejected item. `raw` is the item as sent; if it was too large, its first
     /// [`REJECTED_BYTES_KEPT`] bytes.
@@ -113,9 +114,9 @@ impl BodyParser {
         self.feed_marked(chunk, sink).map_err(|problem| self.guessed(problem))
     }
 
-    /// Adds to the error what the body probably is. Considers only the text up to the error, or to
-    /// the end of a first value without quotes, so that the message does not depend on how much has
-    /// arrived.
+    /// Appends a guess at the body's actual format to the error. Considers only the text up to the
+    /// error, or to the end of an unquoted first value, so that the message does not depend on how
+    /// much has arrived.
     #[cold]
     fn guessed(&self, mut problem: Problem) -> Problem {
         let start = &self.start.0[..self.start.1];

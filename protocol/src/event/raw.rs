@@ -31,10 +31,10 @@ pub use text::RawText;
 use text::{put_length, take_length};
 
 const HEADER_BYTES: usize = 16;
-/// Shorter texts are not compressed, in bytes.
+/// Minimum size of the texts for compression, in bytes.
 const PACKED_BYTES_MIN: usize = 512;
-/// Limit for the texts of a section, in bytes. A part is full before it has more, except for the
-/// last event.
+/// Maximum size of the texts of a section, in bytes. A part fills up before it reaches this size,
+/// except for its last event.
 const TEXTS_BYTES_MAX: usize = 2 * PART_BYTES_MAX;
 
 const _: () = assert!(PART_BYTES_MAX + RAW_PROPERTIES_BYTES_MAX <= TEXTS_BYTES_MAX);
@@ -49,7 +49,7 @@ thread_local! {
     static PACKER: RefCell<(CompressTable, Vec<u8>)> = RefCell::default();
 }
 
-/// A larger output buffer is not kept for reuse, in bytes.
+/// Maximum size of an output buffer that is kept for reuse, in bytes.
 const PACKED_BYTES_KEPT_MAX: usize = 512 << 10;
 
 /// The raw events of one shard while a request is encoded.
@@ -188,7 +188,7 @@ impl<'a> RawSection<'a> {
         lengths(bytes).map_or(0, |([fields, _, texts], _)| fields.saturating_add(texts))
     }
 
-    /// Decodes a section. `None` if the bytes are invalid, which hostile ones may be.
+    /// Decodes a section. Returns `None` if the bytes are invalid, as hostile input may be.
     pub fn open(bytes: &'a [u8]) -> Option<Self> {
         let ([fields_bytes, packed_bytes, texts_bytes], rest) = lengths(bytes)?;
         let (fields, packed) = rest.split_at_checked(fields_bytes)?;

@@ -87,7 +87,7 @@ impl Visitor {
     }
 
     fn property(&self, event: &Event<'_>, name: &str) -> Option<&str> {
-        // If the event names another country, the city does not belong to it.
+        // If the event names a different country, the visitor's region and city do not apply.
         let is_there = || event.country_code.is_none() || event.country_code == self.country_code;
         let known = match name {
             "region" if is_there() => &self.region,

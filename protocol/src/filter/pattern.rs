@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::FilterError;
 use crate::limits::PATTERN_BYTES_MAX;
 
-/// Memory limit of an automaton, and again as much while it is built, in bytes.
+/// Memory limit of an automaton, in bytes. Building it may use the same amount again.
 const AUTOMATON_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

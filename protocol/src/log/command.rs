@@ -26,7 +26,7 @@ use crate::replay::ReplayEntry;
 use crate::settings::shard_settings::ShardSettings;
 
 const MAGIC: [u8; 4] = *b"TMCM";
-/// 2: settings may have a cardinality budget, which older builds would ignore.
+/// Version 2: settings may have a cardinality budget, which older builds would ignore.
 const VERSION_PLAIN: u16 = 2;
 const VERSION_MIN: u16 = 1;
 const ALIGN: usize = 16;

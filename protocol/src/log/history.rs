@@ -7,9 +7,9 @@ use super::log_format::{FORMAT_HISTORY, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMA
 use crate::retention::OwnRetention;
 use crate::time::Grain;
 
-/// Number of partitions that one entry can move.
+/// Maximum number of partitions that one entry can move.
 pub const LEAVING_PARTITIONS_MAX: usize = 4_096;
-/// Total size of the files in one entry, in bytes. A log entry has room for twice as much.
+/// Maximum total size of the files in one entry, in bytes. A log entry has room for twice as much.
 pub const ENTRY_FILES_BYTES_MAX: usize = crate::limits::ENTRY_BYTES_MAX / 2;
 
 /// Describes an immutable file of windows of one shard, tenant, grain and month, with everything
@@ -57,7 +57,7 @@ pub struct LeavingBlocks {
     pub digest: u64,
 }
 
-/// A metric with a shorter retention than others.
+/// Identifies a metric, such as one with a shorter retention than others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OfMetric {
     pub tenant: String,
@@ -83,8 +83,8 @@ pub enum Move {
     },
     /// Deletes windows of a grain before the end of their retention, because the disk is full.
     GiveUp { grain: Grain, before_ms: i64 },
-    /// Removes unused keys, so that their ids can be reused. From here on the shard records which
-    /// keys are used, for the next time.
+    /// Removes unused keys, so that their ids can be reused. From this entry on, the shard records
+    /// which keys are used, in preparation for the next removal.
     Forget { keys: Vec<u32> },
     /// Replaces the raw events below this number by these files. Events that were deleted or have
     /// expired are left out.
@@ -98,8 +98,8 @@ pub enum Move {
     KeepRaw { own: OwnRetention },
     /// Replaces a file by one without deleted or expired data. `None` if nothing remains.
     Rewrite { name: String, file: Option<HistoryFile> },
-    /// Gives up an unreadable file of raw events: the history file of this name, or else all events
-    /// below a number that are in no history file.
+    /// Abandons an unreadable file of raw events: either the history file `name`, or all events
+    /// numbered below `below` that are in no history file.
     LoseRaw {
         name: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -110,7 +110,7 @@ pub enum Move {
     },
 }
 
-/// A history entry. It has no effect if another one was applied since it was created.
+/// A history entry. It has no effect if another history entry was applied after it was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// Number of earlier entries.
@@ -119,7 +119,7 @@ pub struct HistoryEntry {
 }
 
 impl Move {
-    /// The files that the entry brings.
+    /// Returns the files whose contents follow the entry.
     pub fn files(&self) -> &[HistoryFile] {
         match self {
             Self::Leave { files, .. } | Self::LeaveRaw { files, .. } => files,

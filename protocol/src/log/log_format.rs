@@ -44,8 +44,8 @@ pub const FORMAT_ANEW: u16 = 15;
 pub const FORMAT_COLUMNS: u16 = 16;
 /// 17: events can be deleted. Only proposed if the builds of all members know it.
 pub const FORMAT_TAKEN: u16 = 17;
-/// 18: an unreadable file of raw events can be given up, and links to a dashboard end with it. It
-/// is used only once the builds of all members know it.
+/// 18: an unreadable file of raw events can be abandoned, and deleting a dashboard also ends the
+/// links to it. Only used once the builds of all members know it.
 pub const FORMAT_LOST: u16 = 18;
 /// The newest format that this build reads.
 pub const FORMAT: u16 = FORMAT_LOST;

@@ -23,7 +23,7 @@ use super::log_format::{FORMAT_ANEW, FORMAT_REPLAY, FORMAT_TAKEN};
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
 
-/// Limits for the ranges of days in one replay, and for the total number of days.
+/// Maximum number of day ranges in one replay. The next constant limits the total number of days.
 pub const STRETCHES_MAX: usize = 4_096;
 pub const DAYS_MAX: u64 = 4_096;
 
@@ -71,11 +71,11 @@ pub struct ReplayOf {
     pub tenant: String,
     /// Name of a defined metric.
     pub metric: String,
-    /// A shard that still uses older definitions does not start.
+    /// A shard whose definitions are older than this version does not start the replay.
     pub definitions_version: u64,
-    /// Sorted, with other days in between.
+    /// The ranges of days, sorted and with gaps between them.
     pub days: Vec<Days>,
-    /// All metrics of which events are deleted. Empty if only `metric` is recomputed.
+    /// All metrics from which events are deleted. Empty if only `metric` is recomputed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metrics: Vec<OfMetric>,
 }
@@ -120,7 +120,7 @@ pub enum ReplayStep {
     /// together with the other pieces.
     Take {
         piece: u64,
-        /// The days of these events. The first piece has all of them.
+        /// The days of these events. The first piece lists the days of all pieces.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         days: Vec<Days>,
     },
@@ -128,7 +128,8 @@ pub enum ReplayStep {
     Whole {
         pieces: u64,
     },
-    /// Replaces the old windows by the new ones, unless some old ones were moved since (`moves`).
+    /// Replaces the old windows by the new ones, unless some old windows have been moved in the
+    /// meantime, which `moves` detects.
     Swap {
         tenant: String,
         metric: String,

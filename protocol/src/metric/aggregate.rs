@@ -50,21 +50,21 @@ pub struct Accumulator {
     pub users: Distinct,
     pub sessions: Distinct,
     pub quantiles: Quantiles,
-    /// What weights add to the counts. `None` if nothing, nearly always because every event has the
-    /// weight 1.
+    /// Corrections to the counts for event weights. `None` if there are none, nearly always because
+    /// every event has the weight 1.
     pub extra: Option<Box<Extra>>,
 }
 
-/// What weights add to numbers of events, in millionths: the sum of the weights minus one for each
-/// event.
+/// The difference between weighted and plain event counts, in millionths: the sum of `weight - 1`
+/// over the events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Extra {
     pub events: i128,
-    /// The same for events that have a value.
+    /// The difference for events that have a value.
     pub values: i128,
 }
 
-/// A number of events including what their weights add.
+/// Returns the weighted count, given the plain count and the correction for weights.
 fn weigh(events: u64, extra: Option<i128>) -> f64 {
     extra.map_or(events as f64, |extra| {
         events_of(i128::from(events) * i128::from(WEIGHT_ONE) + extra)
@@ -120,7 +120,8 @@ impl Accumulator {
         }
     }
 
-    /// Applies a weight, in millionths, to all events added so far. They must not have had any.
+    /// Applies a weight, in millionths, to all events added so far. These events must not be
+    /// weighted yet.
     pub fn weigh(&mut self, weight: u64) {
         let more = i128::from(weight) - i128::from(WEIGHT_ONE);
         self.add_extra(Extra {

@@ -18,20 +18,20 @@ use crate::key::MetricKind;
 /// the budget.
 pub const OTHER: &str = "__other__";
 
-/// What one tenant may use in a cluster.
+/// The cardinality limits of one tenant in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CardinalityBudget {
-    /// Limit of keys for a metric that is not in `metrics`.
+    /// Maximum number of keys for a metric that is not in `metrics`.
     pub keys_per_metric: u64,
-    /// Limit of keys of all metrics together.
+    /// Maximum number of keys of all metrics together.
     pub keys: u64,
-    /// Limit of event names in one shard.
+    /// Maximum number of event names in one shard.
     pub event_names: u64,
-    /// Limits of keys for single metrics, whether defined ones or event names.
+    /// Maximum number of keys for individual metrics, by the name of a defined metric or an event.
     pub metrics: BTreeMap<String, u64>,
 }
 
-/// Limit of keys of one metric in one shard.
+/// Maximum number of keys of one metric in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricBudget {
     /// Limit for the default metric of an event name.
@@ -40,11 +40,11 @@ pub struct MetricBudget {
     pub defined: u64,
 }
 
-/// What one tenant may use in one shard. The log contains these numbers, so the rule that computes
-/// them may change.
+/// The cardinality limits of one tenant in one shard. The log stores the numbers themselves, so the
+/// rule that computes them can safely change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyBudget {
-    /// Limit of keys of all metrics, without `__other__` keys.
+    /// Maximum number of keys of all metrics together, not counting `__other__` keys.
     pub keys: u64,
     /// Number of keys that a metric gets even if `keys` are used up, so that one metric cannot
     /// starve the others.
@@ -59,7 +59,7 @@ pub struct KeyBudget {
 const RESERVED_KEYS: u64 = 16;
 
 impl CardinalityBudget {
-    /// Limit of keys of a metric over all shards.
+    /// Returns the maximum number of keys of a metric over all shards.
     pub fn of(&self, metric: &str) -> u64 {
         self.metrics.get(metric).copied().unwrap_or(self.keys_per_metric)
     }
@@ -95,7 +95,7 @@ impl CardinalityBudget {
 }
 
 impl KeyBudget {
-    /// Limit of keys of a metric in this shard.
+    /// Returns the maximum number of keys of a metric in this shard.
     pub fn of(&self, kind: MetricKind, metric: &str) -> u64 {
         let budget = self.metrics.get(metric).unwrap_or(&self.per_metric);
         match kind {
@@ -105,8 +105,8 @@ impl KeyBudget {
     }
 }
 
-/// A shard's share of items that are spread by hash: the mean plus four standard deviations of a
-/// Poisson distribution, but never more than all.
+/// Returns a shard's share of items that are spread by hash: the mean plus four standard deviations
+/// of a Poisson distribution, but never more than the total.
 fn even_part(all: u64, shards: u16) -> u64 {
     let mean = all.div_ceil(u64::from(shards.max(1)));
     mean.saturating_add(4 * (mean.isqrt() + 1)).min(all)

@@ -35,7 +35,7 @@ fn default_value() -> String {
     "value".to_owned()
 }
 
-/// Address of a node for commands in messages, unless the caller knows a better one.
+/// The node address used in example commands in messages, unless the caller knows a better one.
 pub const DEFAULT_URL: &str = "http://127.0.0.1:7070";
 
 impl MetricDefinition {
@@ -148,8 +148,9 @@ impl CompiledDefinition {
     }
 }
 
-/// A metric that every cluster has, unless it defines another one with this name: the uses of each
-/// feature, for a built-in query. The default metric of an event does not have its properties.
+/// Returns the built-in metric `feature_usage`, which every cluster has unless it defines its own
+/// metric with that name. It counts the uses of each feature for a built-in query, because the
+/// default metric of an event does not include the event's properties.
 pub fn ready_made() -> MetricDefinition {
     MetricDefinition {
         name: "feature_usage".to_owned(),
@@ -169,7 +170,7 @@ fn length_bit(event: &str) -> u64 {
 #[derive(Clone, Debug, Default)]
 pub struct DefinitionSet {
     version: u64,
-    /// The definitions of users come first.
+    /// User-defined metrics come first, before the built-in one.
     definitions: Vec<CompiledDefinition>,
     own: usize,
     by_event: hashbrown::HashMap<String, EventPlan>,
@@ -185,7 +186,7 @@ pub struct EventPlan {
     definitions: Vec<u32>,
     /// Sorted names of the properties that the definitions read.
     properties: Vec<String>,
-    /// Those properties that profiles can have too.
+    /// The properties that may also be read from the user's profile.
     of_profiles: Vec<String>,
 }
 
@@ -322,7 +323,7 @@ impl DefinitionSet {
         self.uses_profiles
     }
 
-    /// The definitions of users.
+    /// Returns the user-defined metrics, without the built-in one.
     pub fn iter(&self) -> impl Iterator<Item = &CompiledDefinition> {
         self.definitions[..self.own].iter()
     }

@@ -86,7 +86,7 @@ fn short_word(bytes: &[u8]) -> Option<u128> {
     if length > 14 {
         return None;
     }
-    // The two halves may overlap, where they are equal.
+    // The two halves may overlap; the overlapping bytes are the same in both.
     if let (Some(first), Some(last)) = (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
         return Some(
             u128::from(u64::from_le_bytes(*first))

@@ -43,7 +43,7 @@ impl Weight {
     }
 }
 
-/// What a weighted value adds to a sum.
+/// Returns the contribution of a weighted value to a sum.
 #[inline]
 pub fn weighted(value: f64, millionths: u64) -> f64 {
     if millionths == WEIGHT_ONE { value } else { value * (millionths as f64 / WEIGHT_ONE as f64) }

@@ -26,11 +26,11 @@ pub struct ClientChange {
 }
 
 impl ClientChange {
-    /// Parses a change. `of` is the user, if it is already known. Times in the text come from a
-    /// clock that is `ahead_ms` ahead.
+    /// Parses a change. `of` is the user, if already known. Times in the text come from a clock
+    /// that is `ahead_ms` ahead.
     ///
     /// # Errors
-    /// Why the whole change is rejected. An invalid property is only left out.
+    /// Fails if the whole change is rejected. An invalid property is only left out.
     pub fn read(
         text: &str,
         of: Option<&str>,
@@ -48,7 +48,7 @@ impl ClientChange {
 /// Splits a body into changes: a single one, a list, or one per line.
 ///
 /// # Errors
-/// Why the body cannot be split.
+/// Fails if the body cannot be split.
 pub fn items(body: &str) -> Result<Vec<&str>, Rejection> {
     let body = body.strip_prefix('\u{feff}').unwrap_or(body).trim_ascii();
     if body.starts_with('[') {
@@ -181,7 +181,7 @@ impl<'a> Sent<'a> {
     /// Parses a property.
     ///
     /// # Errors
-    /// Why the property is left out.
+    /// Returns the reason for leaving the property out.
     fn read(name: &str, json: &'a str) -> Result<Self, String> {
         let shown: String = name.chars().take(40).collect();
         if name.is_empty()

@@ -1,5 +1,5 @@
-//! Turns what the shards answer into what a client gets: `PartialAnswer -> Answer`, with a
-//! [`Receipt`].
+//! Turns the answers of the shards into the answer for the client: `PartialAnswer -> Answer`, with
+//! a [`Receipt`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::error::{ErrorCode, Problem};
 use crate::hash::ShardId;
 use crate::time::rfc3339;
 
-/// Headers with the receipt and the cursor of an answer that is no JSON object.
+/// Names of the headers that carry the receipt and the cursor when an answer is not a JSON object.
 pub const RECEIPT_HEADER: &str = "tallymesh-receipt";
 pub const CURSOR_HEADER: &str = "tallymesh-cursor";
 
@@ -36,7 +36,8 @@ pub struct StepCounts {
     pub buckets: u32,
     /// Count at `group * buckets + bucket`; 0 if there is no cell.
     pub counts: Vec<u64>,
-    /// What weights add to each count, in millionths. Empty if nothing; see [`Extra`].
+    /// Correction to each count for event weights, in millionths. Empty if there are none; see
+    /// [`Extra`].
     pub extras: Vec<i128>,
 }
 
@@ -107,7 +108,8 @@ impl PartialAnswer {
     }
 }
 
-/// Events beyond the cardinality budget, if the query needs values of them that were not stored.
+/// Counts of events beyond the cardinality budget, for a query that needs dimension values that
+/// were not stored for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OtherEvents {
     /// Events that are included in the answer.
@@ -120,7 +122,7 @@ pub struct OtherEvents {
 }
 
 impl OtherEvents {
-    /// Adds those of another shard.
+    /// Adds the counts of another shard.
     pub fn add(&mut self, other: Self) {
         self.counted += other.counted;
         self.unjudged += other.unjudged;

@@ -6,8 +6,7 @@ use utoipa::ToSchema;
 
 use crate::time::Grain;
 
-/// Number of differences of one run that a node reports. Of further ones only the number is
-/// reported.
+/// Maximum number of differences that a node lists for one run. Further ones are only counted.
 pub const DIFFERENCES_MAX: usize = 200;
 
 /// The places where data is stored, in the order in which an event reaches them. Look for an error
@@ -25,7 +24,7 @@ pub const DIFFERENCES_MAX: usize = 200;
 pub enum Layer {
     /// The write-ahead log since the last snapshot, read from disk and counted again.
     Log,
-    /// What queries read.
+    /// The in-memory state that queries read.
     Memory,
     /// The files that a restart begins with.
     Snapshot,
@@ -242,16 +241,17 @@ impl Differences {
     }
 }
 
-/// What one node found in one run.
+/// The audit results of one node for one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAudit {
-    /// The same on all nodes that took part: when it was asked for, unix time in milliseconds.
+    /// Identifies the run on all nodes that took part: the time at which it was requested, as Unix
+    /// time in milliseconds.
     pub run: u64,
-    /// Event time that was compared, UTC milliseconds.
+    /// The range of event time that was compared, UTC milliseconds.
     pub from_ms: i64,
     pub to_ms: i64,
     pub took_ms: u64,
-    /// Why it ended before it was through.
+    /// The reason why the run ended early, if it did.
     pub ended_early: Option<String>,
     pub layers: Vec<LayerAudit>,
     pub differences: Differences,
@@ -266,11 +266,11 @@ impl NodeAudit {
     }
 }
 
-/// How far a run is on a node.
+/// The progress of a run on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditProgress {
     pub run: u64,
-    /// Copies of shards on the node, and those that are done.
+    /// Number of shard copies on the node. `done` is how many of them have been audited.
     pub copies: u64,
     pub done: u64,
 }

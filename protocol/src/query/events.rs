@@ -27,14 +27,15 @@ use crate::time::rfc3339;
 use crate::weight::{Weight, events_of};
 pub use matcher::{EventMatcher, TextsRead};
 
-/// Events of a page if the query has no `limit`; the next constant is the maximum.
+/// Number of events per page if the query has no `limit`. The next constant is the maximum.
 pub const EVENTS_DEFAULT: usize = 50;
 pub const EVENTS_MAX: usize = 1_000;
-/// Size of the events that a shard returns for one page, in bytes. It always returns at least one.
+/// Maximum size of the events that a shard returns for one page, in bytes. A shard always returns
+/// at least one event.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
-/// How much a shard reads for one page, in bytes.
+/// Maximum amount of data that a shard reads for one page, in bytes.
 pub const SCAN_BYTES_MAX: u64 = 64 << 20;
-/// Longest `search` and `user`, in bytes.
+/// Maximum length of `search` and `user`, in bytes.
 pub const SEARCH_BYTES_MAX: usize = 200;
 /// Time range if the query has none.
 const RANGE_DEFAULT: &str = "30d";
@@ -58,8 +59,8 @@ pub const PARAMETERS: [&str; 13] = [
 /// A parsed query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EventsQuery {
-    /// Metric, time and filters, as in a query for a number. The events behind that number are
-    /// returned.
+    /// Metric, time range and filters, as in a metric query. The events that this query would count
+    /// are returned.
     pub number: MetricQuery,
     /// Only events of this `user_id` or `anonymous_id`.
     pub user: Option<String>,
@@ -213,7 +214,8 @@ pub struct FoundEvent {
 pub struct FoundEvents {
     /// Newest first.
     pub events: Vec<FoundEvent>,
-    /// Time and number before which there may be more events. `None` if these are all.
+    /// The time and event number before which there may be more events. `None` if there are no
+    /// more.
     pub rest: Option<(i64, u64)>,
     pub scanned_bytes: u64,
     /// Events that arrived before this time may be missing, UTC milliseconds.
@@ -266,7 +268,8 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
 }
 
-/// Removes a parameter that queries for numbers do not have. An empty one counts as missing.
+/// Removes and returns a parameter that metric queries do not have. An empty value counts as
+/// missing.
 fn take(pairs: &mut Vec<(String, String)>, name: &str) -> Result<Option<String>, Problem> {
     let mut texts: Vec<String> = pairs
         .extract_if(.., |(said, _)| said == name)
@@ -291,7 +294,7 @@ impl EventsQuery {
     /// Parses the parameters.
     ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         if let Some((name, _)) = pairs.iter().find(|(name, _)| !PARAMETERS.contains(&name.as_str()))
         {
@@ -364,7 +367,7 @@ impl EventsQuery {
 }
 
 impl EventsAsked {
-    /// Time and number before which a shard searches.
+    /// Returns the time and event number before which a shard searches.
     pub fn before_in(&self, shard: u16) -> (i64, u64) {
         let Place { time_ms, shard: of, number } = self.before;
         match shard.cmp(&of) {
@@ -375,7 +378,7 @@ impl EventsAsked {
     }
 }
 
-/// A query at one moment.
+/// A query, prepared at a certain time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedEvents {
     pub asked: EventsAsked,
@@ -400,7 +403,7 @@ impl PreparedEvents {
         took_ms: u64,
     ) -> Result<EventsPage, Problem> {
         let (mut events, mut answered, mut failed) = (Vec::new(), 0, Vec::new());
-        // Some shard did not search before this position.
+        // The position before which at least one shard has not searched yet.
         let mut rest: Option<Place> = None;
         let (mut scanned_bytes, mut kept_since_ms, mut has_read_files) = (0, None, false);
         for (shard, answer) in answers {

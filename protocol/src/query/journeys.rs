@@ -46,7 +46,8 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
 }
 
-/// Removes a parameter that queries for numbers do not have. An empty one counts as missing.
+/// Removes and returns a parameter that metric queries do not have. An empty value counts as
+/// missing.
 fn take(pairs: &mut Vec<(String, String)>, name: &str) -> Result<Option<String>, Problem> {
     let mut texts: Vec<String> = pairs
         .extract_if(.., |(said, _)| said == name)

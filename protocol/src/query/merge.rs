@@ -114,7 +114,7 @@ impl Merger {
             self.watermark_ms =
                 Some(self.watermark_ms.map_or(answer.watermark_ms, |w| w.min(answer.watermark_ms)));
         }
-        // A shard names the groups of all keys that it read. Groups without events in the range are
+        // A shard lists the groups of all keys that it read. Groups without events in the range are
         // not part of the answer.
         let mut names =
             GroupNames { numbers: vec![None; answer.groups.len()], names: answer.groups };
@@ -192,13 +192,13 @@ impl Merger {
     }
 }
 
-/// An optimisation for queries of which only the cells with the largest sets are read. Computing
-/// the exact size of a set is most of the work, so sets that are certainly smaller than enough
-/// others are dropped. Sets that need no work are kept, so that the largest relative error is still
-/// that of all cells: an estimated set is only dropped if the leading ones are estimated too.
+/// An optimisation for queries that only read the cells with the largest sets. Computing the exact
+/// size of a set is most of the work, so sets that certainly cannot be among the largest are
+/// dropped. Sets that need no work are kept, so that the largest relative error is still that of
+/// all cells: an estimated set is only dropped if the leading ones are estimated too.
 #[derive(Clone, Copy, Debug)]
 pub struct TopCells {
-    /// Selects the set that the query needs. There must be no others.
+    /// Selects the set that the query needs. The query must not need any other set.
     pub sets: fn(&mut Accumulator) -> &mut Distinct,
     /// Number of cells that will be read.
     pub cells: usize,

@@ -23,7 +23,7 @@ use crate::time::{Grain, MINUTE_MS, rfc3339};
 
 static UTC: LazyLock<Zone> = LazyLock::new(Zone::utc);
 
-/// What is read for a query, and how it is distributed over the steps.
+/// The windows that a query reads, and how they are distributed over the steps.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueryPlan {
     /// The range that is actually covered: each edge is at the nearest border between stored
@@ -130,8 +130,8 @@ pub fn minutes_from(retention: Retention, now_ms: i64) -> i64 {
     Kept::new(retention, now_ms).minute_from
 }
 
-/// The shortest range of complete stored windows that contains the given one. For callers who must
-/// not miss anything, and do not need an exact count.
+/// Returns the shortest range of complete stored windows that contains the given range. It is meant
+/// for callers that must not miss anything and do not need an exact count.
 pub fn kept_around(range: TimeRange, retention: Retention, now_ms: i64) -> TimeRange {
     let kept = Kept::new(retention, now_ms);
     TimeRange {
@@ -204,7 +204,7 @@ struct Cut {
     starts: Vec<i64>,
     /// Start of the data that is read for each step.
     begins: Vec<i64>,
-    /// Whether the two differ for some step.
+    /// Whether `starts` and `begins` differ for some step.
     rounded: bool,
 }
 
@@ -227,7 +227,8 @@ fn auto(
     let mut last = None;
     for width in fine_enough.chain([StepWidth::Day]) {
         // If the hours of the time zone are shifted by half an hour against the stored ones, hours
-        // in UTC are still more useful than days. Their start shows which they are.
+        // in UTC are still more useful than days. The start times in the answer show that they are
+        // UTC hours.
         let zones = [Some(zone), (width < StepWidth::Day).then_some(&*UTC)];
         for zone in zones.into_iter().flatten() {
             match steps(range, covered, width, zone, kept) {
@@ -240,7 +241,7 @@ fn auto(
         .unwrap_or_else(|| Problem::new(ErrorCode::GrainUnavailable, "no step fits").field("step")))
 }
 
-/// The steps within the range. An error if the stored windows cannot provide them.
+/// Returns the steps within the range, or an error if the stored windows cannot provide them.
 fn steps(
     range: TimeRange,
     covered: TimeRange,
@@ -337,7 +338,7 @@ impl Kept {
         self.finest_at(time_ms).floor(time_ms) == time_ms
     }
 
-    /// The nearest border between stored windows. Exactly in the middle, the later one.
+    /// Returns the nearest border between stored windows. A tie goes to the later border.
     fn nearest(&self, time_ms: i64) -> i64 {
         let grain = self.finest_at(time_ms);
         grain.floor(time_ms.saturating_add(grain.ms() / 2))
@@ -371,7 +372,8 @@ impl Kept {
         Err(Problem::new(ErrorCode::GrainUnavailable, detail).field("from"))
     }
 
-    /// Whether `covered` differs from `asked` in a way that can matter already.
+    /// Whether `covered` differs from `asked`. A different end is ignored if the requested end is
+    /// after the start of the current minute.
     fn rounds(&self, asked: TimeRange, covered: TimeRange) -> bool {
         covered.from_ms != asked.from_ms
             || (covered.to_ms != asked.to_ms && asked.to_ms <= self.running_ms)

@@ -30,7 +30,7 @@ use combine::combine;
 pub use exact::PARTS;
 pub use resolve::{Resolved, metric_for};
 
-/// One time range of the query: the requested one, or the one it is compared with.
+/// One time range of the query: the requested one, or the earlier one for comparison.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueryRange {
     pub plan: QueryPlan,
@@ -50,8 +50,8 @@ pub struct PreparedQuery {
     pub earlier: Option<QueryRange>,
     group_names: Vec<String>,
     now_ms: i64,
-    /// One query for each metric in a formula; empty if this is no formula. The other fields are
-    /// then those of the first one.
+    /// One query for each metric in a formula; empty if the query is not a formula. For a formula,
+    /// the other fields are those of the first part.
     parts: Vec<Arc<PreparedQuery>>,
 }
 
@@ -146,7 +146,7 @@ impl PreparedQuery {
         now_ms: i64,
         is_being_made: &dyn Fn(&str) -> bool,
     ) -> Result<Self, Problem> {
-        // A range up to now ended at that earlier moment.
+        // With `as_of_ms`, a range that extends to now ends at that earlier moment.
         let now_ms = query.as_of_ms.map_or(now_ms, |as_of_ms| as_of_ms.min(now_ms));
         if query.formula.is_some() {
             let part = |part: MetricQuery| {
@@ -408,7 +408,7 @@ impl PreparedQuery {
         Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut })
     }
 
-    /// An optimisation if only a few cells will be read.
+    /// Returns the `TopCells` optimisation, if only a few cells will be read.
     fn top_cells(&self) -> Option<TopCells> {
         let query = &self.query;
         let is_first_page = !query.exact
@@ -555,7 +555,7 @@ impl std::fmt::Display for PreparedQuery {
     }
 }
 
-/// Adapts an error about one part of a formula.
+/// Makes an error in one part of a formula point to the parameter `formula`.
 pub fn in_formula(problem: Problem) -> Problem {
     let is_of_part = matches!(problem.field.as_deref(), Some("metric" | "agg"));
     if is_of_part { problem.field("formula") } else { problem }
@@ -569,7 +569,8 @@ struct Lead {
 }
 
 impl Lead {
-    /// Takes the first steps of a plan; the last `shown` belong to the answer.
+    /// Creates the lead from all steps of a plan except the last `shown`, which belong to the
+    /// answer.
     fn of(plan: &QueryPlan, shown: usize) -> Self {
         Self { scan: plan.scan.clone(), steps: (plan.starts.len() - shown) as u32 }
     }
@@ -606,10 +607,10 @@ pub fn too_many_rows(limit: usize, advice: &str) -> Problem {
     .limit(limit as u64)
 }
 
-/// 404 with the most similar metric name.
+/// Returns a 404 that suggests the most similar metric name.
 ///
-/// `names_beyond` says that there are events with names beyond the budget, which may include this
-/// one.
+/// `names_beyond` says that there are events with names beyond the budget, which may include the
+/// requested name.
 pub fn unknown_metric<'a>(
     metric: &str,
     names: impl IntoIterator<Item = &'a str>,

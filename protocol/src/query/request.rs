@@ -70,7 +70,7 @@ impl Aggregate {
         }
     }
 
-    /// Whether the value is 0 if there are no events, and not unknown.
+    /// Whether the value is 0, rather than unknown, if there are no events.
     pub(crate) fn has_zero(&self) -> bool {
         matches!(
             self,
@@ -111,7 +111,7 @@ impl Aggregate {
     }
 }
 
-/// Length of a step. From a day on, steps follow the time zone of the query: a day has 23 to 25
+/// Length of a step. Steps of a day or longer follow the time zone of the query: a day has 23 to 25
 /// hours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StepWidth {
@@ -258,7 +258,8 @@ pub struct ShardQuery {
     pub filters: Vec<DimensionFilter>,
     pub plan: ScanPlan,
     pub wants: Wants,
-    /// Maximum number of cells (group x bucket). More are an error, and never a truncated answer.
+    /// Maximum number of cells (group x bucket). Exceeding it is an error; the answer is never
+    /// truncated.
     pub cells_max: usize,
     /// If set, only these groups are returned separately, in this order, and then one group for all
     /// others.

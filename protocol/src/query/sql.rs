@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Path at which the process answers [`Asked`], and then the path for its description
+/// Path at which the process answers [`Asked`]. The next constant is the path for its description
 /// (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
@@ -24,25 +24,25 @@ pub const FETCH: &str = "/fetch";
 /// Beginning of the error message if a statement names a column that the table lacks.
 pub const NO_COLUMN: &str = "there is no column";
 
-/// Name of the setting by which a session chooses whether the metric engine answers what it can, or
-/// everything is read from files.
+/// Name of the session setting that chooses whether the metric engine answers the queries it can,
+/// or everything is read from files.
 pub const METRIC_ENGINE: &str = "metric_engine";
-/// Name of the setting by which a session chooses whether other nodes aggregate the files that they
-/// have, or send them.
+/// Name of the session setting that chooses whether other nodes aggregate their files themselves,
+/// or send the files.
 pub const REMOTE_AGGREGATION: &str = "remote_aggregation";
 
 /// HTTP/2 limit for streams that were reset before the other side accepted them. With the library's
 /// default of 20, a query that ends early and reads many files would close the connection.
 pub const DROPPED_MAX: usize = 100_000;
 
-/// Exit code of the process if a query that was already answered would not stop. No other query is
-/// to blame then.
+/// Exit code of the process when a query keeps running after it was answered. It shows that no
+/// other query caused the exit.
 pub const EXIT_OVERRUN: i32 = 86;
 
 /// Resource limits for the process, passed as its only argument.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setup {
-    /// Memory of all queries together.
+    /// Memory limit for all queries together.
     pub memory_bytes: u64,
     pub queries_max: usize,
     /// Directory for data that does not fit into memory.
@@ -53,8 +53,9 @@ pub struct Setup {
 pub const ALL_ROWS: u8 = b'.';
 pub const MORE_ROWS: u8 = b'+';
 
-/// What a client of the PostgreSQL protocol sends with its statement. The answer consists of frames
-/// of that protocol: the parameters if it asked for them, the columns, and the rows.
+/// The options that a client of the PostgreSQL protocol sends with its statement. The answer
+/// consists of frames of that protocol: the parameters if the client requested them, the columns,
+/// and the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PgClient {
     pub database: String,
@@ -62,15 +63,15 @@ pub struct PgClient {
     /// `UTC`, another name, or an offset.
     pub time_zone: String,
     pub settings: BTreeMap<String, String>,
-    /// Whether it only asks which parameters and columns there are.
+    /// Whether the client only wants a description of the parameters and columns.
     pub is_described: bool,
     /// Types of the parameters, as numbered by PostgreSQL. 0 means unspecified.
     pub types: Vec<u32>,
     pub values: Vec<PgValue>,
-    /// Whether it wants columns in binary: one value for all columns, or one for each. Empty means
-    /// text.
+    /// Whether the client wants columns in binary: one value for all columns, or one for each.
+    /// Empty means text.
     pub binary: Vec<bool>,
-    /// Set if it wants lines of text instead of rows.
+    /// Set if the client wants lines of text instead of rows.
     pub copy: Option<CopyText>,
 }
 
@@ -83,7 +84,7 @@ pub struct CopyText {
     pub has_header: bool,
     /// The byte between two values.
     pub delimiter: u8,
-    /// What stands for null.
+    /// The text that represents null.
     pub null: String,
 }
 
@@ -110,7 +111,8 @@ pub enum Format {
 pub struct Asked {
     /// Identifies the statement when the process requests files.
     pub number: u64,
-    /// The same for all statements of a tenant. Only they share what the process caches.
+    /// Cache scope, which is the same for all statements of a tenant. Only statements with the same
+    /// scope share cached data.
     pub scope: u64,
     pub sql: String,
     /// Parameters by name, without the `$`.
@@ -119,7 +121,7 @@ pub struct Asked {
     pub settings: BTreeMap<String, Value>,
     pub format: Format,
     pub rows_max: usize,
-    /// Whether a result with more rows is an error, instead of being truncated.
+    /// Whether exceeding the row limit is an error, instead of truncating the result.
     pub is_whole: bool,
     pub time_ms: u64,
     pub scan_bytes_max: u64,
@@ -179,11 +181,11 @@ pub struct Table {
     pub windows: Option<Windows>,
 }
 
-/// Which windows a table has, UTC milliseconds.
+/// Describes the windows in a table. Times are UTC milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Windows {
     pub width_ms: i64,
-    /// Range of the times at which they begin, as far as the node knows. The end is exclusive.
+    /// Range of the windows' start times, as far as the node knows. The end is exclusive.
     pub from_ms: i64,
     pub to_ms: i64,
 }
@@ -214,15 +216,15 @@ pub struct Find {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     pub files: Vec<File>,
-    /// Only for tables of events. Files may contain some whose retention is over.
+    /// Only for tables of events, whose files may still contain expired events.
     pub kept: Option<Kept>,
 }
 
-/// The retention of events that arrived before these times is over, UTC milliseconds.
+/// Retention cut-offs, UTC milliseconds: events that arrived before these times have expired.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub since_ms: i64,
-    /// By event name, for events with a retention of their own.
+    /// Cut-offs by event name, for events with their own retention.
     pub events: BTreeMap<String, i64>,
 }
 
@@ -253,9 +255,8 @@ pub struct Read {
     pub to: u64,
 }
 
-/// Requests what some windows of a table add up to. The answer is encoded by
-/// [`crate::query::wire`]; its groups have the values of `columns`, and its steps are
-/// `stretches`.
+/// Requests the totals of some windows of a table. The answer is encoded by [`crate::query::wire`];
+/// its groups have the values of `columns`, and its steps are `stretches`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
     pub number: u64,

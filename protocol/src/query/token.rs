@@ -3,8 +3,9 @@
 //!
 //! Bytes: version `u8`, cluster `u64`, for each shard the difference to the previous shard number
 //! and the log index as LEB128, then the lower half of the XXH3 hash of all that, `u32`;
-//! little-endian, base64url without padding. An acknowledged entry keeps its index whoever leads,
-//! so no term is needed. The hash detects damage. A token grants no rights, so it is not signed.
+//! little-endian, base64url without padding. An acknowledged entry keeps its index when the leader
+//! changes, so no term is needed. The hash detects damage. A token grants no rights, so it is not
+//! signed.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -18,12 +19,12 @@ use crate::limits::SHARDS_MAX;
 const VERSION: u8 = 2;
 const CLUSTER_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
-/// Longest LEB128 encoding of 64 bits.
+/// Maximum length of a 64-bit number in LEB128, in bytes.
 const NUMBER_BYTES_MAX: usize = 10;
 /// Numbers from here on take a second byte.
 const ONE_BYTE_END: usize = 0x80;
-/// Longest token in characters: all possible shards, each with the largest index. Shard numbers are
-/// stored as differences, so hardly any takes two bytes.
+/// Maximum length of a token in characters: all possible shards, each with the largest index. Shard
+/// numbers are stored as differences, so hardly any takes two bytes.
 pub const TOKEN_CHARS_MAX: usize = (1
     + CLUSTER_BYTES
     + SHARDS_MAX * (1 + NUMBER_BYTES_MAX)

@@ -34,10 +34,10 @@ use crate::limits::{SHARDS_MAX, WIRE_ANSWERS_BYTES_MAX, WIRE_QUERY_BYTES_MAX};
 
 const MAGIC: [u8; 4] = *b"TMQA";
 const VERSION: u16 = 2;
-/// For queries that request some groups separately. Other queries keep the older version, so that
-/// older builds can read them.
+/// Version for queries that request some groups separately. Other queries keep the older version,
+/// so that older builds can read them.
 const VERSION_APART: u16 = 3;
-/// For queries with text patterns.
+/// Version for queries with text patterns.
 const VERSION_LIKE: u16 = 4;
 const ALIGN: usize = 16;
 const HEADER_BYTES: usize = 16;
@@ -160,7 +160,8 @@ where
     out.resize(HEADER_BYTES, 0);
     let mut out = match to_bytes_in::<_, rancor::Error>(body, out) {
         Ok(bytes) => bytes,
-        // Serialising columns into memory cannot fail below the maximum offset, which is far away.
+        // Serialising columns into memory can only fail at the maximum offset, which is far above
+        // our size limits.
         Err(error) => unreachable!("encoding columns: {error}"),
     };
     let length = out.len() - HEADER_BYTES;

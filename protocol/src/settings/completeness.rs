@@ -23,7 +23,7 @@ impl WholeSince {
     /// Nothing is missing.
     pub const ALWAYS: Self = Self { minute_ms: None, hour_ms: None, day_ms: None, ids_ms: None };
 
-    /// The event time for one grain.
+    /// Returns the event time from which the windows of a grain are complete.
     pub fn of(&self, grain: Grain) -> Option<i64> {
         match grain {
             Grain::Minute => self.minute_ms,
@@ -70,7 +70,8 @@ impl WholeSince {
         }
     }
 
-    /// For how long before `now_ms` ids are complete, if the settings say `horizon_ms`.
+    /// Returns how far back from `now_ms` event ids are complete, given the configured
+    /// `horizon_ms`.
     pub fn horizon_ms(&self, horizon_ms: u64, now_ms: i64) -> u64 {
         self.ids_ms.map_or(horizon_ms, |since| {
             horizon_ms.min(u64::try_from(now_ms.saturating_sub(since)).unwrap_or(0))

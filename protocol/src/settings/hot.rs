@@ -1,11 +1,11 @@
 //! Hot events: events of one name that are too many for one shard.
 //!
 //! Events without device and country have the same home key for a whole site, and are therefore all
-//! in one shard. Such a name can get a [`Width`]: as many shards then count its events, each of
-//! them the events whose id selects it. When an event is sent again, it must reach the shard that
-//! knows its id, whichever node receives it. So the shard depends only on the event's own content
-//! (name, id, time) and on [`HotEvents`], which the cluster agrees on.
-//! `ops/adr/2026-12-20-hot-events.md` explains why two nodes can never use different versions.
+//! in one shard. Such a name can get a [`Width`]: its events are then spread over that many shards
+//! by their id. When an event is sent again, it must reach the shard that knows its id, whichever
+//! node receives it. So the shard depends only on the event's own content (name, id, time) and on
+//! [`HotEvents`], which the cluster agrees on. `ops/adr/2026-12-20-hot-events.md` explains why two
+//! nodes can never use different versions.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,18 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// independent hash is needed to keep the events evenly distributed.
 const SEED: u64 = 0x484F_545F_4944;
 
-/// A new width applies to events from this long after the latest time that an event can currently
-/// have, in milliseconds.
+/// Delay before a new width takes effect, in milliseconds. It is counted from the latest time that
+/// an event can currently have.
 pub const LEAD_MS: i64 = 120_000;
 /// Time within which all shards have to agree to a new width, in milliseconds. Otherwise it is
 /// cancelled.
 pub const AGREE_MS: i64 = 30_000;
-/// How far the clock of a client may be ahead, in milliseconds. Beyond it, events are not assigned
-/// by the time they state alone.
+/// How far the clock of a client may be ahead, in milliseconds. If it is further ahead, the time
+/// stated in an event no longer decides the width on its own.
 pub const CLIENT_AHEAD_MS: i64 = 60_000;
 
-// An event that was counted before all shards had agreed is earlier than the new width, with half a
-// minute to spare for differences between clocks.
+// An event that was counted before all shards had agreed has a time before the start of the new
+// width, with half a minute to spare for clock skew.
 const _: () = assert!(AGREE_MS + CLIENT_AHEAD_MS + 30_000 <= LEAD_MS);
 
 /// Settings of the operator.
@@ -107,10 +107,10 @@ impl HotEvents {
         widths.iter().rev().find(|width| holds(width.from_ms)).map_or(1, |width| width.shards)
     }
 
-    /// How many shards after that of its home key an event is counted. `None` if this is currently
-    /// undecided. `said_ms` is the time in the event itself, which is the same for every resend.
-    /// `time_ms` is the corrected time, which may differ by seconds if the client's clock is wrong.
-    /// `id` is the id with the home key's bits.
+    /// Returns the distance from the shard of an event's home key to the shard that counts the
+    /// event. `None` if this is currently undecided. `said_ms` is the time in the event itself,
+    /// which is the same for every resend. `time_ms` is the corrected time, which may differ by
+    /// seconds if the client's clock is wrong. `id` is the id with the home key's bits.
     ///
     /// A client whose clock is far ahead may have sent events with a time after the start of a new
     /// width before that width existed. They were counted in the old shard, so the new width only
@@ -171,8 +171,8 @@ mod tests {
             [at(-1, -1), at(0, 0), at(SECOND - 1, SECOND - 1), at(SECOND, SECOND)],
             [Some(0), Some(1), Some(1), Some(0)]
         );
-        // With a clock that is an hour ahead, this time was used before the width existed. With one
-        // that is behind, it is still used long afterwards.
+        // A client whose clock is an hour ahead used this time before the width existed. A client
+        // whose clock is behind still uses an earlier time long afterwards.
         assert_eq!([at(60_000, -3_540_000), at(-1, 3_600_000)], [Some(0), Some(0)]);
         assert_eq!(
             (hot.at("view", SECOND - 1), hot.newest("view"), hot.newest("other")),

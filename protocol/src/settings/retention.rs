@@ -1,9 +1,9 @@
-//! Retention overrides: single metrics and tenants can be kept for another time than everything
-//! else.
+//! Retention overrides: individual metrics and tenants can have a different retention from
+//! everything else.
 //!
-//! Shards keep all data for the longest of these times, and delete what is kept for less time with
-//! log entries ([`crate::history::Move::Expire`]). Queries are planned with the retention of their
-//! metric.
+//! Shards keep all data for the longest of these times, and use log entries
+//! ([`crate::history::Move::Expire`]) to delete data with a shorter retention. Queries are planned
+//! with the retention of their metric.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::shard_settings::ShardSettings;
 use crate::completeness::WholeSince;
 use crate::time::Grain;
 
-/// A retention in milliseconds that stands for ever.
+/// The retention value that means "keep forever".
 pub const FOREVER: u64 = u64::MAX;
 
 /// Retention in milliseconds: of windows by event time, of raw events by arrival.
@@ -25,7 +25,7 @@ pub struct Times {
     pub raw: u64,
 }
 
-/// The same with optional values.
+/// Like `Times`, but each value is optional.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnTimes {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,7 +39,7 @@ pub struct OwnTimes {
 }
 
 impl OwnTimes {
-    /// These values, with those of `other` where there are none.
+    /// Returns these values, with missing ones taken from `other`.
     fn or(&self, other: &Self) -> Self {
         Self {
             minute: self.minute.or(other.minute),
@@ -76,8 +76,8 @@ impl Times {
         }
     }
 
-    /// Applies the values of a metric. Missing ones are derived, because finer windows are never
-    /// kept longer than coarser ones.
+    /// Applies overrides. Values that are not overridden are adjusted so that finer windows are
+    /// never kept longer than coarser ones.
     #[must_use]
     pub fn with(&self, own: &OwnTimes) -> Self {
         let (minute, hour) = (own.minute.unwrap_or(0), own.hour.unwrap_or(0));
@@ -100,7 +100,7 @@ impl Times {
         }
     }
 
-    /// Retention of a grain; `None` for ever.
+    /// Returns the retention of a grain. `None` means forever.
     pub fn of_grain(&self, grain: Grain) -> Option<u64> {
         limited(match grain {
             Grain::Minute => self.minute,
@@ -152,7 +152,7 @@ impl OwnRetention {
             .chain([self.others.raw])
     }
 
-    /// The longest retention of anything.
+    /// Returns the longest retention over the general setting and all overrides.
     pub fn longest(&self) -> Times {
         let own =
             self.metrics.values().chain(self.tenants.values()).map(|own| self.others.with(own));
@@ -173,8 +173,8 @@ impl OwnWhole {
         self.metrics.is_empty() && self.tenants.is_empty()
     }
 
-    /// Records a change of the overrides at `now_ms`. `others` are the times for everything else
-    /// until now, `settings` are those of any shard.
+    /// Records a change of the overrides at `now_ms`. `others` are the times from which data
+    /// without an override has been complete so far; `settings` are the settings of any one shard.
     pub fn change(
         &mut self,
         before: &OwnRetention,
@@ -206,9 +206,9 @@ impl OwnWhole {
     }
 }
 
-/// The stored windows of a metric, or with `*` of all metrics of a tenant. `others` are the times
-/// from which data without an override is complete, `given_up` those before which data was deleted
-/// for lack of space.
+/// Returns the retention of a metric's windows, or with `*` that of all metrics of a tenant.
+/// `others` are the times from which data without an override is complete, and `given_up` the times
+/// before which data was deleted for lack of space.
 pub fn retention_of(
     own: &OwnRetention,
     whole: &OwnWhole,
@@ -237,7 +237,7 @@ pub fn retention_of(
     }
 }
 
-/// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
+/// How long windows of each grain are kept, in milliseconds of event time. `None` means forever.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
     pub minute_ms: Option<u64>,

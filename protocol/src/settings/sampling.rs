@@ -20,7 +20,7 @@ const SEED: u64 = 0x5A4D_504C_4531;
 pub struct Sampling {
     /// Sampling by event.
     pub events: BTreeMap<String, u32>,
-    /// Sampling by user: all events of a user with that name are kept, or none.
+    /// Sampling by user: a user's events with that name are either all kept or all dropped.
     pub people: BTreeMap<String, u32>,
 }
 
@@ -39,8 +39,9 @@ impl Sampling {
         self.events.values().chain(self.people.values()).copied().min()
     }
 
-    /// Decides about an event. Returns its new weight, or `None` if it is left out. `id` identifies
-    /// the event, `person` the user; if that is 0, the event is sampled by its id.
+    /// Decides whether to keep an event. Returns its new weight, or `None` if it is dropped. `id`
+    /// identifies the event and `person` the user; if `person` is 0, the event is sampled by its
+    /// id.
     pub fn keep(&self, event: &str, id: u128, person: u64, weight: Weight) -> Option<Weight> {
         let by_person = self.people.get(event);
         let Some(&share) = self.events.get(event).or(by_person) else { return Some(weight) };

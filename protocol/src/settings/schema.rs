@@ -69,12 +69,12 @@ impl<'de> Deserialize<'de> for Version {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// It counts, and its differences are counted.
+    /// The event is counted, and its differences are recorded.
     #[default]
     Observe,
-    /// The same, and the response tells the sender.
+    /// Like `Observe`, and the response also warns the sender.
     Warn,
-    /// It is rejected, and kept among the dead letters.
+    /// The event is rejected and stored as a dead letter.
     Enforce,
 }
 

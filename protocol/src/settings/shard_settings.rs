@@ -14,17 +14,18 @@ pub struct ShardSettings {
     pub lateness_ms: u64,
     /// Event ids are remembered this long after arrival, in milliseconds.
     pub dedup_horizon_ms: u64,
-    /// How long windows of each grain are kept, in milliseconds of event time; `None` for ever.
+    /// How long windows of each grain are kept, in milliseconds of event time. `None` means
+    /// forever.
     pub retention_minute_ms: Option<u64>,
     pub retention_hour_ms: Option<u64>,
     pub retention_day_ms: Option<u64>,
-    /// How long raw events are kept after their arrival, in milliseconds; `None` for ever. 0 stores
-    /// none, like builds before this setting.
+    /// How long raw events are kept after their arrival, in milliseconds. `None` means forever.
+    /// With 0, none are stored, as in builds that predate this setting.
     #[serde(default = "none_kept", skip_serializing_if = "is_none_kept")]
     pub retention_raw_ms: Option<u64>,
     pub definitions_version: u64,
     pub definitions: Vec<MetricDefinition>,
-    /// Limit of metric keys; `None` for no limit.
+    /// Limits on the number of metric keys; `None` for no limit.
     #[serde(default)]
     pub cardinality: Option<KeyBudget>,
 }

@@ -19,7 +19,8 @@ use crate::server::{Failure, Server};
 /// Time limit that ClickHouse is given for one of these queries, in seconds. It is shorter than our
 /// own timeout, so that ClickHouse does not work on an answer that nobody waits for.
 const ASK_SECONDS_MAX: u32 = 50;
-/// Number of windows that one statement withdraws. ClickHouse accepts statements of up to 256 KiB.
+/// Maximum number of windows that one statement marks as deleted. ClickHouse accepts statements of
+/// up to 256 KiB.
 const WITHDRAWN_AT_ONCE: usize = 2_000;
 
 /// Summary of some windows.
@@ -80,7 +81,7 @@ impl Stretch {
     }
 }
 
-/// The end of a query that reads many rows, with its time limit.
+/// Returns the `SETTINGS` clause that sets the time limit of a query that reads many rows.
 pub(crate) fn settings() -> String {
     format!(
         "SETTINGS do_not_merge_across_partitions_select_final = 1, max_execution_time = \
@@ -145,11 +146,11 @@ pub async fn metrics(
     Ok(found)
 }
 
-/// The months with data in ClickHouse, by grain and start. Each has a number that changes with
-/// every write, merge and deletion there.
+/// Returns the months with data in ClickHouse, by grain and start. Each has a number that changes
+/// with every write, merge and deletion in that month.
 ///
 /// # Errors
-/// Errors of ClickHouse, also if this user may not read `system.parts`.
+/// Errors of ClickHouse, including a missing permission to read `system.parts`.
 pub async fn months(server: &Server) -> Result<BTreeMap<(Grain, i64), u64>, Failure> {
     let place = server.place();
     let parts = place.cluster.as_ref().map_or_else(

@@ -21,13 +21,13 @@ const USERS_ERROR: f64 = 0.05;
 /// The content of some windows in ClickHouse.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Held {
-    /// `None` if it is not a number.
+    /// Sum of the values. `None` if the sum is not a number.
     pub value_sum: Option<f64>,
     /// Distinct users, added up over the windows.
     pub users: u64,
 }
 
-/// The content of no windows.
+/// The content of an empty set of windows.
 impl Default for Held {
     fn default() -> Self {
         Self { value_sum: Some(0.0), users: 0 }
@@ -67,9 +67,10 @@ impl Content {
         self.estimated += other.estimated;
     }
 
-    /// Whether ClickHouse may have exactly this content.
+    /// Whether the content in ClickHouse matches this content, allowing for rounding and estimation
+    /// errors.
     pub fn is_held_as(&self, held: &Held) -> bool {
-        // A sum that is not a number is the same here, or proves nothing.
+        // A sum that is not a number cannot be compared, so it counts as a match.
         let is_same_sum = held.value_sum.is_none_or(|sum| {
             let apart = (sum - self.value_sum).abs();
             apart <= ROUNDING * self.value_size || apart.is_nan()

@@ -1,10 +1,12 @@
 //! Decides which windows a node writes to ClickHouse, and when. It covers all shards that the node
-//! leads, and writes one batch at a time. Pure: [`Flusher::step`] gets events and returns actions.
+//! leads, and writes one batch at a time. It does no I/O: [`Flusher::step`] takes events and
+//! returns actions.
 //!
-//! The only persistent state is in ClickHouse itself: after each batch it is told up to which log
-//! entry a shard is written. The next leader of a shard continues from there, and may write some
-//! windows again. The version of a row is the log index at which it was read, so the newest content
-//! wins, in whatever order writers finish. From time to time `rounds` has everything compared.
+//! The only persistent state is in ClickHouse itself: after each batch, the log entry up to which
+//! each shard is written is saved there. The next leader of a shard continues from that entry, and
+//! may write some windows again. The version of a row is the log index at which it was read, so the
+//! newest content wins, in whatever order writers finish. From time to time `rounds` schedules a
+//! full comparison.
 
 mod comparing;
 mod rounds;
@@ -20,23 +22,23 @@ pub use rounds::Month;
 use rounds::Rounds;
 use shard::{Shard, Waiting};
 
-/// Number of [`MetricHour`]s in one batch. Their content is read and sent piece by piece.
+/// Maximum number of [`MetricHour`]s in one batch. Their content is read and sent piece by piece.
 pub const BATCH_HOURS_MAX: usize = 4_096;
-/// Number of [`MetricHour`]s of one shard that may wait before its feed of changes is read further.
-/// The feed keeps the rest, and thereby bounds what one answer adds.
+/// Number of waiting [`MetricHour`]s of one shard at which reading its change feed pauses. The feed
+/// keeps the remaining changes, and thereby bounds how many one answer adds.
 pub const WAITING_HOURS_MAX: usize = 16_384;
-/// Interval at which a shard is asked what has changed, and ClickHouse where to start with a shard
-/// that is not known yet. This interval and the next one are shorter if open windows are written
-/// more often.
+/// Interval for polling a shard for changes, and for asking ClickHouse where to resume a shard
+/// whose progress is not known yet. This interval and the next one are shorter if open windows are
+/// written more often.
 const ASK_EVERY_MS: i64 = 1_000;
 /// A batch is written when an hour has waited this long ...
 const BATCH_AGE_MS: i64 = 2_000;
 /// ... or when this many are waiting.
 const BATCH_HOURS: usize = 1_024;
-/// Wait after the first failure. It doubles with each further one.
+/// Delay after the first failure. It doubles with each further failure.
 const RETRY_MS: i64 = 250;
 const RETRY_MAX_MS: i64 = 60_000;
-/// A warning is reported when the last comparison is this many intervals ago.
+/// A warning is reported when the last comparison is this many intervals old.
 const OVERDUE_TIMES: i64 = 3;
 
 /// Intervals in milliseconds.
@@ -56,7 +58,7 @@ pub struct MetricHour {
     pub hour_ms: i64,
 }
 
-/// What has to be read of an hour: some keys, or `None` for all.
+/// The keys to read for one hour of a metric; `None` means all keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     pub hour: MetricHour,
@@ -81,8 +83,8 @@ pub enum Input {
     Tick,
     /// The shards that this node currently leads, in order.
     Leads(Vec<ShardId>),
-    /// How far ClickHouse has the requested shards. Shards that cannot be read at the moment are
-    /// left out.
+    /// How far the requested shards have been written to ClickHouse. Shards that cannot be read at
+    /// the moment are left out.
     Progress(Result<Vec<(ShardId, Known)>, Failure>),
     /// Answer of a shard to [`Effect::AskChanges`]. `None` if it did not answer.
     Changed {
@@ -99,7 +101,7 @@ pub enum Input {
     Compared(Compared),
 }
 
-/// What ClickHouse has of a shard.
+/// How much of a shard's data is in ClickHouse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     /// All changes up to this log entry; 0 for nothing.
@@ -141,7 +143,7 @@ pub enum Effect {
     AskChanges { shard: ShardId, since: u64 },
     /// Read these windows and write them.
     Write(Vec<(ShardId, Vec<Wanted>)>),
-    /// Tell ClickHouse up to which log entry it has these shards.
+    /// Save in ClickHouse the log entry up to which each of these shards is written.
     Save(Vec<(ShardId, u64)>),
     /// Determine the months with windows in these shards.
     Survey(Vec<ShardId>),
@@ -161,8 +163,8 @@ pub struct Status {
     pub failure: Option<Failure>,
     /// Number of [`MetricHour`]s that had been changed or lost in ClickHouse.
     pub repaired: u64,
-    /// Start of the last complete comparison, for the shard where it is longest ago. `None` if this
-    /// node leads nothing.
+    /// Start of the last complete comparison, for the shard that was compared least recently.
+    /// `None` if this node leads no shards.
     pub compared_ms: Option<i64>,
     /// Number of time ranges that the current comparison still has to check.
     pub compare_left: usize,
@@ -324,8 +326,8 @@ impl Flusher {
     }
 
     fn take_changes(&mut self, id: ShardId, since: u64, changes: Option<Changes>, now_ms: i64) {
-        // The answer to an earlier request, from before another node led the shard for a while. It
-        // does not cover the changes of that time.
+        // Ignore the answer to an outdated request, sent before another node led the shard for a
+        // while. It does not cover the changes made during that time.
         let Some(shard) = self.shards.get_mut(&id).filter(|shard| shard.asked == Some(since))
         else {
             return;
@@ -418,7 +420,7 @@ impl Flusher {
         Some(Effect::Write(batch.into_iter().collect()))
     }
 
-    /// Log entry up to which ClickHouse has a shard.
+    /// Returns the log entry up to which a shard has been written to ClickHouse.
     fn written(&self, id: ShardId, shard: &Shard) -> u64 {
         let writing =
             self.writing.iter().filter(|(of, ..)| *of == id).map(|(.., waiting)| waiting.after);

@@ -73,7 +73,7 @@ impl Place {
         format!("{}.{}{all}", self.database, ROLLUPS[grain as usize])
     }
 
-    /// The clause that follows the name of what is created.
+    /// Returns the `ON CLUSTER` clause, or an empty string if there is no cluster.
     pub(crate) fn on_cluster(&self) -> String {
         self.cluster.as_ref().map(|cluster| format!(" ON CLUSTER '{cluster}'")).unwrap_or_default()
     }
@@ -120,9 +120,9 @@ impl Migration {
     }
 }
 
-/// Adapts a statement to a cluster: it runs on all servers, with replicated tables. Tables of
-/// rollups and events get a second one that reads all shards, for use in views. Nothing is written
-/// through that one, because it answers before the rows have arrived.
+/// Adapts a statement to a cluster: it runs on all servers, with replicated tables. Each table of
+/// rollups or events gets a second table that reads all shards, for use in views. Nothing is
+/// written through the second table, because it acknowledges inserts before the rows have arrived.
 fn on_cluster(statement: &str, database: &str, cluster: &str) -> Vec<String> {
     // `CREATE … name`, then `(` on a line of its own, `AS …` or nothing.
     let head = statement

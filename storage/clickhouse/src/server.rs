@@ -39,18 +39,18 @@ const SETTINGS: [(&str, &str); 5] = [
 /// no quorum, Keeper.
 const PASSING: [u32; 14] = [159, 202, 203, 209, 210, 241, 242, 252, 279, 285, 319, 425, 439, 999];
 
-/// Number of ranges in one statement. ClickHouse accepts 256 KiB of text.
+/// Maximum number of ranges in one statement. ClickHouse accepts 256 KiB of text.
 const STRETCHES_AT_ONCE: usize = 2_000;
 
 const TOO_MANY_BYTES: u32 = 307;
 /// Error codes of a query that exceeds a limit of ClickHouse: rows, time, speed, memory, bytes.
 const TOO_MUCH: [u32; 6] = [158, 159, 160, 241, TOO_MANY_BYTES, 396];
 
-/// There is no such table or database.
+/// Error codes for a missing table or database.
 const NOT_THERE: [u32; 2] = [60, 81];
-/// The object to be dropped as a view is not a view.
+/// Error code for `DROP VIEW` on an object that is not a view.
 const NO_VIEW: u32 = 80;
-/// The user lacks the required rights.
+/// Error codes for missing permissions.
 const NO_RIGHT: [u32; 2] = [164, 497];
 
 /// Why a request to ClickHouse failed.
@@ -79,7 +79,7 @@ impl Failure {
         self.code.is_some_and(|code| NO_RIGHT.contains(&code))
     }
 
-    /// Whether a query about less data may succeed.
+    /// Whether the query exceeded a limit, so that a query over less data may succeed.
     pub fn is_too_much(&self) -> bool {
         self.code.is_some_and(|code| TOO_MUCH.contains(&code))
     }
@@ -300,8 +300,9 @@ impl Server {
         Ok(MIGRATIONS.into_iter().filter(|step| step.number >= first).collect())
     }
 
-    /// Runs the pending steps before rows are written. If this user may not create parts that
-    /// rollups do not need, they are left to an administrator, and ClickHouse's error is returned.
+    /// Runs the pending steps before rows are written. If this user lacks the permission for steps
+    /// that rollups do not need, these steps are left to an administrator, and ClickHouse's error
+    /// is returned as `Ok(Some(_))`.
     ///
     /// # Errors
     /// As [`Self::migrate`].
@@ -327,7 +328,8 @@ impl Server {
             );
             for statement in migration.statements(&self.place).into_iter().chain([done]) {
                 match self.run(&statement).await {
-                    // A table of the user has the name of one of our views, and stays.
+                    // One of the user's own tables has the name of one of our views. Leave it in
+                    // place.
                     Err(failure)
                         if failure.code == Some(NO_VIEW) && statement.starts_with("DROP VIEW ") => {
                     }
@@ -353,7 +355,8 @@ impl Server {
 fn of_events(shard: u16, numbers: &[(u64, u64)]) -> String {
     let firsts: Vec<u64> = numbers.iter().map(|(first, _)| *first).collect();
     let borders: Vec<u64> = numbers.iter().flat_map(|(first, end)| [*first, *end]).collect();
-    // `roundDown` gives the lowest border for numbers below it, too.
+    // `roundDown` also maps numbers below the lowest border to that border, so they must be
+    // excluded separately.
     let lowest = firsts.iter().min().unwrap_or(&0);
     format!(
         "shard = {shard} AND number >= {lowest} AND roundDown(number, {borders:?}) IN {firsts:?}"

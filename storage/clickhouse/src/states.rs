@@ -11,8 +11,8 @@ pub const DISTINCT_TYPE: &str = "AggregateFunction(uniqCombined64(13), UInt64)";
 pub const QUANTILES_TYPE: &str =
     "AggregateFunction(quantilesDD(0.01, 0.5, 0.9, 0.95, 0.99), Float64)";
 
-/// Number of keys that ClickHouse stores before it switches to registers. Up to there its counts
-/// are exact.
+/// Maximum number of keys that ClickHouse stores before it switches to registers. Up to this number
+/// its counts are exact.
 pub const KEYS_MAX: usize = 256;
 /// Number of keys that are stored as a plain list.
 const LISTED_KEYS_MAX: usize = 16;

@@ -84,8 +84,8 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
         .with(&us, 0, DAY, 100, &events(50, 150))
         .write(&server)
         .await;
-    // Late events; then what a deposed leader had read before them; and the same key in another
-    // shard.
+    // Write a row that includes late events, then the older row that a deposed leader had read
+    // before them, and then the same key in another shard.
     Rows(Vec::new()).with(&gb, 0, DAY, 150, &events(0, 120)).write(&server).await;
     Rows(Vec::new()).with(&gb, 0, DAY, 100, &events(0, 100)).write(&server).await;
     Rows(Vec::new()).with(&gb, 3, DAY, 7, &events(100, 200)).write(&server).await;
@@ -339,7 +339,7 @@ async fn events_inserted_after_their_deletion_are_found_and_deleted_again() {
     let clickhouse = TestServer::start(dir.path()).await;
     let server = Server::new(&clickhouse.target("analytics"));
     server.migrate().await.expect("the schema");
-    // Like from a leader that does not know yet that it was deposed.
+    // Simulates an insert from a leader that does not know yet that it was deposed.
     let late = "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, \
                 properties_omitted, shard, number, version) SELECT 'default', 'buy', now64(3), \
                 now64(3), 1, '{}', 0, 2, number, number FROM numbers(10)";

@@ -1,10 +1,10 @@
 //! Copies of the data that is still in the memory of a shard, for tables that other programs read.
 //! Decides which data has to be copied, and which copies are still valid.
 //!
-//! Data that never changes (a block of windows, a file of raw events) is copied together with
-//! others, and the copy is valid while all of it exists. The remains of an invalid copy are copied
-//! again, together with copies that are no larger. This keeps files few, and each byte is written
-//! only a few times.
+//! Immutable pieces of data (a block of windows, a file of raw events) are copied in groups, and a
+//! copy is valid as long as all its pieces exist. The remaining pieces of an invalid copy are
+//! copied again, together with copies that are no larger. This keeps the number of files small, and
+//! each byte is written only a few times.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,8 +20,8 @@ use crate::events;
 use crate::events::columns::Typing;
 use crate::write::{self, Written};
 
-/// Size of the data that is copied together, in bytes. Sorting it takes up to five times as much
-/// memory.
+/// Maximum size of the data that is copied together, in bytes. Sorting it takes up to five times as
+/// much memory.
 const TOGETHER_BYTES_MAX: u64 = 8 << 20;
 
 /// Pieces of data that should be copied together.
@@ -40,7 +40,7 @@ struct Copy {
 #[derive(Default)]
 pub struct Copies {
     copies: Vec<Copy>,
-    /// The copy of the data that is in no piece, with its mark.
+    /// The copy of the data that belongs to no piece, with a fingerprint of that data.
     rest: Option<(u64, Vec<HistoryFile>)>,
 }
 
@@ -80,7 +80,8 @@ impl Copies {
         self.copies.push(Copy { of, files });
     }
 
-    /// Whether the data that is in no piece has to be copied.
+    /// Whether the data that belongs to no piece has to be copied. `mark` is its current
+    /// fingerprint.
     pub fn is_rest_due(&self, mark: u64) -> bool {
         self.rest.as_ref().is_none_or(|(copied, _)| *copied != mark)
     }

@@ -31,7 +31,8 @@ pub(crate) use write::{About, write_some};
 /// whether some events have the property in their JSON as well.
 const PROPERTIES_KEY: &str = "tallymesh.properties";
 
-/// Number of open files that are cached. Each takes memory of its own size, unless it is mapped.
+/// Maximum number of open files in the cache. Each takes as much memory as its size, unless it is
+/// memory-mapped.
 const OPEN_FILES_MAX: usize = 32;
 
 /// The columns of every file. `number` is the order of arrival within the shard. Column ids are

@@ -1,5 +1,5 @@
 //! Publishes the files of all shards as one table in the Apache Iceberg format, version 2, which
-//! many engines can read. Pure: [`Table::next`] returns the files to write.
+//! many engines can read. This module does no I/O: [`Table::next`] returns the files to write.
 //!
 //! Every publication is complete, so a new publisher needs nothing from earlier ones. There are no
 //! delete files: only the list of current files changes.
@@ -26,7 +26,7 @@ pub const SNAPSHOTS_KEPT_MS: i64 = 3_600_000;
 /// than their query, and their clock may be behind, especially when their own query has triggered
 /// the publication.
 const SAID_OLDER_MS: i64 = 60_000;
-/// Limit for the snapshots of one table, whatever their age.
+/// Maximum number of snapshots of one table, whatever their age.
 const SNAPSHOTS_MAX: usize = 100;
 /// Id of the time column, by which files are partitioned in every table.
 const TIME_ID: i64 = 3;
@@ -117,7 +117,7 @@ pub struct Table {
     version: i64,
 }
 
-/// What has to be written: the files in order, and then the metadata, which makes them current.
+/// The files to write, in order, followed by the metadata that makes them current.
 pub struct Publication {
     pub version: i64,
     /// Names relative to the folder of the table.
@@ -174,7 +174,7 @@ impl Table {
         if !is_wider && parts.len() == self.manifests.len() && parts.iter().all(has_same) {
             return None;
         }
-        // Derived from the clock, so that file names stay unique, whoever publishes.
+        // Derived from the clock, so that file names stay unique whichever node publishes.
         let version = (now_ms / 1_000).max(self.version + 1);
         let mut files = Vec::new();
         for part in parts.iter().filter(|part| !has_same(part)).collect::<Vec<_>>() {

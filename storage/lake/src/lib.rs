@@ -33,13 +33,13 @@ use sha2::{Digest, Sha256};
 use tallymesh_protocol::hash::text_hash;
 use tallymesh_storage::shard::held::TableOf;
 
-/// What a file is made for.
+/// How a file is compressed and named, depending on its purpose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Packing {
-    /// To be kept and sent: it is small, and its name tells its content.
+    /// For files that are stored and transferred: compressed, and named after their SHA-256.
     #[default]
     Small,
-    /// To be read on this machine, and thrown away: nothing in it is packed.
+    /// For temporary files that are only read on this machine: uncompressed.
     Quick,
 }
 
@@ -51,7 +51,7 @@ impl Packing {
         }
     }
 
-    /// The digest of a file that has one, and what its name ends with.
+    /// Returns the SHA-256 of a file (empty for `Quick`), and the hash that its name ends with.
     fn mark(self, bytes: &[u8]) -> (String, String) {
         match self {
             Self::Small => {
@@ -64,7 +64,7 @@ impl Packing {
     }
 }
 
-/// Of all bytes of a file, in hexadecimal.
+/// Returns the SHA-256 of a file's content, in hexadecimal.
 pub fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }

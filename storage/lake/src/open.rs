@@ -1,5 +1,5 @@
-//! A cache of open files of windows, so that repeated queries do not have to check and decode them
-//! each time.
+//! A cache of open window files, so that repeated queries do not have to check and decode them each
+//! time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tallymesh_storage::windows::OpenHistory;
 use crate::digest;
 use crate::read::ParquetHistory;
 
-/// Limits of the cache: number of files, and memory of their keys in bytes.
+/// Limits of the cache: the number of files, and the memory used by their keys, in bytes.
 const OPEN_FILES_MAX: usize = 256;
 const OPEN_KEYS_BYTES_MAX: usize = 64 << 20;
 
@@ -48,11 +48,11 @@ impl OpenFiles {
         Some(file.clone())
     }
 
-    /// Opens a file with the given content. The file stays readable while somebody uses it, even
-    /// after the cache has dropped it.
+    /// Opens a file with the given content. The file stays readable while it is in use, even after
+    /// the cache has dropped it.
     ///
     /// # Errors
-    /// The content differs from what the log says, or has an unknown format.
+    /// Fails if the content does not match its description in the log, or has an unknown format.
     pub fn open(&self, file: &HistoryFile, bytes: Bytes) -> Result<Arc<ParquetHistory>, OpenError> {
         if let Some(open) = self.get(&file.name) {
             return Ok(open);

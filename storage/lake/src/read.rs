@@ -24,7 +24,7 @@ use column::Column;
 const GROUP_ROWS_MAX: i64 = 1 << 24;
 /// Maximum size of the keys of a file, in bytes.
 const KEYS_BYTES_MAX: usize = 1 << 30;
-/// Everything that a window has.
+/// Requests every aggregate of a window.
 pub(crate) const ALL: Wants =
     Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 
@@ -317,14 +317,14 @@ impl Values {
     }
 }
 
-/// What weights add to this number of events, in millionths.
+/// Returns the difference between the total `weight` and the number of `events`, in millionths.
 fn extra(weight: f64, events: u64) -> i128 {
     (weight * WEIGHT_ONE as f64).round() as i128 - i128::from(events) * i128::from(WEIGHT_ONE)
 }
 
 /// The requested rows of a group.
 struct GroupRows {
-    /// Key position and start time of each row, if it is requested.
+    /// The key position and start time of each row, or `None` for a row that is not requested.
     places: std::vec::IntoIter<Option<(u32, i64)>>,
     events: Column<Int64Type>,
     count: Column<DoubleType>,
@@ -334,7 +334,8 @@ struct GroupRows {
 }
 
 impl GroupRows {
-    /// Opens a group. `None` if no row is requested; no other columns are read then.
+    /// Opens a row group. Returns `None`, without reading the other columns, if none of its rows is
+    /// requested.
     fn open(
         file: &SerializedFileReader<Bytes>,
         group: usize,

@@ -1,5 +1,5 @@
-//! Rewrites a file without windows that do not count any more, because they were replaced or the
-//! retention of their metric is over. Only a piece of the file is in memory at a time.
+//! Rewrites a file without the windows that no longer count because they were replaced or are past
+//! their metric's retention. Only a part of the file is in memory at a time.
 
 use std::collections::BTreeMap;
 

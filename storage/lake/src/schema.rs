@@ -1,5 +1,5 @@
-//! The columns of files of windows. Column ids are permanent: a new column gets a new id, and the
-//! id of a removed one is never reused.
+//! The columns of window files. Column ids are permanent: a new column gets a new id, and the id of
+//! a removed one is never reused.
 
 use std::sync::{Arc, LazyLock};
 
@@ -12,11 +12,11 @@ pub const VERSION_KEY: &str = "tallymesh.version";
 /// Metadata key for the position of the file's keys: offset, compressed and uncompressed length in
 /// bytes, as `4+12/40`.
 pub const KEYS_KEY: &str = "tallymesh.keys";
-/// If two values have the same millisecond, the one with the higher event id is the last. This many
-/// low bits of the id are not stored.
+/// Number of low bits of the event id that are not stored. The id breaks ties: of two values with
+/// the same millisecond, the one with the higher id is the last.
 pub const LAST_ORDER_SHIFT: u32 = 48;
-/// Bits of the remaining id that are written. With few distinct values the column has a small
-/// dictionary, which saves a byte per window. Older files have all bits.
+/// Selects which of the remaining bits of the id are written. With few distinct values the column
+/// has a small dictionary, which saves a byte per window. Older files have all bits.
 pub const LAST_ORDER_MASK: i32 = 0xff00;
 
 /// `users` and `sessions` are coupons of Apache DataSketches' HyperLogLog: 26 bits of slot and 6 of

@@ -33,7 +33,7 @@ const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of parallel downloads. Each of them holds a file in memory.
 const FETCHES_MAX: usize = 4;
-/// Number of names of one shard that one listing returns at most.
+/// Maximum number of names returned by one listing of a shard's files.
 pub const LISTED_MAX: usize = 100_000;
 /// Suffix of cache files that are being written.
 const PARTIAL: &str = ".part";
@@ -109,12 +109,12 @@ struct FileCache {
 pub struct Lake {
     /// Description for messages, without secrets.
     place: String,
-    /// What other programs need to access a bucket, as properties of Iceberg catalogues.
+    /// The settings that other programs need to access a bucket, as Iceberg catalogue properties.
     access: Vec<(&'static str, String)>,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     disk: Arc<dyn Disk>,
-    /// The directory, if the store is a local one, where files are read in place.
+    /// The store's directory, if the store is local. Its files are then read in place.
     in_place: Option<PathBuf>,
     cache_dir: PathBuf,
     cache_bytes_max: u64,
@@ -161,7 +161,7 @@ impl Lake {
             let place = dir.display().to_string();
             let store = LocalFileSystem::new_with_prefix(&dir)
                 .map_err(|source| LakeError::Store { place: place.clone(), source })?;
-            // The shards delete their own copy, so the files must be durable.
+            // The shards delete their own copies after the upload, so the files must be durable.
             let store = Arc::new(store.with_fsync(true));
             return Self::with_store(
                 store,
@@ -234,10 +234,11 @@ impl Lake {
         Ok(Self { access, ..lake })
     }
 
-    /// Creates a store from an existing client. `in_place` is its directory, if it is one.
+    /// Creates a store from an existing client. `in_place` is the store's directory, if the store
+    /// is local.
     ///
     /// # Errors
-    /// I/O errors of the cache directory.
+    /// I/O errors in the cache directory.
     pub fn with_store(
         store: Arc<dyn ObjectStore>,
         place: String,
@@ -323,10 +324,12 @@ impl Lake {
         self.in_place.is_none()
     }
 
-    /// Uploads a file and reads it back, because the shards will then delete their copy.
+    /// Uploads a file and reads it back to verify it, because the shards will then delete their
+    /// copies.
     ///
     /// # Errors
-    /// Errors of the store. The file may be there all the same, and writing it again is harmless.
+    /// Fails if the store does. The file may have been written anyway; writing it again is
+    /// harmless.
     pub async fn put(
         &self,
         file: &HistoryFile,
@@ -340,8 +343,8 @@ impl Lake {
             PutOptions { attributes: Attributes::from_iter(class), ..PutOptions::default() };
         let refusal = match self.call(self.store.put_opts(&path, bytes.into(), options)).await {
             Ok(_) => None,
-            // The file may already exist: an answer was lost, and the store does not allow
-            // overwriting.
+            // The file may already exist, if the response to an earlier attempt was lost and the
+            // store does not allow overwriting.
             Err(error) if !is_moved && error.is_refusal() => Some(error),
             Err(error) => return Err(error),
         };
@@ -397,7 +400,7 @@ impl Lake {
     /// Downloads a file and checks it.
     ///
     /// # Errors
-    /// Why the file is not available. Queries that need it have no answer then.
+    /// Fails if the file is not available. Queries that need it then cannot be answered.
     pub async fn fetch(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
         // The semaphore is never closed.
         let _one_of_few = self.fetches.acquire().await;
@@ -460,7 +463,7 @@ impl Lake {
             .and_then(|mut out| out.append(bytes))
             .and_then(|()| self.disk.rename(&partial, &path));
         if let Err(error) = written {
-            // Best effort: the next start removes it.
+            // Best effort: a leftover file is removed at the next startup.
             let _ = remove(&*self.disk, &partial);
             return Err(failed(error));
         }
@@ -492,7 +495,7 @@ impl Lake {
         }
     }
 
-    /// What other programs need beside their credentials.
+    /// Returns the settings, other than credentials, that other programs need to access the store.
     pub fn access(&self) -> &[(&'static str, String)] {
         &self.access
     }
@@ -572,11 +575,11 @@ impl Lake {
         Ok(before)
     }
 
-    /// The `run` that a node has last registered. `None` if it never did, because it uses another
-    /// store or none.
+    /// Returns the `run` that a node last registered, or `None` if it never registered because it
+    /// uses another store or none.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails if the store does.
     pub async fn signed_by(&self, node: u64) -> Result<Option<u64>, LakeError> {
         let path = self.path_of_node(node);
         match self.call(async { self.store.get(&path).await?.bytes().await }).await {

@@ -522,7 +522,7 @@ fn golden_shard() -> Shard {
         weight: if n.is_multiple_of(40) { 2_500_000 } else { WEIGHT_ONE },
     };
     let mut shard = Shard::new();
-    // Many users in one minute, which are stored as registers.
+    // So many users in one minute that they are stored as HyperLogLog registers.
     let crowd = (0..5_000).map(|n| Event { time_ms: T0, metric: 1, user: 1_000 + n, ..event(1) });
     shard.apply(&encode_batches(
         T0,
@@ -532,8 +532,8 @@ fn golden_shard() -> Shard {
     shard
 }
 
-/// Files written by every build since version 1 must stay readable. Never edit this one; a new
-/// version adds another.
+/// Files written by every build since version 1 must stay readable. Never edit the golden file; add
+/// another one for a new version.
 #[test]
 fn a_file_of_version_1_is_still_read() {
     let leaving = golden_shard().state.leaving(0).expect("its hours are closed");

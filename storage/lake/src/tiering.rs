@@ -1,8 +1,8 @@
-//! Schedules the movement of windows to history for the shards that a node leads. Pure:
-//! [`Tiering::step`] gets events and returns actions.
+//! Schedules moving windows to history for the shards that a node leads. This is a pure state
+//! machine: [`Tiering::step`] takes events and returns actions.
 //!
-//! Nothing has to be remembered over a restart: the state of the shards says what was moved, and
-//! files in the store that none of them refers to are found by a sweep.
+//! Nothing has to survive a restart: the shards' state records what was moved, and a sweep finds
+//! the files in the store that no shard refers to.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ const SWEEP_EVERY_MS: i64 = 6 * 3_600_000;
 pub const UNNAMED_MS: i64 = 24 * 3_600_000;
 /// Number of unreferenced files that are remembered per shard.
 const UNNAMED_MAX: usize = 10_000;
-/// Wait after a failure of the store. It doubles with each further one.
+/// Delay after a failure of the store. It doubles with each further failure.
 const RETRY_MS: i64 = 1_000;
 const RETRY_MAX_MS: i64 = 300_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Time has passed. The shards that this node currently leads, in order.
+    /// Time has passed. Lists the shards that this node currently leads, in order.
     Leads(Vec<ShardId>),
     /// Whether there was something to do in a shard.
     Tended {
@@ -35,8 +35,8 @@ pub enum Input {
         shard: ShardId,
         did: Result<bool, String>,
     },
-    /// Files in the store that the shard does not refer to. The shard must be asked after the
-    /// store.
+    /// Files in the store that the shard does not refer to. The store must be listed first, and the
+    /// shard's references read afterwards.
     Swept {
         shard: ShardId,
         unnamed: Result<Vec<String>, String>,
@@ -124,7 +124,7 @@ impl Tiering {
                     self.shards.entry(shard).or_insert_with(new);
                 }
                 if self.failed.is_some_and(|failed| !self.shards.contains_key(&failed)) {
-                    // The new leader of the shard will try and report.
+                    // The shard's new leader will retry and report any failure.
                     self.recover();
                 }
             }
@@ -214,8 +214,8 @@ impl Tiering {
         if self.is_busy {
             return None;
         }
-        // The shard that has waited longest comes first. Work that does not need the store never
-        // waits for it.
+        // The shard that has waited longest comes first. Work that does not need the store is not
+        // delayed by the store's failures.
         let due = |of: fn(&Shard) -> i64| {
             let due = self.shards.iter().filter(|(_, shard)| of(shard) <= now_ms);
             due.min_by_key(|(_, shard)| of(shard)).map(|(id, _)| *id)

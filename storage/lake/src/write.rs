@@ -28,13 +28,14 @@ use crate::schema::{KEYS_KEY, LAST_ORDER_MASK, LAST_ORDER_SHIFT, SCHEMA, VERSION
 /// Number of rows in a row group, which readers skip or read together.
 pub const GROUP_ROWS: usize = 131_072;
 pub(crate) const COMPRESSION_LEVEL: i32 = 3;
-/// Compression level of windows. It is higher because they are read for years.
+/// Compression level for windows. It is higher than `COMPRESSION_LEVEL` because windows are read
+/// for years.
 const WINDOWS_LEVEL: i32 = 5;
 /// Compression level of the lists of identities. The same users appear again and again. From this
 /// level on the compressor detects repetitions of four bytes, in pages of up to 256 KiB.
 const LISTS_LEVEL: i32 = 7;
 const LISTS_PAGE_BYTES: usize = 200 << 10;
-/// Longest text in column statistics, in bytes.
+/// Maximum length of a text in column statistics, in bytes.
 pub(crate) const STATISTICS_BYTES: usize = 64;
 
 /// A written file, with the description for the log.
@@ -131,7 +132,7 @@ struct Columns {
     time: Vec<i64>,
     usual: [Optional<ByteArray>; DEFAULT_DIMENSIONS.len()],
     names: Lists<ByteArray>,
-    /// The levels of these texts differ from those of the names, because values can be null.
+    /// The Parquet levels of this column differ from those of `names`, because values can be null.
     texts: Lists<ByteArray>,
     events: Vec<i64>,
     count: Optional<f64>,
@@ -345,7 +346,8 @@ fn properties(about: &About<'_>) -> WriterProperties {
     ];
     let facts = facts.into_iter().map(|(name, fact)| KeyValue::new(name.to_owned(), Some(fact)));
     let zstd = |level| about.packing.level(level);
-    // Tenant, metric, whether it is defined, time: the first four columns.
+    // The sort order is the first four columns: tenant, metric, whether it is a defined metric, and
+    // time.
     let sorted = (0..4).map(|column_idx| SortingColumn {
         column_idx,
         descending: false,
@@ -365,8 +367,8 @@ fn properties(about: &About<'_>) -> WriterProperties {
             .set_column_dictionary_enabled(path.clone(), false)
             .set_column_encoding(path, Encoding::DELTA_BINARY_PACKED);
     }
-    // Most of these values are different, so a dictionary would only be a second copy. Nobody
-    // filters them by range.
+    // Most of these values are distinct, so a dictionary would only be a second copy. They are
+    // never filtered by range.
     let lists = ["users", "sessions"].map(|column| {
         ColumnPath::from(vec![column.to_owned(), "list".to_owned(), "element".to_owned()])
     });
@@ -464,7 +466,7 @@ pub fn write_leaving(leaving: &LeavingShard, shard: ShardId) -> Result<Vec<Writt
     Ok(written)
 }
 
-/// The same of some tenants alone.
+/// Like `write_leaving`, but only for the tenants that `is_wanted` accepts.
 pub(crate) fn write_some(
     leaving: &LeavingShard,
     shard: ShardId,

@@ -154,7 +154,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
     );
     assert!(archived.contains(&command), "{archived}");
 
-    // Another content under the same name, as in a damaged bucket.
+    // Different content under the same name, as in a damaged bucket.
     lake.delete(&file.name).await.expect("deletes");
     put(&lake, b"another content", None).await.expect("is taken");
     let fresh = server.lake(&SimDisk::new());

@@ -7,9 +7,10 @@ use parking_lot::{Condvar, Mutex};
 
 use super::Request;
 
-/// Limit of waiting requests. Their bytes are bounded by the permits of the callers.
+/// Maximum number of waiting requests. Their total size is bounded by the callers' permits.
 const REQUESTS_MAX: usize = 1_024;
-/// Letters that one transaction writes at most, so that no request waits for a long one.
+/// Maximum number of letters written in one transaction, so that no request waits for a long
+/// transaction.
 const GROUP_LETTERS_MAX: usize = 20_000;
 
 #[derive(Default)]
@@ -22,13 +23,13 @@ pub struct Queue {
 struct Inner {
     requests: VecDeque<Request>,
     is_closed: bool,
-    /// Number of the writer that may take requests. Earlier ones stop.
+    /// Number of the writer that may take requests. Earlier writers stop.
     writer: u64,
 }
 
 impl Queue {
     /// # Errors
-    /// The request, and why it cannot wait.
+    /// Returns the request and the reason if the queue is closed or full.
     pub fn push(&self, request: Request) -> Result<(), (Request, String)> {
         let mut inner = self.inner.lock();
         if inner.is_closed {

@@ -20,17 +20,17 @@ pub struct NewLetter {
     /// Position of the event in its request.
     pub index: u32,
     pub rejection: Rejection,
-    /// The event as received; possibly cut, see `truncated`.
+    /// The event as received, possibly truncated; see `truncated`.
     pub raw: Bytes,
-    /// Whether `raw` was cut. Such a letter can be read, but not sent again.
+    /// Whether `raw` was truncated. Such a letter can be read, but not resent.
     pub truncated: bool,
-    /// The id that an event without one gets when it is sent again, so that sending it twice still
-    /// counts it once.
+    /// The id to use when resending an event that has no id of its own, so that it is counted once
+    /// even if it is resent twice.
     pub event_id: String,
-    /// Schema version that the request named for events without one of their own.
+    /// The request's default schema version, for events that do not specify one.
     pub schema_version: Option<String>,
-    /// How far the sender's clock was ahead, in milliseconds: the event's own time is wrong by as
-    /// much.
+    /// How far the sender's clock was ahead, in milliseconds. The event's own time is off by the
+    /// same amount.
     pub clock_ahead_ms: i64,
     /// What was known about the sender, so that a later resend counts under the same dimensions.
     pub visitor: Option<Arc<Visitor>>,

@@ -196,8 +196,8 @@ impl<'t> Tables<'t> {
         self.change(tenant, |of| (of.count, of.bytes) = (of.count - 1, of.bytes - bytes)).map(drop)
     }
 
-    /// Deletes letters of the tenant that uses most, so that no tenant can push out the letters of
-    /// another with its own bad events.
+    /// Deletes letters of the tenant that uses the most, so that one tenant's bad events cannot
+    /// push out another tenant's letters.
     fn make_room(
         &mut self,
         is_over: impl Fn(&Totals) -> bool,

@@ -1,5 +1,5 @@
-//! Ids of deleted events. The next event with such an id is counted again, although the table or a
-//! run still knows the id. Only inserts that come while there are such ids pay for this check.
+//! Ids of deleted events. The next event with such an id is counted again, even though the id is
+//! still in the table or in a run. Inserts pay for this check only while there are such ids.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tallymesh_protocol::replay::deleted::half_of;
 use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
 
-/// Limit of forgotten ids, 8 bytes each.
+/// Maximum number of forgotten ids. Each takes 8 bytes.
 pub const FORGOTTEN_MAX: usize = 8_000_000;
 /// The ids are hashes and therefore evenly distributed: each one lies within this many positions of
 /// where it would be in a perfectly even list.
@@ -23,8 +23,8 @@ pub struct Forgotten {
     came: Vec<u64>,
     /// Number of ids that have not been counted again.
     left: usize,
-    /// When ids were last added, in seconds since 1970. Once that second is older than the horizon,
-    /// no event would be recognised by these ids any more, and the list is dropped.
+    /// When ids were last added, in seconds since 1970. Once that time is older than the horizon,
+    /// deduplication no longer recognises these ids anyway, and the list is dropped.
     second: u32,
 }
 

@@ -169,14 +169,15 @@ pub fn encode_filter(filter: &BinaryFuse8) -> Vec<u8> {
 }
 
 /// # Errors
-/// Bytes that are not a filter of this version, or one whose probes would leave its fingerprints.
+/// Fails if the bytes are not a filter of this version, or if a lookup could read past the end of
+/// its fingerprints.
 pub fn decode_filter(file: &FileRef, bytes: &[u8]) -> Result<BinaryFuse8, StorageError> {
     header_checked(file, bytes, FILTER_MAGIC, FILTER_HEADER_BYTES)?;
     let [segment_length, segment_length_mask, segment_count_length, length] =
         [16, 20, 24, 28].map(|at| u32::from_le_bytes(word(bytes, at)));
     let fingerprints = &bytes[FILTER_HEADER_BYTES..];
-    // A lookup reads below the count length plus at most two segments, with the low bits changed
-    // within one segment.
+    // A lookup reads at indexes below `segment_count_length` plus at most two segments. Changing
+    // the low bits of an index keeps it within its segment.
     let reach = u64::from(segment_count_length) + 2 * u64::from(segment_length);
     let consistent = segment_length.is_power_of_two()
         && segment_length_mask == segment_length - 1
@@ -196,8 +197,8 @@ pub fn decode_filter(file: &FileRef, bytes: &[u8]) -> Result<BinaryFuse8, Storag
     Ok(BinaryFuse8 { descriptor, fingerprints: fingerprints.into() })
 }
 
-/// A run that is no longer in memory. Only the first hash of every block is, so a lookup reads a
-/// single block from disk.
+/// A run that is no longer in memory. Only the first hash of each block is kept in memory, so a
+/// lookup reads a single block from disk.
 #[derive(Clone)]
 pub struct ColdRun {
     name: String,

@@ -13,7 +13,7 @@ use super::unsaved::UnsavedView;
 use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
 
-/// Entries of one run at most. It bounds how much a save may rewrite.
+/// Maximum number of entries in a run. It bounds how much a save may rewrite.
 pub const RUN_ENTRIES_MAX: u64 = 1 << 20;
 /// Number of neighbouring runs of similar size that are merged into one.
 const MERGE_FAN_IN: usize = 8;
@@ -23,12 +23,12 @@ const TIER_ENTRIES: u64 = 1_024;
 /// Share of the memory budget for the table and the filters of cold runs, in quarters. The rest is
 /// for unsaved entries.
 const TABLE_QUARTERS: usize = 3;
-/// Old runs leave memory when this share of the slots is used, in sixteenths, and until only the
-/// second share is. The size of the table does not change.
+/// Eviction of old runs from memory starts when this share of the slots is used, in sixteenths, and
+/// continues down to `EVICT_TO_SIXTEENTHS`. The size of the table does not change.
 const EVICT_ABOVE_SIXTEENTHS: usize = 11;
 const EVICT_TO_SIXTEENTHS: usize = 8;
 
-/// A run as the manifest of a snapshot names it.
+/// A reference to a run in the manifest of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRef {
     pub file: FileRef,
@@ -80,7 +80,8 @@ pub struct DedupSave {
 }
 
 impl DedupSave {
-    /// Time and horizon, which influence later answers like the entries themselves do.
+    /// Returns the current time and the second before which hashes are forgotten. Like the entries
+    /// themselves, they affect later results.
     pub fn clock(&self) -> (u32, u32) {
         (self.now_second, self.floor_second)
     }
@@ -162,8 +163,8 @@ impl DedupSave {
         next.extend(plan_hot(staying, RUN_ENTRIES_MAX.min(keep_hot / 4)));
         let runs = next.into_iter().map(|n| n.make(floor, files)).collect::<Result<Vec<_>, _>>()?;
         let runs: Vec<KnownRun> = runs.into_iter().flatten().collect();
-        // Entries of one second may lie in runs on both sides of the boundary; those stay in
-        // memory.
+        // Entries from the same second may be in both cold and in-memory runs. Those entries stay
+        // in memory.
         let first_hot =
             runs.iter().filter(|r| r.cold.is_none()).map(|r| r.stored.oldest_second).min();
         let evict_before = match leaving {
@@ -233,7 +234,7 @@ fn plan_hot(mut parts: Vec<Part>, entries_max: u64) -> Vec<Next> {
     next
 }
 
-/// Index of the first run that is merged with all newer ones.
+/// Returns the index of the first run to merge; it is merged with all newer runs.
 pub(crate) fn merge_from(sizes: &[u64], entries_max: u64) -> usize {
     let tier = |n: u64| (n / TIER_ENTRIES).checked_ilog(MERGE_FAN_IN as u64).map_or(0, |t| t + 1);
     let mut from = sizes.len().saturating_sub(1);
@@ -333,8 +334,8 @@ fn keep_newest(entries: &mut Vec<Entry>) {
 fn sort_uniform(entries: Vec<Entry>) -> Vec<Entry> {
     let bits = entries.len().max(2).ilog2();
     let bucket = |e: &Entry| (e.hash >> (128 - bits)) as usize;
-    // Number of entries of each bucket, stored two positions further on, so that the sums become
-    // the starts.
+    // Counts the entries of each bucket, at an offset of two positions, so that the prefix sums
+    // give the buckets' starts.
     let mut starts = vec![0usize; (1 << bits) + 2];
     entries.iter().for_each(|e| starts[bucket(e) + 2] += 1);
     for i in 2..starts.len() {

@@ -182,8 +182,8 @@ fn memory_stays_within_its_budget_and_nothing_is_forgotten() {
         since_full.iter().min().expect("it was full"),
         since_full.iter().max().expect("it was full"),
     );
-    // Parts that fill up between two saves grow by a fifth, as before. The filters alone would add
-    // a third.
+    // Parts that fill up between two saves grow by a fifth. If the table did not make room for the
+    // filters, they alone would add a third.
     assert!(
         *most as f64 <= 1.2 * *least as f64,
         "filters take their room from the table: {since_full:?}"

@@ -1,4 +1,4 @@
-//! Entries that no run on disk has yet, in order of arrival.
+//! Entries that are not in a run on disk yet, in order of arrival.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub const CHUNK_ENTRIES: usize = 16_384;
 #[derive(Clone, Debug, Default)]
 pub struct Chunk {
     hashes: Vec<u128>,
-    /// A second, and the number of entries up to its end.
+    /// Each arrival second, with the cumulative number of entries up to the end of that second.
     seconds: Vec<(u32, u32)>,
 }
 
@@ -27,7 +27,8 @@ impl Chunk {
         }
     }
 
-    /// Appends the entries after the first `skip` that arrived at or after `floor`.
+    /// Appends the entries that arrived at or after `floor`, skipping the first `skip` entries of
+    /// the chunk.
     fn append_to(&self, entries: &mut Vec<Entry>, skip: usize, floor: u32) {
         let mut start = skip;
         for &(second, end) in &self.seconds {

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::StorageError;
 
 const LOCK_NAME: &str = "LOCK";
-/// Upper bound of a process id in decimal, in bytes.
+/// Maximum length of a process id written in decimal, in bytes.
 const HOLDER_BYTES_MAX: u64 = 32;
 
 /// An exclusive lock on a data directory. The kernel releases it when the process ends, even after

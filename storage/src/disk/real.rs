@@ -16,7 +16,7 @@ use super::{Disk, DiskFile, MAPPED_BYTES_ABOVE, READ_ALIGN, ReadAt, Space, parts
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// Zeroes that one system call writes.
+/// A buffer of zeroes, written with one system call.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// Size of one write that bypasses the page cache (direct I/O), and the alignment in memory and
@@ -101,7 +101,8 @@ impl Disk for RealDisk {
                 if buffer.len() < DIRECT_BYTES {
                     continue;
                 }
-                // A file system without direct I/O only says so at the first write.
+                // A file system that does not support direct I/O only reports that on the first
+                // write.
                 if direct.as_ref().is_some_and(|direct| direct.write_all_at(&buffer, end).is_err())
                 {
                     direct = None;
@@ -229,7 +230,7 @@ impl DiskFile for RealFile {
         // `len` does not include what a failed write may have added.
         self.file.set_len(self.end)?;
         self.len = self.end;
-        // Not every file system writes a shorter length with `fdatasync`.
+        // Some file systems do not persist a reduced length with `fdatasync`.
         self.file.sync_all()
     }
 
@@ -276,9 +277,9 @@ impl Drop for Part {
         let page = rustix::param::page_size();
         let (start, end) = (self.range.start.next_multiple_of(page), self.range.end / page * page);
         if start < end {
-            // SAFETY: the map is of an immutable file, shared and never written: a page that is
-            // given back is read from the file again, with the same bytes, should anybody look at
-            // it. It is only advice, so that it may fail.
+            // SAFETY: the mapping is of an immutable file, is shared and is never written. If a
+            // released page is accessed again, it is reread from the file with the same bytes. The
+            // call is only advice, so a failure is ignored.
             let _ = unsafe {
                 self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start)
             };

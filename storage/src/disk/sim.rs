@@ -50,8 +50,8 @@ pub struct OpCounts {
 }
 
 impl OpCounts {
-    /// Operations that change something. These are the points at which a power cut can make a
-    /// difference.
+    /// Returns the number of operations that modified the disk. These are the points at which a
+    /// power cut can make a difference.
     pub fn changes(&self) -> u64 {
         self.creates
             + self.appends
@@ -126,9 +126,9 @@ impl SimDisk {
         self.state.lock().counts
     }
 
-    /// Cuts the power at the `changes`-th changing operation from now (1 is the next one). That
-    /// operation and all later ones fail until [`SimDisk::crash`]. What the operation wrote is left
-    /// as unsynced bytes, so the power cut may tear it.
+    /// Cuts the power at the `changes`-th modifying operation from now (1 is the next one). That
+    /// operation and all later ones fail until [`SimDisk::crash`]. The bytes it wrote are left
+    /// unsynced, so the power cut may tear them.
     pub fn fail_after(&self, changes: u64) {
         let mut state = self.state.lock();
         state.faults.cut_at = Some(state.counts.changes() + changes);
@@ -163,8 +163,8 @@ impl SimDisk {
         self.state.lock().faults.lies = true;
     }
 
-    /// Restores `past`, an earlier [`SimDisk::fork`], as after a power cut, like restoring a
-    /// snapshot of a virtual machine. Open files are closed.
+    /// Restores `past`, an earlier [`SimDisk::fork`], in the state that a power cut would leave it
+    /// in, like reverting a virtual machine to a snapshot. Open files are closed.
     pub fn set_back(&self, past: &Self, cut: PowerCut) {
         let past = past.state.lock().clone();
         let mut state = self.state.lock();
@@ -248,7 +248,7 @@ impl State {
             .sum()
     }
 
-    /// Bytes that still fit.
+    /// Returns the number of bytes that still fit on the disk.
     fn room(&self) -> usize {
         let room = self
             .faults
@@ -283,8 +283,8 @@ impl State {
         self.faults = Faults { capacity_bytes: self.faults.capacity_bytes, ..Faults::default() };
     }
 
-    /// Counts a changing operation. `Err` if the power is already gone; `Ok(true)` if it goes with
-    /// this operation.
+    /// Counts a modifying operation. Returns `Err` if the power is already cut, and `Ok(true)` if
+    /// it is cut during this operation.
     fn begin(&mut self, count: fn(&mut OpCounts) -> &mut u64) -> io::Result<bool> {
         self.faults.check()?;
         *count(&mut self.counts) += 1;

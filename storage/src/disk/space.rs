@@ -8,14 +8,14 @@ use crate::disk::Space;
 const RECOVER_NUMERATOR: u64 = 5;
 const RECOVER_DENOMINATOR: u64 = 4;
 
-/// A node becomes read-only when less than the smaller of the two is free. The absolute limit is
-/// what compaction, snapshots and the log need to continue; the relative one keeps small disks
-/// usable.
+/// A node becomes read-only when its free space falls below the smaller of these two limits. The
+/// absolute limit leaves room for compaction, snapshots and the log to continue; the relative one
+/// keeps small disks usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceThresholds {
-    /// Minimum of free bytes.
+    /// Minimum free space, in bytes.
     pub free_bytes_min: u64,
-    /// Minimum of free space in thousandths of the disk.
+    /// Minimum free space, in thousandths of the disk size.
     pub free_permille_min: u64,
 }
 

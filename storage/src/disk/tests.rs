@@ -1,5 +1,5 @@
-//! Checks what the trait promises on every implementation, and then what only the simulated disk
-//! does.
+//! Tests the trait's guarantees on every implementation, and then the behaviour that is specific to
+//! the simulated disk.
 
 use super::*;
 

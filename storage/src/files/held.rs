@@ -32,8 +32,8 @@ impl ShardFiles {
         Ok(Some(HeldFiles { files: self.clone(), manifest, names }))
     }
 
-    /// Forgets all pins. Whoever opens the directory next deletes the files that its manifest does
-    /// not name.
+    /// Forgets all pins. When the directory is next opened, the files that its manifest does not
+    /// name are deleted.
     pub fn let_go(&self) {
         self.shared.committed.lock().held.clear();
     }
@@ -44,8 +44,8 @@ impl HeldFiles {
         &self.manifest
     }
 
-    /// Reads a part of a file without checking it: whoever reads the whole file compares its
-    /// checksum.
+    /// Reads a part of a file without checking it. A caller that reads the whole file verifies the
+    /// checksum itself.
     ///
     /// # Errors
     /// I/O errors.
@@ -66,7 +66,7 @@ impl Drop for HeldFiles {
             }
             committed.held.remove(name);
             if !committed.is_named(name) {
-                // Best effort: the next start deletes what is left.
+                // Best effort: leftover files are deleted at the next startup.
                 let _ = self.files.remove(name);
             }
         }

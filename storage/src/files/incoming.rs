@@ -12,8 +12,8 @@ use crate::StorageError;
 use crate::disk::DiskFile;
 
 impl ShardFiles {
-    /// Announces that a snapshot with these files will be installed, in place of one announced
-    /// before. Returns the files that are still missing here.
+    /// Announces that a snapshot with these files will be installed, replacing any earlier
+    /// announcement. Returns the files that are still missing here.
     ///
     /// # Errors
     /// I/O errors, or damage in a file that is already here.
@@ -113,7 +113,7 @@ impl ArrivingFile {
     pub fn finish(mut self) -> Result<(), StorageError> {
         let crc32 = self.crc32.finalize();
         if self.bytes != self.file.bytes || crc32 != self.file.crc32 {
-            // Best effort: a start deletes it.
+            // Best effort: a leftover file is deleted at the next startup.
             let _ = self.files.disk.remove(&self.path);
             let FileRef { bytes, crc32: wanted, .. } = self.file;
             let detail = format!(

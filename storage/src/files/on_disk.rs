@@ -38,7 +38,7 @@ pub(super) struct Committed {
     pub(super) live: BTreeSet<String>,
     /// Files of another replica's snapshot that is about to be installed.
     pub(super) expected: BTreeSet<String>,
-    /// Files that are being copied elsewhere, with the number of copies.
+    /// Files that are being copied elsewhere, each with the number of copies in progress.
     pub(super) held: BTreeMap<String, u32>,
     /// Set when a sync or rename fails: it is then unknown which manifest would survive a power
     /// cut.
@@ -107,9 +107,9 @@ impl ShardFiles {
         Ok(Self { disk, dir: dir.into(), shared: Arc::new(shared) })
     }
 
-    /// Deletes all files of a directory that nobody has open, starting with the manifest, and
-    /// returns their total size. Files that do not belong to a shard are deleted too; the directory
-    /// itself stays.
+    /// Deletes all files in a directory that is not in use, starting with the manifest, and returns
+    /// their total size. Files that do not belong to a shard are deleted too; the directory itself
+    /// stays.
     ///
     /// # Errors
     /// I/O errors. Call it again to delete the rest.
@@ -155,8 +155,8 @@ impl ShardFiles {
         self.disk.read(&path).map(Some).map_err(|e| StorageError::io("read", path, e))
     }
 
-    /// After a start: makes the manifest that was read the current one, and deletes all files that
-    /// it does not name.
+    /// Makes the manifest that was read at startup the current one, and deletes all files that it
+    /// does not name.
     ///
     /// # Errors
     /// I/O errors.
@@ -217,7 +217,7 @@ impl ShardFiles {
                 })
             });
         if written.is_err() {
-            // Best effort: the next start deletes what is left.
+            // Best effort: leftover files are deleted at the next startup.
             let _ = self.remove(name);
         }
         written
@@ -370,8 +370,8 @@ impl ShardWriter {
 }
 
 impl ShardFiles {
-    /// Replaces the manifest. New files must be durable before it, and the name of the manifest
-    /// comes last.
+    /// Replaces the manifest. The new files are made durable first, and the manifest is renamed
+    /// into place last.
     fn replace_manifest(
         &self,
         manifest: &[u8],
@@ -438,7 +438,7 @@ impl ImmutableFiles for ShardWriter {
 impl Drop for ShardWriter {
     fn drop(&mut self) {
         for file in &self.written {
-            // Best effort: the next start deletes what is left.
+            // Best effort: leftover files are deleted at the next startup.
             let _ = self.files.remove(&file.name);
         }
     }

@@ -120,7 +120,7 @@ fn damage_names_the_file() {
     }
 }
 
-/// What another replica would send of a file.
+/// A file as another replica would send it.
 fn sent(content: &str, run: u64) -> (FileRef, String) {
     let mut there = ShardFiles::open_for(Arc::new(SimDisk::new()), DIR, run).expect("opens");
     (there.write("blocks", content.as_bytes()).expect("writes"), content.to_owned())

@@ -5,8 +5,8 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::query::journeys::Kind;
 
-/// What programs print where an id is missing. Taken as ids, they would make one person of
-/// strangers.
+/// Texts that programs print in place of a missing id. Treating them as ids would merge unrelated
+/// people into one.
 const PLACEHOLDERS: [&str; 6] = ["null", "undefined", "None", "nil", "NaN", "[object Object]"];
 
 /// An id, unless it is a placeholder.
@@ -14,7 +14,7 @@ pub(super) fn real(id: Option<&str>) -> Option<&str> {
     id.filter(|id| !PLACEHOLDERS.contains(id))
 }
 
-/// The hashes of all placeholders, for events whose ids are at hand as hashes only.
+/// The hashes of all placeholders, for events whose ids are only available as hashes.
 pub(super) struct Placeholders([[u64; PLACEHOLDERS.len()]; 3]);
 
 impl Placeholders {
@@ -37,7 +37,7 @@ fn hash(keys: &IdentityKeys, kind: Kind, id: &str) -> u64 {
     }
 }
 
-/// An id of an event, with its number as a person.
+/// An id from an event, with the number that identifies the person.
 #[derive(Clone, Copy)]
 pub(super) struct Id<'e> {
     pub kind: Kind,
@@ -55,7 +55,7 @@ impl<'e> Id<'e> {
         Some(Self { kind, text, person: person_of(hash(keys, kind, text)) })
     }
 
-    /// The id by which somebody is known without a login: that of the device, or of the session.
+    /// Returns the id of a visitor who is not logged in: the device id or the session id.
     pub fn of_visitor(event: &'e Event<'_>, keys: &IdentityKeys) -> Option<Self> {
         Self::of(event, Kind::Anonymous, keys).or_else(|| Self::of(event, Kind::Session, keys))
     }

@@ -8,7 +8,7 @@ use tallymesh_journeys::RUN_KINDS_MAX;
 use tallymesh_protocol::key::encode_dimension;
 use tallymesh_protocol::query::journeys::KindSaid;
 
-/// Limit of the texts of all kinds of one table, in bytes.
+/// Maximum total size of the texts of all kinds in one table, in bytes.
 const BYTES_MAX: usize = 32 << 20;
 
 /// The kinds found so far. The number of a kind never changes.
@@ -30,8 +30,8 @@ impl Kinds {
         2 * self.bytes + 2 * size_of::<KindSaid>() * self.all.len()
     }
 
-    /// Number of the kind with this name and these texts. `None` if there are too many kinds to
-    /// tell apart.
+    /// Returns the number of the kind with this name and these texts, or `None` if there are too
+    /// many kinds.
     pub fn number<'t>(
         &mut self,
         name: &str,

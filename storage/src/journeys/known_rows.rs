@@ -1,10 +1,10 @@
-//! A cache of rows that were computed from the raw events of one shard, so that the next question
-//! about journeys need not read the events again.
+//! A cache of rows computed from the raw events of one shard, so that the next journey query does
+//! not have to read the events again.
 //!
-//! Events have permanent numbers, so rows that were computed from a range of numbers stay valid
-//! while more events arrive or events move into files; only new ranges have to be read. Nothing of
-//! this happens while events are ingested: the cache fills with the first question. It is not part
-//! of the replicated state and can be rebuilt at any time.
+//! Events have permanent numbers, so rows computed from a range of numbers stay valid while more
+//! events arrive or events move into files; only new ranges have to be read. None of this happens
+//! during ingestion: the first query fills the cache. It is not part of the replicated state and
+//! can be rebuilt at any time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -29,13 +29,13 @@ const RUN_ROWS: usize = 1 << 17;
 /// A run with fewer rows is always merged with the one before it.
 const RUN_ROWS_MIN: usize = 1 << 10;
 
-/// The cached rows of one tenant in one shard, as far as questions needed them.
+/// The rows that queries have needed so far, for one tenant in one shard.
 pub struct KnownRows {
     tenant: String,
     /// Properties by which kinds of events differ.
     properties: Vec<String>,
     kinds: Kinds,
-    /// Whether there are too many kinds, so that questions have to read each event.
+    /// Whether there are too many kinds, so that queries have to read every event.
     is_varied: bool,
     /// Runs by the number of their first event. They do not overlap.
     runs: BTreeMap<u64, Known>,
@@ -113,7 +113,7 @@ impl KnownRows {
                 .sum::<usize>()
     }
 
-    /// History files that must be read to answer a question.
+    /// Returns the history files that must be read to answer a query.
     pub fn missing(&mut self, pinned: &PinnedRaw, asked: &RowsAsked) -> Vec<Arc<KeptFile>> {
         self.forget(pinned);
         let is_missing = |kept: &&Arc<KeptFile>| {
@@ -129,7 +129,7 @@ impl KnownRows {
         }
     }
 
-    /// Drops runs of which some events were deleted, expired or moved.
+    /// Drops the runs that contain events that were deleted, expired or moved.
     fn forget(&mut self, pinned: &PinnedRaw) {
         if !Arc::ptr_eq(&self.identity, pinned.identity()) {
             self.identity = pinned.identity().clone();
@@ -149,7 +149,7 @@ impl KnownRows {
         });
     }
 
-    /// Ranges of event numbers that a question needs and that are not cached.
+    /// Returns the ranges of event numbers that a query needs and that are not cached.
     fn gaps(&self, pinned: &PinnedRaw, asked: &RowsAsked) -> Vec<Range<u64>> {
         let there = pinned.numbers();
         let in_memory =
@@ -176,9 +176,9 @@ impl KnownRows {
         gaps
     }
 
-    /// Answers a question, and first computes the rows that are missing. `open` has the missing
-    /// history files by name. `None` if every event has to be read. If it fails, the rows that were
-    /// already computed stay in the cache.
+    /// Answers a query, first computing the missing rows. `open` has the missing history files by
+    /// name. Returns `None` if every event has to be read. On failure, the rows already computed
+    /// stay in the cache.
     ///
     /// # Errors
     /// See [`GatherStopped`].
@@ -235,8 +235,8 @@ impl KnownRows {
                 members: Vec::new(),
             }
         };
-        // Also runs outside the range: a block of several runs is only valid while all of them
-        // exist.
+        // Runs outside the time range are included too, because a block of several runs is only
+        // valid while all of them exist.
         let final_before = self.final_before();
         let runs = self.runs.iter().map(|(first, known)| source(known, *first < final_before));
         let kept = runs
@@ -264,7 +264,7 @@ impl KnownRows {
     }
 
     /// Merges the newest runs, so that each run is more than twice as large as the next. This keeps
-    /// their number small however often somebody asks.
+    /// their number small however many queries there are.
     fn join_small(&mut self, pinned: &PinnedRaw) {
         loop {
             let mut newest = self.runs.iter().rev();
@@ -300,12 +300,12 @@ struct Maker<'m> {
     keys: &'m IdentityKeys,
     placeholders: Placeholders,
     should_stop: &'m dyn Fn() -> bool,
-    /// Set when it stops because there are too many kinds.
+    /// Set when the computation stops because there are too many kinds.
     is_varied: bool,
     known: &'m mut KnownRows,
 }
 
-/// Start value for a range of arrival times.
+/// Initial value for a range of arrival times: the empty range.
 const NEVER: (i64, i64) = (i64::MAX, i64::MIN);
 
 impl Maker<'_> {
@@ -441,7 +441,7 @@ impl Maker<'_> {
     }
 }
 
-/// Adds the row of an event, and its link if it has both a user and the id of a visitor.
+/// Adds an event's row, and also a link if the event has both a user id and a visitor id.
 fn push(run: &mut RunBuilder, user: Option<u64>, visitor: Option<u64>, time_ms: i64, kind: u32) {
     run.push(user.or(visitor).unwrap_or(0), user.is_none() && visitor.is_some(), time_ms, kind);
     if let Some((user, visitor)) = user.zip(visitor) {
@@ -449,7 +449,7 @@ fn push(run: &mut RunBuilder, user: Option<u64>, visitor: Option<u64>, time_ms: 
     }
 }
 
-/// Finds the kind of single events.
+/// Determines the kind of each event.
 struct Said<'q> {
     matcher: EventMatcher<'q>,
     fields: usize,

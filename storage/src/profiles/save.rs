@@ -106,7 +106,7 @@ impl ProfilesSave {
     }
 
     /// # Errors
-    /// I/O errors, or damage of a file that is written anew with others.
+    /// I/O errors, or damage in a file that is being merged with others.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<SavedProfiles, StorageError> {
         let Self { changed, files: mut kept, removals, mut written_removals, .. } = self;
         let has_removals = removals > written_removals;

@@ -23,7 +23,7 @@ const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 16;
 const ENTRY_BYTES: usize = 64;
 const PART_HEAD_BYTES: usize = 32;
-/// A stretch that has reached this size takes no more parts.
+/// No more parts are added to a stretch that has reached this size.
 const STRETCH_BYTES_MIN: u64 = 64 << 10;
 
 /// The directory entry of a stretch: consecutive parts that are read together.
@@ -56,7 +56,7 @@ pub struct FileBuilder {
 enum Piece {
     /// A part, with the range of its header in `heads`.
     Part(Range<usize>, Arc<RawPart>),
-    /// Parts taken over from another file.
+    /// Parts copied from another file.
     Stretch(Bytes),
 }
 
@@ -96,7 +96,7 @@ impl FileBuilder {
         self.add(stretch, Piece::Part(begin..self.heads.len(), part.clone()));
     }
 
-    /// Takes over a stretch of another file; `bytes` is its content.
+    /// Adds a stretch from another file; `bytes` is its content.
     pub fn push_stretch(&mut self, stretch: &Stretch, bytes: &Bytes) {
         self.add(*stretch, Piece::Stretch(bytes.clone()));
     }
@@ -226,7 +226,8 @@ impl Stretch {
         (crc32fast::hash(&bytes) == self.crc32).then_some(bytes)
     }
 
-    /// The parts of the stretch. Each has the event times of the whole stretch.
+    /// Returns the parts of the stretch. Each part reports the event time range of the whole
+    /// stretch.
     pub fn parts(&self, bytes: Bytes) -> impl Iterator<Item = Option<RawPart>> + use<> {
         let (from_ms, to_ms, mut at) = (self.from_ms, self.to_ms, 0);
         std::iter::from_fn(move || {
@@ -272,7 +273,7 @@ fn take_part(bytes: &Bytes, at: &mut usize, from_ms: i64, to_ms: i64) -> Option<
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawFileRef {
     pub file: FileRef,
-    /// Numbers of its events, from the first to after the last.
+    /// The range of its event numbers, from `first` (inclusive) to `end` (exclusive).
     pub first: u64,
     pub end: u64,
     /// Arrival of its first and last event, UTC milliseconds.

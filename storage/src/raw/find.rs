@@ -1,5 +1,5 @@
-//! Searches raw events. What may have matching events is pinned under the shard's lock and then
-//! read without it, newest first.
+//! Searches raw events. The data that may contain matching events is pinned under the shard's lock
+//! and then read without it, newest first.
 
 mod numbered;
 
@@ -23,15 +23,15 @@ use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
 pub(crate) use numbered::Done;
 
-/// Limit for a search that finds no events to return yet, in bytes. This happens if events did not
-/// arrive in order of time: then any file may have the newest ones.
+/// Maximum number of bytes read by a search that has no events to return yet. This happens if
+/// events did not arrive in time order, because any file may then contain the newest ones.
 const STUCK_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
-/// Number of events between two checks whether the caller still waits.
+/// Number of events between checks that the caller is still waiting.
 const EVENTS_BETWEEN_LOOKS: u32 = 1 << 10;
-/// Number of files that a search asks to be fetched at once.
+/// Number of files that a search requests at once.
 const FETCHED_AT_ONCE: usize = 8;
 
-/// What a caller needs to know about the events of a file. The rest need not be read.
+/// The parts of a file's events that a caller needs. The rest does not have to be read.
 #[derive(Clone, Copy, Debug)]
 pub struct Looked<'a> {
     pub texts: TextsRead,
@@ -48,12 +48,11 @@ impl Looked<'_> {
 
 /// An open history file of raw events.
 pub trait OpenRaw: Send + Sync {
-    /// Passes the events of these names with a time from `from_ms` to before `to_ms` to `each`, in
-    /// any order.
+    /// Passes the events with these names and a time in `from_ms..to_ms` to `each`, in any order.
     ///
     /// # Errors
-    /// Errors of `each`, or [`ScanStopped::History`] if the file cannot be read, which is then in
-    /// the log.
+    /// Errors of `each`, or [`ScanStopped::History`] if the file cannot be read; the cause is
+    /// logged.
     fn read(
         &self,
         times: std::ops::Range<i64>,
@@ -103,7 +102,8 @@ enum Source {
     File(Arc<KeptFile>),
 }
 
-/// Everything that may have events of some time range. It stays readable while the shard goes on.
+/// The data that may contain events of a time range. It stays readable while the shard continues to
+/// change.
 pub struct PinnedRaw {
     parts: Vec<Arc<RawPart>>,
     files: Vec<Arc<RawFile>>,
@@ -123,8 +123,9 @@ pub struct PinnedRaw {
 }
 
 impl RawStore {
-    /// Pins everything that may have matching events. `left` are the history files of raw events.
-    /// `now_ms` is set for shards that do not store events, and makes the answer say so.
+    /// Pins all data that may contain matching events. `left` holds the history files of raw
+    /// events. `now_ms` is set for shards that do not store events, so that the answer reports
+    /// this.
     pub fn pin(
         &self,
         asked: &EventsAsked,
@@ -166,7 +167,7 @@ impl RawStore {
     }
 }
 
-/// A page of results while it is filled.
+/// A page of results that is being filled.
 struct Page<'q> {
     asked: &'q EventsAsked,
     matcher: EventMatcher<'q>,
@@ -253,7 +254,8 @@ impl PinnedRaw {
         Self { properties, ..self }
     }
 
-    /// Leaves out parts and files that arrived later. Single later events may remain.
+    /// Leaves out the parts and files that arrived after `moment_ms`. Some individual later events
+    /// may remain.
     pub fn arrived_by(mut self, moment_ms: i64) -> Self {
         self.parts.retain(|part| part.arrived_ms <= moment_ms);
         self.files.retain(|file| file.entry.arrived_from_ms <= moment_ms);
@@ -277,11 +279,11 @@ impl PinnedRaw {
         self.kept_since_ms
     }
 
-    /// Passes every event with a matching name and about the right time to `each`, in any order.
+    /// Passes every event with a matching name and roughly the right time to `each`, in any order.
     /// `each` has to check the exact time and the filters itself.
     ///
     /// # Errors
-    /// Errors of `each`, or [`ScanStopped::History`] if something cannot be read or has to be
+    /// Errors of `each`, or [`ScanStopped::History`] if some data cannot be read or has to be
     /// fetched first.
     pub fn read(
         &self,
@@ -383,7 +385,7 @@ impl PinnedRaw {
             found_bytes: 0,
             rest: None,
         };
-        // By name alone, so the matcher needs no mutable access.
+        // This matcher checks only names, so it needs no mutable access.
         let names = EventMatcher::new(asked);
         let (mut scanned_bytes, mut has_read_files) = (0, false);
         let sources = self.sources(asked)?;
@@ -468,7 +470,8 @@ impl PinnedRaw {
         if part.arrived_ms < self.gone_ms || part.end() <= self.first {
             return Ok(0);
         }
-        // Events with lower numbers were read from a history file.
+        // Events numbered below `self.first` are skipped, because they are read from a history
+        // file.
         let is_asked = |key: &KeyView<'_>| {
             names.may_be_of(key) && !self.own.has_key_gone(key, part.arrived_ms)
         };
@@ -481,11 +484,11 @@ impl PinnedRaw {
         })
     }
 
-    /// Finds the ids by which deduplication knows some events. Only looks at events that arrived
-    /// since `since_ms` and are not in a Parquet file yet.
+    /// Finds the deduplication ids of some events. Only considers events that arrived since
+    /// `since_ms` and are not in a Parquet file yet.
     ///
     /// # Errors
-    /// [`ScanStopped::History`] where something is damaged.
+    /// [`ScanStopped::History`] if data is damaged.
     pub fn ids(
         &self,
         numbers: &Numbers,

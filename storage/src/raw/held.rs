@@ -55,7 +55,7 @@ fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 }
 
 impl HeldRaw {
-    /// Numbers of the events that are here.
+    /// Returns the range of event numbers in this view.
     fn numbers(&self) -> Range<u64> {
         let first = self
             .files
@@ -76,7 +76,8 @@ impl HeldRaw {
                     self.gone_ms.saturating_sub(file.entry.arrived_from_ms).max(0) / HOUR_MS;
                 [gone_hours as u64].into_iter().chain(self.own.mark_of(&file.entry))
             });
-        // As long as nothing has expired, it must not matter in which files the events are.
+        // As long as nothing has expired, the checksum must not depend on which files the events
+        // are in.
         let marks = marks.filter(|mark| *mark > 0);
         let taken = Some(self.taken.within(numbers.start, numbers.end)).filter(|taken| *taken > 0);
         let began = self.began_ms.unwrap_or_default() as u64;
@@ -109,12 +110,13 @@ impl HeldRaw {
         self.next / PIECE_EVENTS * PIECE_EVENTS..self.next
     }
 
-    /// A value that changes whenever the events in no piece do.
+    /// Returns a value that changes whenever the events that are not in a piece change.
     pub fn rest_mark(&self) -> u64 {
         self.id_of(&self.rest())
     }
 
-    /// Passes the events of these pieces to `each`; with `None`, those that are in no piece yet.
+    /// Passes the events of these pieces to `each`, or with `None` the events that are not in a
+    /// piece yet.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if a file is damaged.

@@ -25,7 +25,7 @@ pub(super) fn parts_of(
     parts_within(file, &|_| true, each)
 }
 
-/// The same without a look at those that lie where nobody wants events, by their numbers.
+/// Like `parts_of`, but skips the stretches whose range of event numbers `is_wanted` rejects.
 pub(super) fn parts_within(
     file: &RawFile,
     is_wanted: &dyn Fn(&Range<u64>) -> bool,
@@ -49,7 +49,7 @@ pub(super) fn parts_within(
 pub struct LeavingRaw {
     file: Arc<RawFile>,
     first: u64,
-    /// Events from this number on stay for the next time.
+    /// Events from this number on are left for a later move.
     below: u64,
     gone_ms: i64,
     own: OwnRaw,
@@ -59,9 +59,9 @@ pub struct LeavingRaw {
 }
 
 impl RawStore {
-    /// The events to move: because the files exceed `bytes_max`, or because they contain events
-    /// that expired more than a day ago or were deleted. `number` is that of the next history
-    /// entry.
+    /// Selects events to move if the files exceed `bytes_max`, or may contain events that were
+    /// deleted or are more than a day past their own retention. `number` is the number of the next
+    /// history entry.
     pub fn leaving(&self, bytes_max: u64, applied_index: u64, number: u64) -> Option<LeavingRaw> {
         let bytes: u64 = self.files.iter().map(|file| file.entry.file.bytes).sum();
         let file = self
@@ -89,11 +89,11 @@ impl RawStore {
 }
 
 impl LeavingRaw {
-    /// Limits the selection to as many batches as take `bytes_max` when decoded, but at least one.
-    /// Highly repetitive texts can be a hundred times as large in memory as in their file.
+    /// Limits the selection to the batches that fit into `bytes_max` when decoded, but at least
+    /// one. Highly repetitive texts can be a hundred times as large in memory as in their file.
     ///
     /// # Errors
-    /// [`ScanStopped::History`] where their file is damaged.
+    /// [`ScanStopped::History`] if the file is damaged.
     pub fn at_most(&mut self, bytes_max: u64) -> Result<(), ScanStopped> {
         let (first, mut bytes, mut below) = (self.first, 0, None);
         parts_of(&self.file, &mut |part| {

@@ -1,5 +1,5 @@
-//! Raw events with a retention of their own, by event name or tenant. They are hidden from queries
-//! as soon as it is over, and deleted from disk within a day: files that may contain such events
+//! Raw events with their own retention, set by event name or tenant. They are hidden from queries
+//! as soon as they expire, and deleted from disk within a day: files that may contain such events
 //! are converted to Parquet without them, and Parquet files are rewritten.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tallymesh_protocol::time::HOUR_MS;
 use super::file_format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
 
-/// Tells which events are past their own retention at a given moment.
+/// Determines which events are past their own retention at a given moment.
 #[derive(Clone, Default)]
 pub struct OwnRaw {
     /// The retention settings. `None` if all events are kept equally long.
@@ -85,7 +85,7 @@ impl RawStore {
 
     pub fn keep_own(&mut self, own: &OwnRetention) {
         self.own.times = (!own.is_none()).then(|| Arc::new(own.clone()));
-        // The same as after a change of the retention for all events.
+        // Invalidate the caches, as after a change of the general retention.
         self.identity = Arc::default();
     }
 }

@@ -74,10 +74,10 @@ impl RawPart {
         self.read_texts(TextsRead::ALL, selects, each)
     }
 
-    /// Passes the number of each event to `each`, with the id by which deduplication knows it.
+    /// Passes the number and the deduplication id of each event to `each`.
     ///
     /// # Errors
-    /// [`ScanStopped::History`] where the batch is damaged.
+    /// [`ScanStopped::History`] if the batch is damaged.
     pub fn ids(&self, each: &mut dyn FnMut(u64, u128)) -> Result<(), ScanStopped> {
         let batch = check_but_keys(&self.batch).map_err(|_| ScanStopped::History)?;
         let (mut skipped, mut number) = (self.skipped.iter().peekable(), self.first);

@@ -1,5 +1,5 @@
-//! A pool of memory for batches that no snapshot has yet. The blocks of the pool are reused,
-//! because getting fresh pages from the operating system costs more than writing to them.
+//! A memory pool for batches that are not in a snapshot yet. Its blocks are reused, because getting
+//! fresh pages from the operating system costs more than writing to them.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use tallymesh_protocol::event::batch::BATCH_ALIGN;
 
 /// Size of a block, in bytes.
 const PIECE_BYTES: usize = 1 << 20;
-/// Larger batches are not stored in the pool, because they would waste much of a block. In bytes.
+/// Maximum size of a pooled batch, in bytes. Larger batches would waste much of a block.
 const BATCH_BYTES_MAX: usize = PIECE_BYTES / 4;
 /// Number of full blocks that the pool tracks for reuse, over all shards. Others are freed as soon
 /// as nothing is in them.
@@ -65,7 +65,7 @@ impl BatchPool {
 }
 
 impl BatchPool {
-    /// Frees unused memory, while no events arrive.
+    /// Frees unused memory. Meant for times when no events arrive.
     pub fn free_unused(&mut self) {
         self.0 = None;
         PIECES.lock().retain_mut(|piece| !piece.try_reclaim(PIECE_BYTES));

@@ -1,5 +1,5 @@
-//! Raw events on disk: each snapshot writes what has arrived since the last one. Small files are
-//! merged with it, so that their number stays small.
+//! Raw events on disk: each snapshot writes the events that have arrived since the previous one.
+//! Small files are merged with the new data, so that the number of files stays small.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use super::{OVERDUE_MS, RawStore, checksum_of};
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
 
-/// A file that has reached this size takes no more parts, in bytes. The size is limited because a
-/// file is moved to history as a whole, and the result has to fit into one log entry.
+/// Size in bytes at which no more parts are added to a file. The size is limited because a file is
+/// moved to history as a whole, and the result has to fit into one log entry.
 const FILE_BYTES_MIN: u64 = 8 << 20;
-/// Number of small files that are merged with the new data, if they are at most twice as large as
-/// it. Each byte is thus rewritten only a few times.
+/// Minimum number of small files for a merge with the new data. A file is included only if it is at
+/// most twice as large as all newer data together, so each byte is rewritten only a few times.
 const JOIN_FILES_MIN: usize = 4;
 
 pub struct RawFile {
     pub entry: RawFileRef,
-    /// The mapped file. `None` if it cannot be read: queries about its events then fail, while
-    /// counting goes on.
+    /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
+    /// counting continues.
     pub content: Option<Bytes>,
 }
 
@@ -218,8 +218,8 @@ fn map(file: &FileRef, files: &dyn ImmutableFiles) -> Option<Bytes> {
 }
 
 impl RawSave {
-    /// Checksum of what all replicas have in common, whatever files each has. `None` if no event
-    /// was ever stored.
+    /// Returns a checksum of the state that is the same on all replicas, even if their files
+    /// differ. `None` if no event was ever stored.
     pub fn checksum(&self) -> Option<u64> {
         let RawManifest { next, first, began_ms, gone_ms, since_ms, .. } = self.manifest;
         let taken = self.manifest.taken.stretches().iter().flat_map(|(first, end)| [*first, *end]);
@@ -277,7 +277,7 @@ impl RawSave {
     }
 }
 
-/// Number of last files that are worth rewriting together with the new data.
+/// Returns how many of the newest files are worth rewriting together with the new data.
 fn joined(files: &[Arc<RawFile>], new_bytes: u64) -> usize {
     let (mut bytes, mut count) = (new_bytes, 0);
     for file in files.iter().rev() {

@@ -36,8 +36,8 @@ pub struct Applied {
     pub parts: Vec<Result<PartCounts, PartError>>,
 }
 
-/// What became of the events in the batch of one request. Snapshots contain it, for requests that
-/// are repeated.
+/// The outcome of the events in one request's batch. It is saved in snapshots, to answer retried
+/// requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartCounts {
     pub counted: u32,
@@ -170,7 +170,7 @@ impl ShardState {
     fn configure(&mut self, settings: ShardSettings) {
         self.windows.set_settings(window_settings(&settings));
         self.replays.set_settings(window_settings(&settings));
-        // Nothing can be missing before the first settings.
+        // The first settings cannot leave gaps, because no earlier retention has deleted windows.
         if self.settings.definitions_version > 0 {
             self.whole_since = self.whole_since.changed(&self.settings, &settings, self.stamp_ms);
         }
@@ -189,7 +189,7 @@ impl ShardState {
         }
     }
 
-    /// Does everything that needs the disk, before the entry changes anything.
+    /// Does all the work that needs the disk, before the entry changes any state.
     fn look_up<'a>(&self, part: PartView<'a>) -> Result<LookedUp<'a>, StorageError> {
         let checked = batch::check_but_keys(part.batch).map_err(PartError::from);
         let seen_cold = match &checked {
@@ -225,8 +225,8 @@ impl ShardState {
         }
     }
 
-    /// Applies changes of profiles. In the result, `counted` are changed profiles, and `duplicates`
-    /// those that were already like that.
+    /// Applies profile changes. In the result, `counted` is the number of changed profiles, and
+    /// `duplicates` the number that already had these values.
     #[cold]
     fn change_profiles(
         &mut self,

@@ -33,8 +33,8 @@ use in_files::InFiles;
 use judge::Judge;
 use recount::Recount;
 
-/// Number of attempts. A snapshot that is committed during the audit deletes the files and log
-/// entries that are being read, and the audit starts over.
+/// Maximum number of attempts. If a snapshot is committed during the audit, it deletes the files
+/// and log entries that are being read, and the audit starts over.
 const ATTEMPTS_MAX: usize = 5;
 
 const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next snapshot, which was \
@@ -98,8 +98,8 @@ pub struct ShardCopy<'a> {
     pub options: ShardOptions,
     /// Captures the state in memory. `None` if the shard has stopped.
     pub memory: &'a dyn Fn() -> Option<InMemory>,
-    /// Reads log entries of a range from disk, at least some of the first. Empty if they have been
-    /// purged.
+    /// Reads a range of log entries from disk, possibly only the first few. The result is empty if
+    /// they have been purged.
     pub log: &'a dyn Fn(Range<u64>) -> Result<Page, StorageError>,
     /// Opens history files that are on this machine. Files in the object store are not compared.
     pub history: Opener<'a>,
@@ -112,7 +112,8 @@ pub struct CopyAudit {
     pub differences: Differences,
 }
 
-/// Compares the hours that begin in `period` (UTC milliseconds), which must begin with a day.
+/// Compares the hours that begin in `period` (UTC milliseconds). `period` must start at the
+/// beginning of a day.
 ///
 /// # Errors
 /// See [`Unknown`]. Damage is reported as a difference, not as an error.

@@ -1,11 +1,10 @@
-//! The feed of changes: which hours of which metrics have changed since some log entry, how many
-//! events they have and the sum of their ids; for closed time also which keys changed. Exporters
-//! and caches use it to update their copies of the windows.
+//! The change feed: which hours of which metrics have changed since a given log entry, how many
+//! events they have and the sum of their ids, and for closed windows also which keys changed.
+//! Exporters and caches use it to update their copies of the windows.
 //!
 //! The feed is part of the replicated state and of snapshots. Its memory is bounded by
-//! [`CHANGED_HOURS_MAX`] and [`LATE_KEYS_MAX`]. Beyond that it forgets the hours that have not
-//! changed for longest, and tells whoever asks about an earlier entry that anything may have
-//! changed.
+//! [`CHANGED_HOURS_MAX`] and [`LATE_KEYS_MAX`]. Beyond that it forgets the least recently changed
+//! hours, and tells callers that ask about an earlier entry that anything may have changed.
 
 mod answer;
 mod lru;
@@ -25,12 +24,12 @@ use super::keys::KeyId;
 use super::late::MetricMark;
 use lru::{LruTable, NO_SLOT, Slot};
 
-/// Number of changed hours that one shard tracks, counted for each metric.
+/// Maximum number of changed (metric, hour) pairs that one shard tracks.
 pub const CHANGED_HOURS_MAX: usize = 32_768;
 /// Number of changed keys of closed hours that one shard tracks.
 pub const LATE_KEYS_MAX: usize = 8_192;
-/// Number of late keys that are recorded for one log entry. An entry with more is an import, and
-/// all keys of its hours count as changed.
+/// Maximum number of late keys recorded for one log entry. An entry with more is treated as an
+/// import, and all keys of its hours count as changed.
 pub const ENTRY_LATE_KEYS_MAX: usize = 256;
 
 /// Number of hours of each metric that are found without a hash lookup: a day and a bit.
@@ -90,7 +89,7 @@ impl Default for ChangeFeed {
 }
 
 impl ChangeFeed {
-    /// A feed that does not know the entries up to `index`.
+    /// Creates a feed that has no information about the entries up to `index`.
     pub fn known_after(index: u64) -> Self {
         Self {
             hours: LruTable::new(CHANGED_HOURS_MAX, index),
@@ -127,7 +126,8 @@ impl ChangeFeed {
         if time_ms >= self.closed_ms {
             hour.in_time = index;
         } else if hour.late_unnoted != index {
-            // Otherwise the limit for this entry is reached, which the hour has recorded.
+            // Skipped once this entry has reached its limit of late keys; `late_unnoted` records
+            // that.
             self.note_late(slot, key);
         }
     }
@@ -174,12 +174,12 @@ impl ChangeFeed {
             late_unnoted: index,
             is_whole: false,
         };
-        // Entries that change whole hours record no single keys.
+        // Entries that change whole hours do not record individual keys.
         self.late_keys_left = 0;
     }
 
-    /// Reacts to key ids that will be reused. If a late key has one of them, its hour is changed to
-    /// "any key may have changed".
+    /// Handles key ids that are about to be reused. If a late key has one of them, its hour is
+    /// marked as "any key may have changed".
     pub fn forget_keys(&mut self, gone: &BTreeSet<KeyId>, metric_of: &[u32]) {
         let noted = self
             .late_keys
@@ -196,7 +196,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Whether the current entry changed closed time. Most entries do not.
+    /// Whether the current entry changed closed windows. Most entries do not.
     fn brought_late(&self) -> bool {
         self.late_keys_left < ENTRY_LATE_KEYS_MAX
     }
@@ -209,7 +209,7 @@ impl ChangeFeed {
             .map(|item| (item.key.metric, item.key.hour_ms))
     }
 
-    /// Ends the current entry, and forgets what exceeds the limits.
+    /// Ends the current entry, and forgets the changes that exceed the limits.
     pub fn end(&mut self) {
         let (recent, newest) = (&mut self.recent, &mut self.forgotten_hour_ms);
         self.hours.evict(|hour, slot| {
@@ -231,7 +231,7 @@ fn place_of(time_ms: i64) -> usize {
 }
 
 impl ShardState {
-    /// Ends the current entry, and tells caches about changes of closed time.
+    /// Ends the current entry, and notifies caches of changes to closed windows.
     pub(super) fn end_changes(&mut self) {
         let Self { changes, keys, late, .. } = self;
         let known = changes.marks.len();

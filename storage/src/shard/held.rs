@@ -41,7 +41,7 @@ pub struct HeldShard {
 /// Data that is not in a history file yet, or a part of it.
 pub enum Copying<'a> {
     Windows(LeavingShard),
-    /// Raw events: those of the pieces with these ids or, with `None`, those in no piece.
+    /// The raw events of the pieces with these ids or, with `None`, those that are not in a piece.
     Events(&'a HeldRaw, Option<&'a BTreeSet<u64>>),
 }
 
@@ -110,7 +110,7 @@ impl HeldShard {
         }
     }
 
-    /// A value that changes whenever the data that is in neither files nor pieces does.
+    /// Returns a value that changes whenever the data outside of files and pieces changes.
     pub fn rest_mark(&self) -> u64 {
         match self.of {
             TableOf::Windows(grain) => self.windows.rest_mark(grain),

@@ -19,14 +19,14 @@ use super::keys::{KeyId, KeyList};
 use crate::raw::{LeavingRaw, PinnedRaw, RawSince};
 use crate::windows::{Departed, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
 
-/// Number of used keys that are recorded while unused ones are searched. With more the search is
-/// given up, because it would find little.
+/// Maximum number of used keys recorded during a search for unused ones. If more are used, the
+/// search is abandoned, because it would find little.
 const USED_KEYS_MAX: usize = 65_536;
 /// When keys use up a budget, windows older than this are moved to history even if there is memory
 /// for them.
 const KEYS_STAY_MS: i64 = DAY_MS;
 
-/// Windows that can be moved, with everything that their files have to record.
+/// Windows that can be moved, with all the metadata that their files need.
 pub struct LeavingShard {
     pub windows: Leaving,
     pub applied_index: u64,
@@ -124,10 +124,11 @@ impl ShardState {
         self.settings.cardinality.as_ref().is_some_and(|budget| self.keys.is_nearly_full(budget))
     }
 
-    /// The keys and their uses, if keys should be removed.
+    /// Returns the keys and their uses, if keys should be removed.
     ///
     /// # Errors
-    /// If nobody has started to record used keys: the log entry that does so and has to come first.
+    /// If used keys are not being recorded yet, returns the log entry that starts the recording. It
+    /// has to be applied first.
     pub fn keys_in_use(&self) -> Result<Option<KeysInUse>, HistoryEntry> {
         if !self.is_nearly_full()
             || self.windows.history_files().is_empty()
@@ -176,9 +177,9 @@ impl ShardState {
         self.windows.given_up() + self.raw.went.given_up + self.raw.went.overdue
     }
 
-    /// A counter that increases whenever history files replace others. The next snapshot deletes
-    /// the old ones. Files can be replaced all the time, so do not wait until the counter stands
-    /// still.
+    /// Returns a counter that increases whenever history files replace others. The next snapshot
+    /// deletes the old ones. Files can be replaced continuously, so do not wait for the counter to
+    /// stop increasing.
     pub fn replaced(&self) -> u64 {
         self.raw.went.replaced
     }
@@ -214,11 +215,11 @@ impl ShardState {
         })
     }
 
-    /// The log entry that gives up an unreadable file of raw events. `None` if there is no such
-    /// file. Of the files of snapshots only the oldest can be given up.
+    /// Returns the log entry that abandons an unreadable file of raw events, or `None` if there is
+    /// no such file. Among the snapshot files, only the oldest can be abandoned.
     ///
     /// # Errors
-    /// The raw events that have to be moved to history files first.
+    /// Returns the raw events that have to be moved to history files first.
     pub fn losing_raw(&self, name: &str) -> Option<Result<HistoryEntry, Box<LeavingRaw>>> {
         let number = self.windows.moves();
         let entry = |below, arrived_ms| HistoryEntry {
@@ -275,8 +276,8 @@ impl ShardState {
         self.windows.history_files()
     }
 
-    /// Applies a history entry. If the state has changed since it was proposed, it has no effect;
-    /// the proposer sees that in the state.
+    /// Applies a history entry. It has no effect if the state has changed since it was proposed;
+    /// the proposer can detect this from the state.
     pub(super) fn move_history(
         &mut self,
         HistoryEntry { number, what }: &HistoryEntry,
@@ -311,7 +312,7 @@ impl ShardState {
                     None => self.windows.lose_raw(name),
                 };
                 if is_lost {
-                    // Days with lost events are not recomputed without them.
+                    // Record the gap, so that these days are not recomputed from incomplete events.
                     self.raw.miss(*arrived_ms);
                 }
                 is_lost
@@ -364,8 +365,7 @@ impl ShardState {
         true
     }
 
-    /// Records that these keys received events. This only happens while unused keys are being
-    /// searched.
+    /// Records that these keys received events. This only happens during a search for unused keys.
     #[inline]
     pub(super) fn note_use(&mut self, keys: &[KeyId]) {
         if let Some(used) = &mut self.used_keys {

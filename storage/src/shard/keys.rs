@@ -49,13 +49,13 @@ pub struct KeyTable {
     metrics: Vec<MetricKeys>,
     metric_ids: HashMap<(MetricKind, String, String), usize>,
     tenants: HashMap<String, TenantUse>,
-    /// The metric of each key. Running queries share it, so adding a key copies it now and then.
+    /// The metric of each key. Running queries share the vector, so adding a key sometimes copies
+    /// it.
     metric_of: Arc<Vec<u32>>,
     families: HashMap<(MetricKind, String), u32>,
     /// Where the saved keys are on disk. Later keys are not saved yet.
     chunks: Vec<KeyChunkRef>,
-    /// Increases when an id is reused. A save that was started before then says nothing about such
-    /// ids.
+    /// Increases when an id is reused. A save that started earlier is not valid for the reused ids.
     changes: u64,
 }
 
@@ -92,7 +92,7 @@ impl KeyList {
     }
 }
 
-/// Stands for the metric of an unused id.
+/// Placeholder for the metric of an unused id.
 const NO_METRIC: u32 = u32::MAX;
 
 /// The keys of one metric.
@@ -111,7 +111,7 @@ pub struct MetricKeys {
     pub others: Vec<KeyId>,
 }
 
-/// Lookup key of a metric that borrows its names.
+/// A key for looking up a metric, with borrowed names.
 #[derive(Hash)]
 struct MetricName<'a>(MetricKind, &'a str, &'a str);
 
@@ -140,9 +140,9 @@ impl KeyTable {
         self.hashes.is_empty()
     }
 
-    /// Returns the id of a key and adds unknown keys, whatever the budget. `hash` must be
-    /// [`tallymesh_protocol::hash::key_hash`] of `key`. `None` if `key` is not a valid key or all
-    /// ids are in use.
+    /// Returns the id of a key, adding the key if it is unknown, regardless of the budget. `hash`
+    /// must be the [`tallymesh_protocol::hash::key_hash`] of `key`. Returns `None` if `key` is not
+    /// a valid key or all ids are in use.
     pub fn intern(&mut self, hash: u128, key: &[u8]) -> Option<KeyId> {
         match self.find(hash, key) {
             Some(id) => Some(id),
@@ -164,7 +164,8 @@ impl KeyTable {
         let view = KeyView::parse(key)?;
         let id = match self.free.pop_first() {
             Some(id) => {
-                // The saved chunk has another key at this id, or none.
+                // The saved chunk that covers this id is now outdated: it has a different key
+                // there, or none.
                 self.chunks.retain(|chunk| chunk.to <= id);
                 self.changes += 1;
                 id
@@ -293,7 +294,7 @@ impl KeyTable {
         self.metrics.iter().flat_map(|metric| metric.ids.iter().copied())
     }
 
-    /// Whether some budget is used up by three quarters.
+    /// Whether any budget is at least three-quarters used.
     pub fn is_nearly_full(&self, budget: &KeyBudget) -> bool {
         let is_full = |keys: u64, all: u64| keys > budget.reserved && keys >= all - all / 4;
         self.tenants.values().any(|used| is_full(used.keys, budget.keys))
@@ -363,11 +364,12 @@ impl KeyTable {
         self.chunks.last().map_or(0, |c| c.to)
     }
 
-    /// Captures what a save has to write: new keys, and small chunks before them that are merged
-    /// with these.
+    /// Captures the data that a save has to write: the new keys, and the small preceding chunks
+    /// that are merged with them.
     pub fn save_plan(&self) -> KeysSave {
         let (saved, len) = (self.saved() as usize, self.len());
-        // Once ids were reused, the order of the keys no longer gives the order of their metrics.
+        // Once ids have been reused, the order of the metrics can no longer be derived from the
+        // order of the keys.
         let metrics = if self.changes == 0 {
             Vec::new()
         } else {
@@ -403,8 +405,8 @@ impl KeyTable {
         if saved.changes == self.changes {
             self.chunks.clone_from(&saved.chunks);
         } else {
-            // Files that only the previous snapshot had are deleted, and the new ones contain keys
-            // that are gone.
+            // No saved chunk can be reused: the files that only the previous snapshot had are
+            // deleted, and the new ones contain keys that have since been removed.
             self.chunks.clear();
         }
     }

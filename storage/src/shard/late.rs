@@ -1,12 +1,12 @@
-//! Records which closed windows have changed, for readers that must not wait for the lock of the
-//! state.
+//! Records which closed windows have changed, for readers that must not wait for the state's lock.
 //!
-//! By metric and day, so that whoever caches an answer about closed time can tell whether it is
-//! still right. And by window, as long as more late events may follow: the watermark does not go
-//! back for them, so answers say separately that these windows are open again.
+//! Changes are recorded by metric and day, so that a cache can tell whether an answer about closed
+//! windows is still correct. They are also recorded by window, as long as more late events may
+//! follow: the watermark does not go back for late events, so answers report separately that these
+//! windows are open again.
 //!
-//! Not part of the replicated state: it counts from the start of the process, and replicas may
-//! differ.
+//! This is not part of the replicated state: counting begins when the process starts, and replicas
+//! may differ.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,12 +19,13 @@ use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery, TimeRange};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-/// Number of pairs of metric and day that are tracked. Further changes count for all metrics of
+/// Maximum number of (metric, day) pairs that are tracked. Further changes count for all metrics of
 /// their day.
 const METRIC_DAYS_MAX: usize = 65_536;
-/// Number of days that are tracked. Further changes count for all days.
+/// Maximum number of days that are tracked. Further changes count for all days.
 const DAYS_MAX: usize = 4_096;
-/// Number of hours with reopened windows that are tracked. Beyond it the latest ones are left out.
+/// Maximum number of tracked hours with reopened windows. If there are more, the latest ones are
+/// left out.
 const OPEN_HOURS_MAX: usize = 4_096;
 
 /// Identifies a metric, or all metrics of a tenant, independently of any shard.
@@ -44,7 +45,7 @@ impl MetricMark {
         Self::new(MetricKind::Default, tenant, "")
     }
 
-    /// The marks that a change of a metric counts for.
+    /// Returns the marks that are affected by a change to a metric.
     pub fn of_change(kind: MetricKind, tenant: &str, metric: &str) -> [Self; 2] {
         [Self::new(kind, tenant, metric), Self::every(tenant)]
     }
@@ -75,7 +76,7 @@ impl MetricMark {
 /// Number of states created or loaded in this process.
 static BEGUN: AtomicU64 = AtomicU64::new(0);
 
-/// The minutes of an hour as bits.
+/// A bit set of the minutes of an hour.
 type Minutes = u64;
 
 /// Windows of an hour that late rows have reopened.
@@ -129,8 +130,8 @@ impl LateWindows {
 }
 
 impl LateChanges {
-    /// Starts to count for a state that is created or loaded. The counts start at a random number,
-    /// so that answers cached from a previous state are not taken for current.
+    /// Starts counting for a newly created or loaded state. The counts start at a random number, so
+    /// that answers cached from a previous state are not mistaken for current ones.
     pub fn begin() -> Self {
         let number = BEGUN.fetch_add(1, Ordering::Relaxed);
         Self {

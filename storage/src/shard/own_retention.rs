@@ -14,7 +14,7 @@ use super::ShardState;
 use super::keys::{KeyId, MetricKeys};
 use crate::windows::{KeptFile, OwnGone};
 
-/// Number of metrics in one log entry.
+/// Maximum number of metrics in one log entry.
 const METRICS_AT_ONCE: usize = 256;
 
 fn named(metric: &MetricKeys) -> OfMetric {
@@ -82,8 +82,8 @@ impl ShardState {
         });
     }
 
-    /// A history file that must be rewritten without expired metrics, what has expired, and the
-    /// number for the entry that replaces the file.
+    /// Returns the number for the next history entry, a history file that must be rewritten without
+    /// expired metrics, and the record of what has expired.
     pub fn file_with_expired(&self) -> Option<(u64, Arc<KeptFile>, Arc<OwnGone>)> {
         Some((
             self.windows.moves(),

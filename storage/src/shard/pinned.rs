@@ -1,5 +1,5 @@
-//! Reads complete windows at one log index, for exporters that copy them to other systems. What has
-//! to be read is pinned under the shard's lock, and read without it while the shard goes on.
+//! Reads complete windows at one log index, for exporters that copy them to other systems. The data
+//! is pinned under the shard's lock, and read without the lock while the shard continues to change.
 //! [`ShardState::changes_since`] tells an exporter what to read.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,8 @@ use crate::windows::{
     ALL, HistoryView, KeptFile, KeyClass, KeyGroups, Opener, ScanStopped, WindowRow, WindowView,
 };
 
-/// The windows of a metric in the hour of a given time; in its day if daily windows are read.
+/// Selects a metric's windows in the hour that contains a given time, or in its day if daily
+/// windows are read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WindowsOf {
     /// Number of the metric, as in [`super::changes::ChangedMetric`].
@@ -55,8 +56,7 @@ pub struct PinnedWindows {
 struct PinnedView {
     view: WindowView,
     history: HistoryView,
-    /// Numbers of the metrics of which all keys are read, including keys that the shard has
-    /// removed.
+    /// Numbers of the metrics whose keys are all read, including keys that the shard has removed.
     whole: HashMap<MetricMark, u32>,
 }
 
@@ -86,7 +86,7 @@ impl ExtraKeys {
     }
 }
 
-/// Stands for a key that is not wanted.
+/// Sentinel for a key that is not wanted.
 const UNWANTED: KeyId = KeyId::MAX;
 
 impl PinnedWindows {
@@ -150,7 +150,7 @@ impl PinnedWindows {
     }
 }
 
-/// Metric keys by id, for windows that are read after the shard has gone on.
+/// Metric keys by id, for windows that are read after the shard may have changed.
 #[derive(Default)]
 pub struct PinnedKeys {
     bytes: Vec<u8>,
@@ -178,8 +178,8 @@ struct Wanted {
 }
 
 impl ShardState {
-    /// Pins windows of one grain. For each hour this takes as long as preparing a query, so ask for
-    /// some hundreds at a time.
+    /// Pins windows of one grain. Each hour takes as long as preparing a query, so request only a
+    /// few hundred at a time.
     pub fn pin_windows(&self, grain: Grain, wanted: &[WindowsOf]) -> PinnedWindows {
         let mut stretches: BTreeMap<i64, Wanted> = BTreeMap::new();
         for WindowsOf { metric, time_ms, keys } in wanted {
@@ -242,7 +242,7 @@ impl ShardState {
             .collect()
     }
 
-    /// The known keys of these metrics and windows. Some occur twice.
+    /// Returns the known keys of these metrics and windows, possibly with duplicates.
     fn wanted_keys(&self, wanted: &[WindowsOf]) -> Vec<KeyId> {
         let metrics: BTreeSet<u32> =
             wanted.iter().filter(|of| of.keys.is_none()).map(|of| of.metric).collect();

@@ -1,5 +1,5 @@
-//! Answers a query in two steps: what has to be read is pinned under the lock of the shard, and
-//! then read without it.
+//! Answers a query in two steps: the data is pinned under the shard's lock, and then read without
+//! the lock.
 
 mod ad_hoc;
 mod select;
@@ -23,7 +23,8 @@ use crate::windows::{
 use ad_hoc::EventsRead;
 use select::{Judged, judge, select, told_apart};
 
-/// A query with references to everything that it reads. The shard can go on meanwhile.
+/// A query with references to all the data that it reads. The shard can continue to change while it
+/// runs.
 pub struct PinnedQuery {
     view: WindowView,
     /// The history files to read, and how their keys are selected. The shard may no longer know
@@ -31,8 +32,8 @@ pub struct PinnedQuery {
     history: HistoryView,
     asked: Option<ShardQuery>,
     may_be_beyond: bool,
-    /// The `__other__` keys that concern the query, with the selected ones in group 0. `None` if
-    /// there are none.
+    /// The `__other__` keys that are relevant to the query, with the selected ones in group 0.
+    /// `None` if there are none.
     others: Option<WindowView>,
     /// Set if no window can answer the query. The raw events are then read instead of windows.
     events: Option<Box<EventsRead>>,
@@ -134,11 +135,11 @@ impl ShardState {
     }
 }
 
-/// Numbers groups by their values, for keys without an id.
+/// Assigns numbers to groups by their values, for keys without an id.
 pub(super) struct Groups {
     pub all: Vec<GroupKey>,
     numbers: HashMap<GroupKey, u32>,
-    /// The group for everything that the query does not tell apart.
+    /// The catch-all group for everything that the query does not list separately.
     rest: Option<u32>,
 }
 
@@ -166,7 +167,7 @@ impl Groups {
     }
 }
 
-/// Stands for no group.
+/// Sentinel for "no group".
 const NONE: u32 = u32::MAX;
 
 impl PinnedQuery {

@@ -1,7 +1,6 @@
-//! Replays: the windows of a metric are recomputed from raw events
-//! ([`tallymesh_protocol::replay`]). The new windows grow in a store of their own and replace the
-//! old ones with a single log entry. Every answer is therefore entirely from the old windows or
-//! entirely from the new ones.
+//! Replays recompute the windows of a metric from raw events ([`tallymesh_protocol::replay`]). The
+//! new windows are built in a separate store and replace the old ones with a single log entry.
+//! Every answer therefore comes entirely from the old windows or entirely from the new ones.
 
 mod save;
 
@@ -23,8 +22,8 @@ use super::{ShardState, window_settings};
 use crate::StorageError;
 use crate::windows::{Row, Superseded, WindowSettings, WindowStore};
 
-/// Number of finished replays that are remembered. Whoever started an earlier one has seen its
-/// result by then.
+/// Maximum number of finished replays that are remembered. By the time a replay is forgotten, the
+/// caller that started it has seen its result.
 const OVER_MAX: usize = 64;
 
 #[derive(Default)]
@@ -46,7 +45,7 @@ struct Running {
     pieces: u64,
     is_whole: bool,
     windows: WindowStore,
-    /// Events that will be deleted together with the replacement, and their days.
+    /// Events that will be deleted when the windows are replaced, and their days.
     taken: Arc<DeletedEvents>,
     taken_of: Vec<Days>,
 }
@@ -112,7 +111,7 @@ impl Replays {
     }
 }
 
-/// Returns a test whether a key belongs to one of the metrics.
+/// Returns a predicate that tests whether a key belongs to one of the metrics.
 fn is_of<'a>(metric_of: &'a [u32], metrics: &'a [u32]) -> impl Fn(u32) -> bool + 'a {
     move |key| metric_of.get(key as usize).is_some_and(|metric| metrics.contains(metric))
 }
@@ -123,7 +122,7 @@ impl ShardState {
         self.replays.over.contains(&number)
     }
 
-    /// Which of these ids deduplication would recognise.
+    /// Returns those of `ids` that deduplication would recognise.
     ///
     /// # Errors
     /// I/O errors.
@@ -136,7 +135,8 @@ impl ShardState {
         self.dedup.forgets_more()
     }
 
-    /// The last entry that replaced windows, some of which may be gone completely; 0 for none.
+    /// Returns the index of the last entry that replaced windows, or 0 if there is none. That entry
+    /// may have removed some windows completely.
     pub fn swapped_index(&self) -> u64 {
         self.replays.swapped_index
     }
@@ -186,7 +186,7 @@ impl ShardState {
                 self.count_again(batch);
             }
             ReplayStep::Take { piece, days } if piece == running.pieces && !running.is_whole => {
-                // An invalid or too large piece is not counted, and the replay then fails for being
+                // A piece that is invalid or too large is not counted, so the replay later fails as
                 // incomplete.
                 running.pieces += u64::from(
                     DeletedEvents::decode(batch)
@@ -281,7 +281,7 @@ impl ShardState {
             self.dedup.forget(&taken.ids);
             self.raw.take_back(self.stamp_ms, &taken.numbers);
             if metrics.is_empty() {
-                // People were forgotten, and what was counted of them stays.
+                // Users' events were erased, but the windows still count them.
                 self.raw.keep_counts(self.stamp_ms);
             }
             self.windows.supersede_raw(&of.tenant, &taken_of);

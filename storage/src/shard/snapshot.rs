@@ -72,7 +72,7 @@ impl SavedShard {
         self.applied_index
     }
 
-    /// Whether a newer snapshot became durable first. Nothing of this one was kept then.
+    /// Whether a newer snapshot became durable first, in which case nothing of this one was kept.
     pub fn is_superseded(&self) -> bool {
         self.commit != Commit::Durable
     }
@@ -93,9 +93,9 @@ impl ShardSave {
         self.applied_index
     }
 
-    /// Checksum of the state. It is the same on all replicas that applied the same entries,
-    /// whatever snapshots they wrote or loaded. It covers the windows completely, bit by bit, but
-    /// of keys only their number and of counted ids only their sum.
+    /// Returns the checksum of the state. It is the same on all replicas that applied the same
+    /// entries, whatever snapshots they wrote or loaded. It covers every bit of the windows, but
+    /// only the number of keys and the sum of the counted ids.
     pub fn checksum(&self) -> u64 {
         let (now, floor) = self.dedup.clock();
         let c = &self.counters;

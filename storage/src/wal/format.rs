@@ -30,8 +30,8 @@ pub(super) const VERSION: u32 = 1;
 pub(super) const SEGMENT_HEADER_BYTES: usize = 32;
 pub(super) const RECORD_HEADER_BYTES: usize = 48;
 pub(super) const ALIGN: usize = 16;
-/// The group of checkpoints, which concern all groups. In checkpoints and in memory it stands for
-/// every unknown group.
+/// The group number of checkpoint records, which apply to all groups. Inside checkpoints and in
+/// memory it stands for every unknown group.
 pub(super) const NO_GROUP: u16 = u16::MAX;
 
 /// An index that no entry has.
@@ -82,7 +82,8 @@ pub(super) struct Record<'a> {
     pub body: &'a [u8],
 }
 
-/// Why there is no valid record here. If the header is intact, it is included with the length.
+/// Why the bytes are not a valid record. If the header is intact, it is included along with the
+/// record's length.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BadRecord {
     pub detail: &'static str,

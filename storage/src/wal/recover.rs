@@ -51,7 +51,7 @@ enum Item<'a> {
     Bad { offset: usize, detail: &'static str, head: Option<RecordHead> },
 }
 
-/// What a log continues from.
+/// The recovered state from which a log continues.
 struct Found {
     index: BTreeMap<u16, GroupIndex>,
     on_disk: BTreeMap<u16, GroupOnDisk>,
@@ -199,7 +199,7 @@ struct Which {
     starts_bare: bool,
 }
 
-/// Reads a segment and returns its length without a torn write.
+/// Reads a segment and returns its length, excluding any torn write.
 fn read_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -308,7 +308,7 @@ fn next_record(bytes: &[u8], segment: u64, bad: usize) -> usize {
     (bad + ALIGN..=last).step_by(ALIGN).find(starts).unwrap_or(bytes.len())
 }
 
-/// The first bad record that no later record declares as synced. From there on nothing was
+/// Finds the first bad record that no later record marks as synced. Nothing from there on was
 /// acknowledged.
 fn torn_at(items: &[Item<'_>]) -> Option<(usize, usize)> {
     let mut torn = None;

@@ -22,11 +22,12 @@ use crate::disk::Disk;
 use index::{Cache, GroupIndex, Slot};
 use request::{Answer, Op, Request, check, take_effect};
 
-/// Number of attempts for a read whose segment is removed meanwhile. The start of the log has moved
-/// on each time.
+/// Maximum number of attempts for a read whose segment is removed concurrently. Each retry means
+/// that the start of the log has advanced.
 const READ_ATTEMPTS_MAX: usize = 8;
 
-/// A batch of this size is worth a sync, so the writer stops waiting for more. In bytes.
+/// Batch size, in bytes, at which a sync is worthwhile and the writer stops waiting for more
+/// requests.
 const GATHER_BYTES_MAX: usize = 256 << 10;
 
 /// An entry that was written.
@@ -54,7 +55,7 @@ pub(super) enum Work {
 
 pub(super) struct Shared {
     state: Mutex<State>,
-    /// Copy of the value in the statistics, which can be read without the lock for every request.
+    /// A copy of the value in the statistics, so that every request can read it without the lock.
     held_bytes: AtomicU64,
     /// When the writer began its current work, in microseconds of the monotonic clock plus one; 0
     /// while it is idle.
@@ -82,8 +83,8 @@ struct State {
     /// from the files.
     is_lost: bool,
     is_closing: bool,
-    /// Number of requests in the last batch, and of those that came while it was written. As many
-    /// are expected for the next one.
+    /// Number of requests expected for the next batch: those in the last batch, plus those that
+    /// arrived while it was written.
     expected: usize,
     /// Whether the writer waits for the expected requests. It is not woken for fewer.
     is_gathering: bool,
@@ -210,7 +211,7 @@ impl Shared {
         state.queue.drain(..count).collect()
     }
 
-    /// Waits for requests, for the end, or for `idle_after`.
+    /// Waits until there are requests, the log is closing or poisoned, or `idle_after` has passed.
     pub fn wait(&self, idle_after: Duration) -> Work {
         let mut state = self.state.lock();
         loop {
@@ -330,8 +331,8 @@ impl Shared {
         waiting
     }
 
-    /// The writer is gone or has to stop. Pending requests fail, and new ones are refused until
-    /// [`Self::go_on`]. Has no effect on a log that had failed before.
+    /// Reports that the writer is gone or has to stop. Pending requests fail, and new ones are
+    /// refused until [`Self::go_on`]. Has no effect on a log that had already failed.
     pub fn lose(&self) {
         let waiting = {
             let mut state = self.state.lock();

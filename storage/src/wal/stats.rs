@@ -33,7 +33,7 @@ pub struct GroupStats {
     pub group: u16,
     /// First and last live index.
     pub entries: Option<(u64, u64)>,
-    /// Log size of the live entries.
+    /// Size of the live entries in the log, in bytes.
     pub live_bytes: u64,
     /// Why the group was stopped at recovery.
     pub damage: Option<String>,
@@ -45,6 +45,6 @@ pub struct Pin {
     pub group: u16,
     /// The group frees space only if it purges beyond this index.
     pub oldest_index: u64,
-    /// Log size of all live entries of the group.
+    /// Size of all of the group's live entries in the log, in bytes.
     pub live_bytes: u64,
 }

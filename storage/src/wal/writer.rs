@@ -18,12 +18,14 @@ use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::{StorageError, fail_point};
 
-/// Free disk space that is required to write a mark. Nobody waits for it.
+/// Minimum free disk space for writing a sync mark, in bytes. No caller waits for a mark, so it can
+/// be skipped.
 const MARK_FREE_BYTES_MIN: u64 = 1 << 20;
 
-/// A batch is small if it is at most this fraction of the zeroes written ahead.
+/// A batch counts as small if at least this many such batches fit into the zeroes written ahead.
 const AHEAD_BATCHES_MIN: usize = 8;
-/// Free disk space that is required to write ahead, in bytes. It is only an optimisation.
+/// Minimum free disk space for writing zeroes ahead, in bytes. Writing ahead is only an
+/// optimisation.
 const AHEAD_FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// A segment that is complete.
@@ -65,7 +67,7 @@ pub struct WalWriter {
     has_failed: bool,
 }
 
-/// What recovery passes to the writer.
+/// The state that recovery passes to the writer.
 pub(super) struct WriterParts {
     pub shared: Arc<Shared>,
     pub disk: Arc<dyn Disk>,
@@ -108,7 +110,7 @@ impl WalWriter {
         Ok(writer)
     }
 
-    /// Makes one batch of queued requests durable and tells the callers. Returns the number of
+    /// Makes one batch of queued requests durable and notifies the callers. Returns the number of
     /// requests.
     pub fn step(&mut self) -> usize {
         let batch = self.shared.take(self.options.batch_bytes_max);
@@ -133,8 +135,9 @@ impl WalWriter {
         count
     }
 
-    /// Marks everything so far as synced, unless that was done already. Skipped if the disk is
-    /// nearly full: a mark can wait, while one that does not fit would stop the log for good.
+    /// Marks everything written so far as synced, unless it is already marked. This is skipped if
+    /// the disk is nearly full: a mark can wait, whereas failing to write one would stop the log
+    /// permanently.
     pub fn mark(&mut self) {
         if !self.is_marked
             && self.disk.space(&self.dir).is_ok_and(|space| space.free_bytes < MARK_FREE_BYTES_MIN)

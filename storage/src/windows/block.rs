@@ -44,11 +44,11 @@ pub(super) struct Block {
     /// Start of the first and of the last window, UTC milliseconds.
     pub first_ms: i64,
     pub last_ms: i64,
-    /// Number of windows and events. Stored beside the bytes, so that statistics need not load
-    /// every block into memory.
+    /// Number of windows and events. They are stored separately from the bytes, so that statistics
+    /// need not load every block into memory.
     windows: usize,
     pub events: u64,
-    /// Cached totals, shared with the same block at another place in memory.
+    /// Cached totals, shared with copies of this block elsewhere in memory.
     derived: Arc<Derived>,
 }
 
@@ -140,10 +140,10 @@ impl Block {
     )]
     #[inline]
     pub fn columns(&self) -> &ArchivedColumns {
-        // SAFETY: the bytes are private and immutable, and were either written by `encode` or
-        // passed `rkyv::access` for this type in `open`, or equal such ones (`moved_to`: out of the
-        // immutable file that they were written to or checked in), at a 16-aligned address; the
-        // archive reaches to the end of the bytes in all cases.
+        // SAFETY: the bytes are private, immutable and at a 16-aligned address. They were either
+        // written by `encode`, or validated for this type by `rkyv::access` in `open`, or are equal
+        // to such bytes (`moved_to` takes them from the immutable file that they were written to or
+        // validated in). In all cases the archive extends to the end of the bytes.
         unsafe { rkyv::access_unchecked::<ArchivedColumns>(&self.bytes[HEADER_BYTES..]) }
     }
 
@@ -230,7 +230,7 @@ impl<'a> WindowRef<'a> {
         Some(WindowWeights { events: weighted.events.get(at), values: weighted.values.get(at) })
     }
 
-    /// What the weights add to the counts.
+    /// Returns the difference that the weights make to the counts.
     #[inline]
     pub fn extra(&self) -> Option<Extra> {
         let weights = self.weights()?;

@@ -1,8 +1,8 @@
-//! Windows that are in no history file yet, at one log index, for exporters that write tables of
+//! Windows that are not in a history file yet, at one log index, for exporters that write tables of
 //! everything in a shard.
 //!
-//! Blocks are immutable, so each one has to be copied only once. Rows that are in no block of the
-//! grain yet change with every event, but they are few.
+//! Blocks are immutable, so each one has to be copied only once. Rows that are not in a block of
+//! the requested grain yet change with every event, but there are few of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,9 +61,9 @@ impl WindowsSave {
         checksum::of(self.not_rolled_up(grain).map(|stored| stored.id).chain(open))
     }
 
-    /// Number of events of the wanted keys that a table of this grain must have beside its history
-    /// files. It is counted independently of [`Leaving`], so that one can be checked against the
-    /// other.
+    /// Returns the number of events of the wanted keys that a table of this grain must contain in
+    /// addition to its history files. It is counted independently of [`Leaving`], so that one can
+    /// be checked against the other.
     pub fn events_of(&self, grain: Grain, is_wanted: &mut dyn FnMut(u32) -> bool) -> u64 {
         let mut events = 0;
         for stored in self.of_grain(grain).chain(self.not_rolled_up(grain)) {
@@ -77,7 +77,7 @@ impl WindowsSave {
                 as u64
     }
 
-    /// The windows of a grain that are in no block of it yet.
+    /// Returns the windows of a grain that are not in a block of that grain yet.
     pub fn rest(&self, grain: Grain) -> Leaving {
         let open: Vec<Block> = self
             .open

@@ -38,11 +38,11 @@ use super::{HistoryStats, WindowStore, partition_span_ms, partition_start_ms};
 use crate::checksum;
 use crate::files::FileRef;
 
-/// Number of files of one month that are merged at least.
+/// Minimum number of files of one month for a merge.
 const MERGE_FILES_MIN: usize = 8;
 /// Maximum size of a merged file, in bytes. Files are read as a whole.
 const MERGED_BYTES_MAX: usize = 8 << 20;
-/// Number of times that a window is rewritten by merges at most.
+/// Maximum number of times that merges rewrite a window.
 const MERGES_MAX: u8 = 4;
 
 /// Where the content of a file is.
@@ -113,8 +113,8 @@ pub(super) struct History {
     pub own_gone: Arc<OwnGone>,
     /// Windows that have expired since the state was loaded. Not part of the state.
     pub expired: u64,
-    /// For each grain, the partition up to which expired files were searched. Not part of the
-    /// state.
+    /// For each grain, the start of the partition up to which the search for expired files has run.
+    /// Not part of the state.
     pub expired_to_ms: [Option<i64>; 3],
 }
 
@@ -389,7 +389,8 @@ impl WindowStore {
     /// number of windows.
     pub(super) fn expire_history(&mut self, grain: Grain, before_ms: i64) -> u64 {
         let border_ms = partition_start_ms(grain, before_ms);
-        // This runs after every entry, but partitions end rarely.
+        // This runs after every entry, but there is only work to do when a partition boundary is
+        // crossed, which is rare.
         let looked_ms = self.history.expired_to_ms[grain as usize].replace(border_ms);
         if looked_ms == Some(border_ms) {
             return 0;

@@ -19,12 +19,12 @@ const COMPACTED_BLOCK_BYTES: usize = 1 << 20;
 const fn cut_bytes(grain: Grain) -> usize {
     match grain {
         Grain::Minute | Grain::Hour => COMPACTED_BLOCK_BYTES,
-        // Blocks of days may grow beyond that size.
+        // Blocks of daily windows are not split.
         Grain::Day => usize::MAX,
     }
 }
 
-/// Number of minutes in an hour. Sealing up to there includes all rows.
+/// Number of minutes in an hour. Sealing up to this minute includes all rows.
 const WHOLE_HOUR: u64 = 60;
 
 /// The bytes that one tick may still merge. The first merge is always allowed, whatever its size,
@@ -46,8 +46,8 @@ impl Budget {
 }
 
 impl WindowStore {
-    /// Advances the time. Must be called after the rows of each log entry, and now and then while
-    /// no entries arrive. An earlier log time than the newest one is treated as that.
+    /// Advances the time. Must be called after the rows of each log entry, and periodically while
+    /// no entries arrive. A log time earlier than the newest one seen is treated as the newest one.
     pub fn tick(&mut self, stamp_ms: i64) {
         self.stamp_ms = self.stamp_ms.max(stamp_ms);
         self.seal_full();
@@ -114,8 +114,8 @@ impl WindowStore {
         }
     }
 
-    /// Seals the rows before the second newest minute. If these are less than half, most rows are
-    /// in the current minute, and everything is sealed.
+    /// Seals the rows before the second-newest minute. If they are fewer than half of the hour's
+    /// rows, most rows are in the latest minutes, and all rows are sealed instead.
     pub(super) fn seal_closed_minutes(&mut self, hour: usize) {
         let t = &self.active_hours[hour];
         let before = t.newest_minute().saturating_sub(1);
@@ -248,7 +248,8 @@ impl WindowStore {
             let rolled_up = inputs[0].rolled_up;
             let mut made = make::merge_cut(&blocks, grain, start_ms, cut_bytes(grain));
             if why == Why::Small && made.len() >= blocks.len() {
-                // Otherwise the same blocks would be merged again and again.
+                // Merge into a single block; otherwise the same blocks would be merged again and
+                // again.
                 made = vec![make::merge(&blocks, grain, start_ms)];
             }
             let stored: Vec<Stored> =
@@ -270,8 +271,8 @@ impl WindowStore {
         }
     }
 
-    /// Deletes the windows that began before a time, but partitions later than possible: a query
-    /// that was planned just before still finds them. Returns the number of windows.
+    /// Deletes the windows that began before a time, and returns their number. Partitions are
+    /// deleted with a delay, so that a query that was planned just before still finds them.
     pub(super) fn drop_before(&mut self, grain: Grain, kept_from_ms: i64) -> u64 {
         let before_ms =
             kept_from_ms.saturating_sub(EXPIRED_LATE_PARTITIONS * partition_span_ms(grain));

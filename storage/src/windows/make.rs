@@ -8,7 +8,7 @@ use super::block::Block;
 use super::block::builder::BlockBuilder;
 use super::block::merged::Merged;
 
-/// Number of bits for the index of a row in the sort key of sealing.
+/// Number of bits for a row's index in the sort key used for sealing.
 const INDEX_BITS: u32 = 26;
 const _: () = assert!(super::HOUR_ROWS_MAX < 1 << INDEX_BITS, "a row's index fits its bits");
 const _: () = assert!(
@@ -16,16 +16,16 @@ const _: () = assert!(
     "minute of the hour, key and index fit one word"
 );
 
-/// Digits of the sort key of sealing, by their lowest bits: three digits of the row's key, then the
-/// minute. The last number is the end.
+/// The lowest bit of each radix digit in the sort key used for sealing: three digits for the row's
+/// key, then one for the minute. The last number is where the last digit ends.
 const SEAL_DIGITS: [u32; 5] =
     [INDEX_BITS, INDEX_BITS + 11, INDEX_BITS + 22, INDEX_BITS + u32::BITS, u64::BITS];
-/// The same for merging, where the lower half has a sequence number.
+/// Like `SEAL_DIGITS`, for merging. The lower half of that sort key is a sequence number.
 const MERGE_DIGITS: [u32; 4] = [u32::BITS, u32::BITS + 11, u32::BITS + 22, u64::BITS];
 
 /// Number of values of a digit.
 const DIGITS: usize = 1 << 11;
-/// Shorter lists are sorted faster by comparing words.
+/// Minimum length for a radix sort. A comparison sort is faster for shorter lists.
 const DIGIT_SORT_MIN: usize = 512;
 
 /// Radix sort. The words must already be sorted by the bits below the first digit; each digit ends
@@ -59,8 +59,8 @@ fn sort_by_digits(words: &mut Vec<u64>, digits: &[u32]) {
     }
 }
 
-/// Seals the rows of the hour at `hour_ms` that are before minute `minutes` of it. There must be at
-/// least one. `weights` belong to the rows, or are empty.
+/// Seals the rows of the hour at `hour_ms` that are before its minute `minutes`. There must be at
+/// least one such row. `weights` has the weight of each row, or is empty.
 pub(super) fn seal(hour_ms: i64, rows: &[OpenRow], weights: &[u64], minutes: u64) -> Block {
     let mut order: Vec<u64> = Vec::with_capacity(rows.len());
     for (index, row) in rows.iter().enumerate() {
@@ -114,8 +114,8 @@ pub(super) fn merge(blocks: &[&Block], grain: Grain, partition_ms: i64) -> Block
     whole.swap_remove(0)
 }
 
-/// Like [`merge`], but splits the result into consecutive blocks. A block is complete at the end of
-/// a start time once it has `cut_bytes`.
+/// Like [`merge`], but splits the result into consecutive blocks. Once a block has reached
+/// `cut_bytes`, it ends after the last window of the current start time.
 pub(super) fn merge_cut(
     blocks: &[&Block],
     grain: Grain,
@@ -133,8 +133,8 @@ pub(super) fn merge_cut(
     let mut merged = Merged::default();
     let mut cursors = vec![0usize; blocks.len()];
     let mut runs: Vec<Run<'_>> = Vec::new();
-    // Words of key and sequence number sort the windows by key and keep the order of their blocks.
-    // `refs[sequence]` is the position of the window.
+    // Each word holds a key and a sequence number, so sorting the words orders the windows by key
+    // and keeps the order of their blocks. `refs[sequence]` is the position of the window.
     let mut order: Vec<u64> = Vec::new();
     let mut refs: Vec<(u32, u32)> = Vec::new();
     for index in 0..span {

@@ -10,24 +10,25 @@ use crate::files::FileRef;
 /// Minimum number of blocks to compact before they are rolled up. Merging them early only pays if
 /// windows repeat over many blocks.
 const COMPACT_PENDING_BLOCKS_MIN: usize = 24;
-/// The same for hourly blocks of a day. They are consecutive and have no windows in common, so
-/// merging them before the day is rolled up gains little.
+/// Like `COMPACT_PENDING_BLOCKS_MIN`, for the hourly blocks of a day. They are consecutive and have
+/// no windows in common, so merging them before the day is rolled up gains little.
 const COMPACT_PENDING_HOURS_MIN: usize = 48;
 /// Minimum number of blocks to compact after they were rolled up.
 const COMPACT_ROLLED_UP_BLOCKS_MIN: usize = 4;
-/// Larger blocks are not compacted any more, so that a single merge stays short. In bytes.
+/// Maximum size of a block that is still compacted, in bytes, so that a single merge stays short.
 const COMPACT_BLOCK_BYTES_MAX: usize = super::TICK_MERGE_BYTES_MAX / 4;
-/// The same for hourly blocks. Merging them only saves the fixed cost of a block, which does not
-/// matter for larger ones.
+/// Like `COMPACT_BLOCK_BYTES_MAX`, for hourly blocks. Merging them only saves the fixed cost of a
+/// block, which is negligible for larger ones.
 const COMPACT_HOUR_BYTES_MAX: usize = 128 << 10;
-/// The same for blocks of minutes. Larger ones contain whole minutes and share few windows, and if
-/// they were merged over a whole hour, the result would soon be too large to be merged again.
+/// Like `COMPACT_BLOCK_BYTES_MAX`, for minute blocks. Larger ones contain whole minutes and share
+/// few windows, and if they were merged over a whole hour, the result would soon be too large to be
+/// merged again.
 const COMPACT_MINUTE_BYTES_MAX: usize = 256 << 10;
-/// Number of blocks for the same moment at which they are compacted despite the limits above. Such
-/// blocks come from late or repeated events and have the same windows again and again. The blocks
-/// of a normal stream are consecutive and have at most a minute in common.
+/// Number of blocks overlapping at one point in time at which they are compacted despite the limits
+/// above. Such blocks come from late or repeated events and contain the same windows again and
+/// again. The blocks of a normal stream are consecutive and have at most a minute in common.
 const COMPACT_OVERLAPPING_BLOCKS_MIN: usize = 4;
-/// Smaller blocks count as this large when candidates are chosen, in bytes.
+/// When candidates are chosen, smaller blocks are treated as having this size, in bytes.
 const COMPACT_BLOCK_BYTES_FLOOR: usize = 4_096;
 
 /// A block and its status.
@@ -58,9 +59,9 @@ pub(super) struct Picked {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Why {
-    /// There are many small blocks. The result must be fewer.
+    /// There are many small blocks. Compaction must reduce their number.
     Small,
-    /// They overlap at one moment. The result must have one block there.
+    /// The blocks overlap at one point in time. Only one block of the result may cover that time.
     Overlapping,
 }
 
@@ -150,9 +151,10 @@ fn size(stored: &Stored) -> usize {
     stored.block.bytes().len().max(COMPACT_BLOCK_BYTES_FLOOR)
 }
 
-/// Size-tiered selection among (bytes, position): takes as many blocks as possible, smallest first,
-/// such that the largest is at most twice the others together. Every rewritten byte then ends up in
-/// a block at least half as large again. Returns the positions, ascending.
+/// Makes a size-tiered selection from (bytes, position) pairs: takes as many blocks as possible,
+/// smallest first, such that the largest is at most twice the size of the others together. Every
+/// rewritten byte then ends up in a block at least 1.5 times as large as before. Returns the
+/// positions, ascending.
 pub(super) fn pick_tier(
     mut parts: Vec<(usize, usize)>,
     parts_min: usize,

@@ -6,10 +6,10 @@ use super::block::Block;
 use super::block::builder::BlockBuilder;
 use super::partition::{Partition, Stored};
 
-/// Tells which windows to remove, by key and start (UTC milliseconds).
+/// A predicate that selects the windows to remove, by key and start (UTC milliseconds).
 pub(super) type IsGone<'a> = &'a dyn Fn(u32, i64) -> bool;
 
-/// Whether a block has such windows. Checks only the keys.
+/// Whether a block has any window that `is_gone` selects. Checks only the keys.
 pub(super) fn has_any(block: &Block, is_gone: IsGone<'_>) -> bool {
     let columns = block.columns();
     (0..columns.starts.len()).any(|at| {

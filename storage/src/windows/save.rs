@@ -27,11 +27,11 @@ const VERSION: u32 = 2;
 const BLOCKS_MAGIC: [u8; 4] = *b"TMWB";
 const OPEN_MAGIC: [u8; 4] = *b"TMWO";
 const HEADER_BYTES: usize = 16;
-/// Size of a `blocks` file, in bytes. The last block may exceed it.
+/// Target size of a `blocks` file, in bytes. The last block may exceed it.
 const FILE_BYTES_MAX: usize = 16 << 20;
 /// Minimum number of similar files that are rewritten into one.
 const JOIN_FILES_MIN: usize = 8;
-/// Number of bytes that one save rewrites at most just to reduce the number of files.
+/// Maximum number of bytes that one save rewrites just to reduce the number of files.
 const JOIN_BYTES_MAX: usize = 16 << 20;
 
 /// A block in its file: index into the manifest's files, offset, length in bytes, and whether it is
@@ -48,7 +48,7 @@ pub struct PartitionEntry {
     pub blocks: Vec<BlockEntry>,
 }
 
-/// Everything that [`WindowStore::load`] needs beside the files.
+/// Everything that [`WindowStore::load`] needs apart from the files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowsManifest {
     pub version: u32,
@@ -121,7 +121,7 @@ pub struct SavedWindows {
     left: BTreeMap<String, Content>,
 }
 
-/// Blocks that are now read from another place.
+/// The old copies of blocks that are now read from files.
 #[derive(Default)]
 pub struct Replaced {
     _blocks: Vec<Arc<Block>>,
@@ -193,7 +193,7 @@ impl WindowStore {
         WindowsSave { partitions, open, ..self.files_alone() }
     }
 
-    /// Captures the history files without any window, which copies next to nothing.
+    /// Captures only the history files, without the windows in memory, so almost nothing is copied.
     pub(crate) fn files_alone(&self) -> WindowsSave {
         WindowsSave {
             stamp_ms: self.stamp_ms,
@@ -288,7 +288,7 @@ impl WindowStore {
                 )));
             }
         }
-        // The check has loaded all pages. Reading through new mappings frees them again.
+        // Validation has loaded all pages. Switching to new mappings frees them again.
         let places = store
             .levels
             .iter()
@@ -434,7 +434,7 @@ impl WindowsSave {
         &self.history.raw
     }
 
-    /// Checksum of the complete state, bit by bit. Even the distribution of rows over blocks, and
+    /// Returns a checksum of every bit of the state. Even the distribution of rows over blocks, and
     /// the order in which values were added, depend only on the sequence of calls.
     pub fn checksum(&self) -> u64 {
         let of_block = |stored: &Stored| {
@@ -470,7 +470,7 @@ impl WindowsSave {
             ];
             words.into_iter().chain(kept.superseded.iter().map(|superseded| superseded.checksum()))
         });
-        // Left out if nothing was ever moved, for the same checksum as older builds.
+        // Omitted if nothing was ever moved, so that the checksum matches that of older builds.
         let left = left.chain((self.history.number > 0).then_some(self.history.number));
         checksum::of(
             [self.stamp_ms as u64, self.watermark_min_ms as u64]

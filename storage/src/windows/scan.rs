@@ -29,10 +29,10 @@ const NO_GROUP: u32 = u32::MAX;
 /// Up to this many selected keys are searched one by one in each block; more are looked up in a
 /// table by key.
 const SEARCHED_KEYS_MAX: usize = 32;
-/// Number of open rows that are read one by one. If more rows, and more than a quarter of the hour,
-/// are not in its cached block, the block is built again.
+/// Maximum number of open rows that are always read one by one. If more than this, and more than a
+/// quarter of the hour's rows, are missing from its cached block, the block is rebuilt.
 const LOOSE_ROWS_MAX: usize = 256;
-/// Everything that a window has.
+/// Requests every aggregate of a window.
 pub(crate) const ALL: Wants =
     Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 
@@ -161,7 +161,7 @@ impl ViewRow {
     }
 }
 
-/// What the scan of a plan reads: shared blocks, and copies of the relevant open rows.
+/// The data that the scan of a plan reads: shared blocks, and copies of the relevant open rows.
 pub struct WindowView {
     slices: Vec<Slice>,
     groups: KeyGroups,
@@ -220,7 +220,8 @@ fn cached_rows_of(hour: &ActiveHour) -> (Option<CachedRowsView>, usize) {
 }
 
 impl WindowStore {
-    /// Collects what `plan` reads of the selected keys. This is short, so it may run under a lock.
+    /// Collects the data that `plan` reads for the selected keys. This is fast, so it may run under
+    /// a lock.
     pub fn view(&self, plan: &ScanPlan, groups: KeyGroups) -> WindowView {
         if self.totals_budget.take_short() {
             self.levels
@@ -327,10 +328,11 @@ impl WindowView {
         self.groups.get(key) != NO_GROUP
     }
 
-    /// Adds the windows to `out`. `should_stop` is asked once per block.
+    /// Adds the windows to `out`. `should_stop` is called once per block.
     ///
     /// # Errors
-    /// More cells than `out` allows, or `should_stop` returned true; `out` is then incomplete.
+    /// Fails if there are more cells than `out` allows, or `should_stop` returns true; `out` is
+    /// then incomplete.
     pub fn scan(
         &self,
         wants: Wants,
@@ -386,7 +388,8 @@ impl WindowView {
         Ok(())
     }
 
-    /// What is read of a block: directory entry, its start, and bucket.
+    /// Returns the window starts to read in a block, each as directory entry, start time and
+    /// bucket.
     fn starts_read<'a>(
         &'a self,
         block: &'a Block,
@@ -416,7 +419,7 @@ impl WindowView {
         wants: Wants,
         out: &mut CellMap,
     ) -> Result<bool, ScanStopped> {
-        // Position in the totals and bucket, for sets and bins.
+        // Pairs of a position in the totals and a bucket, for identity sets and bins.
         let sketches: Vec<(usize, u32)> = if !(wants.users || wants.sessions || wants.quantiles) {
             Vec::new()
         } else if !sketches_are_whole(block.grain) {
@@ -576,7 +579,7 @@ impl WindowView {
                     .and_then(|key| dense.get(key.to_native() as usize))
                     .copied()
                     .unwrap_or(NO_GROUP);
-                // Keys that are not selected lead to an index beyond the end.
+                // A key that is not selected produces an out-of-range index, and is skipped.
                 if let Some(sum) =
                     sums.get_mut((group as usize).saturating_mul(buckets).saturating_add(bucket_at))
                 {

@@ -15,7 +15,7 @@ use super::save::WindowsSave;
 
 /// Number of events by class of keys and start of the hour; for daily windows, of the day.
 pub type Sums = HashMap<(u32, i64), u64>;
-/// The remaining content by class of keys and start of the day.
+/// Values and identities by class of keys and start of the day.
 pub type Contents = HashMap<(u32, i64), Content>;
 
 /// The content of the windows of one grain.
@@ -94,7 +94,7 @@ const ROUNDING: f64 = 1e-9;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValueSum {
     pub sum: f64,
-    /// At least the sum of the absolute values.
+    /// An upper bound on the sum of the absolute values.
     size: f64,
 }
 
@@ -117,10 +117,11 @@ const PLACES: usize = 64;
 /// Number of bits in a coupon below the register value.
 const COUPON_SLOT_BITS: u32 = 26;
 
-/// A condensed set of identities: the largest register of every 64th slot of a HyperLogLog sketch.
-/// The fingerprint of a union is the maximum at each position, whatever form the sets have, so two
-/// ways to compute a set can be compared without storing it. If a tenth of the members is missing,
-/// it shows in 99 of 100 cases; if one of 20 is missing, in most.
+/// A condensed set of identities: each of its 64 positions holds the largest register among every
+/// 64th slot of a HyperLogLog sketch. The fingerprint of a union is the maximum at each position,
+/// whatever form the sets have, so two ways of computing a set can be compared without storing it.
+/// A missing tenth of the members is detected in 99 of 100 cases, and one missing member out of 20
+/// in most cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint([u8; PLACES]);
 
@@ -181,8 +182,8 @@ impl Fingerprint {
 }
 
 impl WindowsSave {
-    /// Sums of the minute, hour and day windows that begin in `period` (UTC milliseconds). `None`
-    /// if `should_stop`, which is asked once per block, returned true.
+    /// Returns the sums of the minute, hour and day windows that begin in `period` (UTC
+    /// milliseconds), or `None` if `should_stop`, which is called once per block, returns true.
     pub fn tally(
         &self,
         class_of: impl Fn(u32) -> Option<u32>,

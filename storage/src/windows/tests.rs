@@ -202,8 +202,8 @@ fn expect(events: &[Row], plan: &ScanPlan, groups: &[u32]) -> BTreeMap<(u32, u32
     cells
 }
 
-/// The value at a rank when every `width` of weight is one rank: that of the event in which the
-/// rank begins. The last rank is the largest value, however small its weight.
+/// Returns the value at a rank, where each rank spans a weight of `width`: the value of the event
+/// in which the rank begins. The last rank is the largest value, however small its weight.
 fn value_at_rank(sorted: &[(f64, u64)], rank: u128, width: u128) -> f64 {
     let total: u128 = sorted.iter().map(|(_, weight)| u128::from(*weight)).sum();
     if rank + 1 == total.div_ceil(width) {

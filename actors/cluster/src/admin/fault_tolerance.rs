@@ -1,4 +1,4 @@
-//! How many nodes a cluster may lose. Pure.
+//! Computes how many nodes a cluster can afford to lose. Pure.
 
 use super::ClusterReplica;
 
@@ -20,7 +20,7 @@ pub fn has_quorum(leader: Option<u64>, replicas: &[ClusterReplica]) -> bool {
     leader.is_some() && 2 * there > voters.count()
 }
 
-/// How many nodes, whichever they are, may fail while a shard stays writable and keeps all
+/// Returns how many arbitrary nodes may fail while a shard stays writable and keeps all
 /// acknowledged data.
 pub fn of_shard(leader: Option<u64>, replicas: &[ClusterReplica]) -> usize {
     let status =

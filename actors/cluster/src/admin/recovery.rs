@@ -22,7 +22,8 @@ use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
 pub enum Fate {
     /// It continues with this node's copy.
     Here,
-    /// These members have it, or have more of it: recover it there.
+    /// These members have a copy, or a more complete one than this node, so the shard must be
+    /// recovered there.
     There(Vec<u64>),
     /// No copy is left.
     Lost,
@@ -34,11 +35,11 @@ pub struct ShardLoss {
     pub fate: Fate,
     /// Events counted in this node's copy.
     pub events: u64,
-    /// Events that its last leader had counted beyond those. `None` if this node has not heard from
-    /// that leader since it started.
+    /// Additional events that the shard's last leader had counted. `None` if this node has not
+    /// heard from that leader since it started.
     pub missing: Option<u64>,
-    /// The copy here is complete up to this time, UTC milliseconds. `None` if nothing can be
-    /// missing, or everything is.
+    /// This node's copy is complete up to this time, in UTC milliseconds. `None` if no data can be
+    /// missing, or if all of it is.
     pub as_of_ms: Option<i64>,
 }
 
@@ -135,8 +136,8 @@ impl Cluster {
             let theirs = heard.as_ref().and_then(|heard| heard.lead.events);
             let missing =
                 if led { Some(0) } else { theirs.map(|theirs| theirs.saturating_sub(events)) };
-            // Complete up to when the leader was last heard with the same number of events, or else
-            // up to the last timestamp in this node's log.
+            // The copy is complete up to the last heartbeat in which the leader reported the same
+            // number of events, or else up to the last timestamp in this node's log.
             let heard_ms = heard
                 .filter(|_| missing == Some(0))
                 .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);

@@ -29,12 +29,12 @@ use super::{
 };
 
 const TICK: Duration = Duration::from_millis(50);
-/// Time for one request to another node.
+/// Timeout for one request to another node.
 const CALL_TIME_MAX: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
 
-/// Decides on a member whether other nodes may join. In production this is the metadata group, by
-/// the rules of [`super::join::decide`].
+/// Decides, on a node that is already a member, whether other nodes may join. In production the
+/// metadata group decides, by the rules of [`super::join::decide`].
 pub trait JoinGate: Send + Sync + 'static {
     /// # Errors
     /// Why the node is rejected, for its operator.
@@ -71,7 +71,7 @@ fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BootstrapStatus {
     pub membership: Option<Membership>,
-    /// Why this node is no member yet.
+    /// Why this node is not a member yet.
     pub waiting: Option<WaitReason>,
 }
 
@@ -87,7 +87,7 @@ pub struct BootstrapService {
 
 impl BootstrapService {
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub fn open(
         config: BootstrapConfig,
         disk: Arc<dyn Disk>,
@@ -200,7 +200,7 @@ impl BootstrapService {
             match effect {
                 Effect::Persist(durable) => {
                     if let Err(error) = self.persist(durable.clone()).await {
-                        // Undone, which is safe because no message was sent yet.
+                        // Rolling back is safe because no message has been sent yet.
                         bootstrap.durable = before;
                         bootstrap.round = None;
                         tracing::error!(%error, "could not save the bootstrap state");
@@ -264,7 +264,8 @@ fn ask(
                 .try_for_each(|node| ask(calls, peers, &To::Node(node), message.clone()));
         }
         To::Node(node) => Some(*node),
-        // Either this node dialled that address, or the node connected by itself and states it.
+        // Either this node dialled the address, or the peer dialled this node and advertises the
+        // address.
         To::Address(address) => {
             let table = peers.watch();
             let table = table.borrow();

@@ -15,8 +15,8 @@ pub enum JoinDecision {
     /// It is a member already, perhaps under a new name or address.
     AlreadyMember,
     Add,
-    /// It replaces this dead member under its own id. Its replicas start as learners, because the
-    /// data of the former node is lost.
+    /// The node replaces this dead member but keeps its own id. Its replicas start as learners,
+    /// because the data of the former node is lost.
     Replace(NodeId),
     Refuse(String),
 }

@@ -19,7 +19,7 @@ struct File {
 }
 
 /// # Errors
-/// The disk's, or a file of another format.
+/// Fails on a disk error, or if the file has an unexpected format.
 pub fn read(disk: &dyn Disk, dir: &Path) -> Result<PersistentState, StorageError> {
     let path = dir.join(NAME);
     if !disk.exists(&path) {
@@ -37,7 +37,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<PersistentState, StorageError
 /// Writes the state. It is durable when this returns.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub fn write(disk: &dyn Disk, dir: &Path, durable: &PersistentState) -> Result<(), StorageError> {
     let path = dir.join(NAME);
     let file = File { format_version: VERSION, durable: durable.clone() };

@@ -41,7 +41,7 @@ struct World {
     random: StdRng,
     machines: Vec<Machine>,
     initial_members: Vec<String>,
-    /// The initial members are started with their number and one common name.
+    /// Whether the initial members are started with a member count and one shared name.
     by_number: bool,
     now: Duration,
     agenda: BinaryHeap<Reverse<(Duration, u64, Happens)>>,
@@ -435,7 +435,7 @@ fn expected_nodes_and_outsiders_say_what_they_wait_for() {
         Some(WaitReason::InitialMembersDiffer { .. })
     ));
 
-    // One name for all and no number: none of them is an initial member, and each says so.
+    // With a shared name but no member count, no node is an initial member, and each reports that.
     let mut lost = Bootstrap::new(config(0, &["service"]), PersistentState::default());
     let other = Bootstrap::new(config(1, &["service"]), PersistentState::default()).report();
     let why = said(&mut lost, &[other]).pop().expect("a reason").to_string();

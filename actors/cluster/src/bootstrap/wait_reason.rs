@@ -31,7 +31,7 @@ pub enum WaitReason {
         address: String,
         initial_members: Vec<String>,
     },
-    /// The number of nodes that are there differs from the expected one.
+    /// The number of nodes found differs from the expected number.
     Expected {
         number: u16,
         there: Vec<String>,

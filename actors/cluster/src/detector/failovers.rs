@@ -8,12 +8,12 @@ use tallymesh_protocol::hash::ShardId;
 
 use crate::messages::Failover;
 
-/// Leader changes that a node remembers. The oldest are dropped first.
+/// Maximum number of leader changes that a node remembers. The oldest are dropped first.
 const FAILOVERS_MAX: usize = 512;
-/// Changes away from one node within this time of each other are reported as one takeover, in
-/// milliseconds.
+/// Shards that leave the same leader within this many milliseconds of each other are reported as
+/// one takeover.
 const TOGETHER_MS: i64 = 5_000;
-/// Latest takeovers that are reported.
+/// Maximum number of recent takeovers that are reported.
 pub const TAKEOVERS_MAX: usize = 20;
 
 /// Shards that one node led and that others took over at the same time.
@@ -67,7 +67,8 @@ impl Failovers {
         let last_seen = match liveness(leader) {
             Liveness::Responding => now,
             Liveness::SilentSince(at) => at,
-            // An unreachable leader leads nobody, even if the replica here still believes in it.
+            // An unreachable node does not count as the leader, even if the local replica still
+            // regards it as such.
             Liveness::Unreachable => return,
         };
         let Some(watched) = self.shards.get_mut(&shard) else {
@@ -92,14 +93,14 @@ impl Failovers {
         self.shards.get(&shard)?.failover
     }
 
-    /// Oldest first.
+    /// Returns the recorded leader changes, oldest first.
     pub fn history(&self) -> impl Iterator<Item = &Failover> {
         self.history.iter()
     }
 }
 
-/// Combines the leader changes that several nodes have seen into takeovers, latest first. If they
-/// report the same one, the new leader's version counts, because it knew first.
+/// Combines the leader changes that several nodes have seen into takeovers, newest first. If
+/// several nodes report the same change, the new leader's report is used, because it knew first.
 pub fn takeovers(told: impl IntoIterator<Item = (u64, Failover)>) -> Vec<Takeover> {
     let mut known: BTreeMap<(u16, u64), (bool, Failover)> = BTreeMap::new();
     for (teller, failover) in told {
@@ -222,7 +223,7 @@ mod tests {
     fn hanging_leader_counts_as_lost_since_its_last_heartbeat() {
         let mut failovers = Failovers::default();
         look(&mut failovers, SHARD, Some(1), None, 100);
-        // It stays connected.
+        // The member hangs but stays connected.
         let hangs = |member| {
             if member == 1 { Liveness::SilentSince(at(100)) } else { Liveness::Responding }
         };

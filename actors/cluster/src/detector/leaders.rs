@@ -1,5 +1,5 @@
-//! Cache of who leads which shard, filled from heartbeats. It is only a hint: a node that is asked
-//! checks for itself whether it leads.
+//! Cache of which node leads which shard, filled from heartbeats. It is only a hint: a node that
+//! receives a request checks for itself whether it leads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,10 +36,10 @@ struct Known {
 pub struct Leaders(RwLock<Known>);
 
 impl Leaders {
-    /// Notes the heartbeat of a member, which was asked for at `asked_at`.
+    /// Records the heartbeat of a member, which was requested at `asked_at`.
     pub fn heard(&self, member: u64, heartbeat: Heartbeat, asked_at: Duration) {
         let mut known = self.0.write();
-        // Shards that it no longer lists, it no longer leads.
+        // The member no longer leads shards that are missing from its heartbeat.
         known.shards.retain(|shard, heard| {
             heard.leader != member || heartbeat.leads.iter().any(|lead| lead.shard == *shard)
         });
@@ -51,7 +51,7 @@ impl Leaders {
             if newer {
                 let heard = KnownLeader { leader: member, lead: lead.clone(), at: asked_at };
                 let last = known.last.entry(lead.shard).or_insert_with(|| heard.clone());
-                // A busy leader sends no count, so the last one stands.
+                // A busy leader sends no event count, so the previous count is kept.
                 let events = lead.events.or(last.lead.events);
                 *last = KnownLeader {
                     lead: GroupLeadership { events, ..lead.clone() },
@@ -95,7 +95,8 @@ impl Leaders {
         leads && now.saturating_sub(*at) <= HEARTBEAT_VALID_FOR
     }
 
-    /// Whether another member has recently reported newer settings or definitions than these.
+    /// Whether another member has recently reported newer settings or definitions than those in
+    /// `state`.
     pub fn has_newer_settings(&self, state: &MetaState, now: Duration) -> bool {
         let known = self.0.read();
         let is_later = |(heartbeat, at): &(Heartbeat, Duration)| {

@@ -74,8 +74,8 @@ impl Cluster {
         self.target_in(&self.replica(shard)?.group())
     }
 
-    /// The same for the metadata group. Active members are preferred, because a draining one would
-    /// soon have to hand over again.
+    /// Returns the best successor as leader of the metadata group. Active members are preferred,
+    /// because a draining one would soon have to hand over again.
     pub fn metadata_target(&self) -> Option<u64> {
         let group = RaftReplica::group_of(&self.meta()?.raft());
         let state = self.state();
@@ -149,7 +149,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps this node from campaigning while another one has been told to.
+    /// Keeps this node from campaigning while another node has been asked to campaign.
     pub(crate) fn note_transfer(&self, shard: ShardId, time: Duration) {
         self.inner.transfers.write().insert(shard, self.now() + time);
     }

@@ -38,7 +38,7 @@ const HEAD_BYTES: usize = 1 + MAC_BYTES;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// Domain separation for the derived key.
 const CONTEXT: &[u8] = b"tallymesh gossip, datagrams, version 1";
-/// Time for a datagram to pass between two loopback sockets. One that takes longer was lost.
+/// Timeout for a datagram to pass between two loopback sockets. After that it is considered lost.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Dropped datagrams are logged at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -164,7 +164,7 @@ struct SealedSocket {
     too_large_log: LogThrottle,
 }
 
-/// Errors caused by earlier datagrams or by a temporary shortage.
+/// Whether the error was caused by an earlier datagram or a temporary lack of resources.
 fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -177,7 +177,7 @@ fn is_transient(error: &io::Error) -> bool {
 impl SealedSocket {
     /// Encodes an envelope into the buffer, after the space for the header. Returns the total size.
     async fn encode(&mut self, envelope: ChitchatEnvelope) -> anyhow::Result<Option<usize>> {
-        // Leftovers of an interrupted call.
+        // Discard datagrams left over from an interrupted call.
         while self.relay.try_recv(&mut self.sent).is_ok() {}
         let encoded = self.encoder.send(self.relay_at, envelope).await?.num_bytes_sent;
         let came =

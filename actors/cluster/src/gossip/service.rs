@@ -25,7 +25,8 @@ use super::{Effect, LiveNodes, NodeInfo, NodeState, View};
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer gaps are not used to estimate how regularly a node sends.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Assumed heartbeat interval of new nodes. Without it they would count as alive for many seconds.
+/// Heartbeat interval assumed for new nodes. Without it, a new node that dies would count as alive
+/// for many seconds.
 const INITIAL_INTERVAL: Duration = Duration::from_millis(200);
 const PHI_THRESHOLD: f64 = 12.0;
 const SAMPLES: usize = 100;
@@ -36,15 +37,15 @@ const DEAD_NODE_GRACE: Duration = Duration::from_secs(600);
 const DELETION_GRACE: Duration = Duration::from_secs(600);
 /// After a restart of `chitchat`, members that it does not rediscover within this time are dead.
 const REDISCOVERY_TIME_MAX: Duration = Duration::from_secs(3);
-/// How often nodes that gossip has lost, but that still send over their sessions, are checked
-/// again.
+/// Interval for rechecking nodes that gossip considers dead but that still send over their
+/// sessions.
 const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Name of the actor in the supervision tree.
 const GOSSIP: &str = "gossip";
 /// Key of the published [`NodeInfo`], as JSON.
 const KEY: &str = "node";
 
-/// What gossip is started with.
+/// Options for starting gossip.
 pub struct GossipOptions {
     pub me: NodeInfo,
     /// Nodes with another cluster name are ignored.
@@ -54,8 +55,7 @@ pub struct GossipOptions {
     pub advertise: SocketAddr,
     /// Addresses of the first nodes to contact. Names are resolved repeatedly.
     pub seeds: Vec<String>,
-    /// Secret shared by all nodes of the cluster. Nodes without it can neither send nor read
-    /// gossip.
+    /// Secret shared by all nodes of the cluster. Gossip from nodes without it is dropped.
     pub cookie: String,
     pub clock: Arc<dyn Clock>,
     /// Whether this run of a node has been heard over its session recently. If so it is alive: a
@@ -131,7 +131,7 @@ impl Gossip {
         self.shared.view.subscribe()
     }
 
-    /// Datagrams that were not authentic.
+    /// Returns the counter of datagrams that failed authentication.
     pub fn dropped(&self) -> Dropped {
         self.shared.dropped.clone()
     }
@@ -173,7 +173,7 @@ impl Shared {
         let known: Vec<String> =
             self.view.borrow().alive().map(|info| info.gossip.clone()).collect();
         let config = ChitchatConfig {
-            // Boot ids rise with every start, as generations have to.
+            // Generations must increase with every start, and boot ids do.
             chitchat_id: ChitchatId::new(me.node.to_string(), me.boot.0, *advertise),
             cluster_id: cluster_name.clone(),
             gossip_interval: GOSSIP_INTERVAL,
@@ -229,7 +229,7 @@ impl Shared {
         drop(slot);
         let mut rediscovery = Box::pin(tokio::time::sleep(REDISCOVERY_TIME_MAX));
         let mut live_nodes = LiveNodes::default();
-        // Lost by gossip, but still heard over their sessions.
+        // Nodes that gossip considers dead but that still send over their sessions.
         let mut suspects: Vec<NodeInfo> = Vec::new();
         loop {
             let next = async {

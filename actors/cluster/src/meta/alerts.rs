@@ -14,27 +14,28 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
 
-/// The largest state of one rule, in bytes.
+/// Maximum size of one rule's state, in bytes.
 pub const STANDING_BYTES_MAX: usize = 64 << 10;
-/// Notifications of a tenant that wait to be sent. When they do not fit, the rule keeps its old
-/// state and is evaluated again.
+/// Maximum number of pending notifications per tenant. If new ones do not fit, the rule keeps its
+/// old state and is evaluated again.
 pub const WAITING_MAX: usize = 1_000;
-/// Delivery results kept for each tenant.
+/// Maximum number of delivery results kept per tenant.
 pub const RESULTS_MAX: usize = 300;
-/// Characters kept of a channel's error response.
+/// Maximum number of characters kept from a channel's error response.
 const ANSWER_CHARS_MAX: usize = 300;
-/// The largest notification, in bytes.
+/// Maximum size of a notification, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// How long a claim on a notification lasts, in milliseconds. After that the node that claimed it
-/// is taken for dead, and another one may send it.
+/// is presumed dead, and another node may send it.
 pub const TAKEN_MS: i64 = 15_000;
 
-/// Shared, because most changes of the state leave them alone.
+/// The state of alert rules and notifications. The maps are shared between copies of the metadata,
+/// because most changes do not touch them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Alerts {
     standings: Arc<BTreeMap<Tenant, BTreeMap<String, Arc<Standing>>>>,
-    /// By id.
+    /// Pending notifications, keyed by id.
     outbox: Arc<BTreeMap<String, Arc<Intent>>>,
     /// The result of the last notification, by tenant and channel.
     sent: Arc<BTreeMap<Tenant, BTreeMap<String, Sent>>>,
@@ -103,7 +104,7 @@ pub enum AlertsChange {
         id: String,
         by: u64,
         at_ms: i64,
-        /// Why the attempt before failed. Older builds ignore it.
+        /// Why the previous attempt failed. Older builds ignore this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failed: Option<String>,
     },
@@ -122,7 +123,7 @@ pub struct Judged {
     pub rule_version: u64,
     /// `None` for a deleted rule.
     pub body: Option<Arc<str>>,
-    /// By id.
+    /// The notifications to send, keyed by id.
     pub messages: BTreeMap<String, Intent>,
 }
 
@@ -135,7 +136,7 @@ impl Alerts {
         self.standings.get(tenant)?.get(rule)
     }
 
-    /// Of all tenants.
+    /// Returns the rule states of all tenants.
     pub fn standings(&self) -> impl Iterator<Item = (&Tenant, &String, &Arc<Standing>)> {
         self.standings.iter().flat_map(|(tenant, rules)| {
             rules.iter().map(move |(rule, standing)| (tenant, rule, standing))
@@ -157,7 +158,7 @@ impl Alerts {
         self.sent.get(tenant)?.get(channel)
     }
 
-    /// Drops all notifications, which the cluster that was backed up sends itself.
+    /// Drops all pending notifications, because the cluster that was backed up sends them itself.
     pub(super) fn forget_messages(&mut self) {
         self.outbox = Arc::default();
     }
@@ -190,7 +191,7 @@ impl Alerts {
 
 impl MetaState {
     /// # Errors
-    /// Why nothing changes.
+    /// Returns why the change was refused.
     pub(super) fn change_alerts(&mut self, change: AlertsChange) -> Result<(), String> {
         match change {
             AlertsChange::Judged(all) => {
@@ -253,7 +254,7 @@ impl MetaState {
     }
 }
 
-/// The kind of documents that define notification channels. Their texts contain secrets: only the
+/// The document kind for notification channels. These documents contain secrets, so only the
 /// sending code reads them.
 pub const CHANNELS: &str = "channels";
 

@@ -20,11 +20,12 @@ use super::keys::KeyRecord;
 use super::keys::text::{hex, unhex};
 use super::{MemberState, MetaCommand, MetaState};
 
-/// Entries that are kept, and bytes of their texts: every copy of the metadata contains them.
-/// Whoever needs a longer history has to export them in time.
+/// Maximum number of entries kept, and maximum total size of their texts in bytes: every copy of
+/// the metadata contains them. To keep a longer history, export the entries before they are
+/// dropped.
 const ENTRIES_MAX: usize = 2_000;
 const BYTES_MAX: usize = 1 << 20;
-/// The longest value before or after a change that an entry contains, in bytes of JSON.
+/// Maximum size of the old or new value in an entry, in bytes of JSON.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
 /// Who asked for a change.
@@ -73,10 +74,10 @@ pub struct AuditEntry {
     pub hash: EntryHash,
 }
 
-/// The newest entries, and how many there ever were.
+/// The newest audit entries, and the total number ever written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditLog {
-    /// The oldest first.
+    /// The retained entries, oldest first.
     pub entries: VecDeque<AuditEntry>,
     pub total: u64,
     /// The hash of the last entry that was dropped.
@@ -86,7 +87,7 @@ pub struct AuditLog {
 impl AuditLog {
     pub(super) fn push(&mut self, text: &str) {
         if self.entries.back().is_some_and(|last| *last.text == *text) {
-            // Proposed again because the outcome of the first proposal was unknown.
+            // This is a retry of a proposal whose outcome was unknown.
             return;
         }
         let previous = self.entries.back().map_or(self.before, |last| last.hash);
@@ -100,7 +101,7 @@ impl AuditLog {
         }
     }
 
-    /// Whether the change with this entry was committed, as far as entries are kept.
+    /// Whether the change with this entry was committed, judging by the retained entries.
     pub fn has(&self, text: &str) -> bool {
         self.entries.iter().rev().any(|entry| *entry.text == *text)
     }
@@ -119,9 +120,9 @@ fn next(previous: EntryHash, text: &str) -> EntryHash {
     EntryHash(Sha256::new().chain_update(hex(&previous.0)).chain_update(text).finalize().into())
 }
 
-/// Wraps a command with its audit entry, which shows the values before and after. Commands that
-/// nodes issue by themselves stay as they are, and so do all while some member's build does not
-/// know audit entries.
+/// Wraps a command with its audit entry, which shows the old and new values. Commands that nodes
+/// issue by themselves are not wrapped, and no command is wrapped while some member's build does
+/// not support audit entries.
 ///
 /// # Errors
 /// Why the command would be refused.
@@ -193,7 +194,7 @@ pub fn with_audit_entry(
     if let (Of::Definitions(_), Value::Array(before), Value::Array(after)) =
         (&subject.of, &mut before, &mut after)
     {
-        // Of many definitions, show only those that change.
+        // Show only the definitions that change.
         let same: Vec<Value> = before.iter().filter(|one| after.contains(one)).cloned().collect();
         before.retain(|one| !same.contains(one));
         after.retain(|one| !same.contains(one));
@@ -242,7 +243,7 @@ impl Subject {
             MetaCommand::AddKey { id, ends: None, .. } => {
                 new("key.create", id.clone(), Of::Key(id.clone()))
             }
-            // Before, the entry shows the old key; after, the new one.
+            // The entry shows the replaced key as the old value and the added key as the new value.
             MetaCommand::AddKey { id, ends: Some((old, _)), .. } => {
                 new("key.rotate", format!("{old}, now {id}"), Of::Rotated(old.clone(), id.clone()))
             }
@@ -302,7 +303,7 @@ impl Subject {
         }
     }
 
-    /// The value in a state, without any secret or digest of one.
+    /// Returns the subject's value in `state`, without secrets or their digests.
     fn value(&self, state: &MetaState) -> Value {
         match &self.of {
             Of::Key(id) => state.keys.get(id).map_or(Value::Null, of_key),

@@ -1,6 +1,6 @@
-//! Which shard of a ClickHouse cluster receives the rollups of which shard here. All versions of a
-//! window have to meet on one ClickHouse shard, whichever node writes them and however many shards
-//! are added later. So the cluster agrees on the mapping, by the month of the window.
+//! Maps each shard of this cluster to the ClickHouse shard that receives its rollups. All versions
+//! of a window must end up on the same ClickHouse shard, no matter which node writes them or how
+//! many shards are added later. So the cluster agrees on the mapping, by the month of the window.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ impl Spreads {
     /// Versions of a window would end up on two ClickHouse shards.
     fn add(&mut self, next: Spread) -> Result<(), String> {
         match self.0.last() {
-            // Several nodes propose the same.
+            // Several nodes may propose the same spread.
             Some(last) if last.over == next.over => return Ok(()),
             Some(last) if last.over > next.over => {
                 return Err(format!(

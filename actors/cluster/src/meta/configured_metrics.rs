@@ -5,9 +5,10 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
 
-/// The metrics `there` plus those that only the configuration has; `None` if it has nothing new. A
-/// metric that exists keeps its definition: it may have been changed through `/v1/definitions`
-/// after the file was written. One that is incompatible with what its name has counted is left out.
+/// Returns the metrics in `there` plus those that exist only in the configuration, or `None` if the
+/// configuration adds nothing. An existing metric keeps its definition, because it may have been
+/// changed through `/v1/definitions` after the file was written. A metric that is incompatible with
+/// the data already counted under its name is left out.
 pub fn with_configured(
     state: &MetaState,
     there: &[MetricDefinition],

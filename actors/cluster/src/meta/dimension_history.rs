@@ -10,11 +10,11 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
 
-/// Names remembered for each tenant; beyond that, new names are not recorded.
+/// Maximum number of metric names remembered per tenant; beyond that, new names are not recorded.
 const NAMES_MAX: usize = 4_096;
 
-/// By tenant and metric: dimensions of stored keys that the current definition lacks, or that no
-/// definition has any more. All are compatible with the current definitions.
+/// The dimensions of stored keys, by tenant and metric, for metrics that have lost dimensions or
+/// are no longer defined. All are compatible with the current definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DimensionHistory(BTreeMap<Tenant, BTreeMap<String, Vec<String>>>);
@@ -45,8 +45,8 @@ impl DimensionHistory {
         self.0.is_empty()
     }
 
-    /// Records the dimensions that a change removes. An incompatible change got this far only
-    /// because nothing had been counted.
+    /// Records the dimensions that a change removes. An incompatible change can only reach this
+    /// point if nothing has been counted yet.
     pub(super) fn note(
         &mut self,
         tenant: Tenant,
@@ -123,7 +123,7 @@ mod tests {
         }
     }
 
-    /// A cluster after these changes of its definitions.
+    /// Returns the state of a cluster after these changes to its definitions.
     fn after(definitions: &[&[MetricDefinition]]) -> MetaState {
         let mut state = MetaState { settings: Some(initial_settings()), ..MetaState::default() };
         for definitions in definitions {

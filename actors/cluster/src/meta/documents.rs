@@ -1,6 +1,6 @@
-//! Documents that users write and find again on every node: dashboards, alert rules, annotations,
-//! saved queries. The cluster stores their text and author; only the code behind each kind
-//! understands the text.
+//! Documents that users write and can read on every node: dashboards, alert rules, annotations and
+//! saved queries. The cluster stores their text and author; only the code for each kind of document
+//! interprets the text.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,30 +13,31 @@ use tallymesh_protocol::tenant::Tenant;
 use super::MetaState;
 use super::keys::DASHBOARDS;
 
-/// The largest document, in bytes.
+/// Maximum size of a document, in bytes.
 pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
-/// Documents of one kind for each tenant. Annotations are short, and scripts write them.
+/// Maximum number of documents of one kind per tenant. Annotations have a higher limit, because
+/// they are short and scripts write them.
 pub const DOCUMENTS_MAX: usize = 1_000;
 pub const ANNOTATIONS_MAX: usize = 5_000;
-/// The kind of notes on charts.
+/// The document kind for notes on charts.
 pub const ANNOTATIONS: &str = "annotations";
-/// The kind of column lists of data lake files. Nodes write them and only ever append, so earlier
-/// versions are not kept.
+/// The document kind for the column lists of data lake files. Nodes write these and only ever
+/// append, so earlier versions are not kept.
 pub const COLUMNS: &str = "columns";
-/// Part of every refusal of a change that was based on an outdated version.
+/// Text included in every error for a change that was based on an outdated version.
 pub const CONFLICT: &str = "was changed meanwhile";
-/// All texts of a cluster in bytes, including earlier versions. Every node has them in memory, and
-/// every metadata snapshot contains them.
+/// Maximum total size of a cluster's documents in bytes, including earlier versions. Every node has
+/// them in memory, and every metadata snapshot contains them.
 pub const DOCUMENTS_BYTES_MAX: usize = 32 << 20;
-/// The same as JSON, where escaping makes texts longer. A new node receives the metadata in a
-/// single message, and could not join if it did not fit.
+/// Maximum total size of the documents as JSON, where escaping makes texts longer. A new node
+/// receives the metadata in a single message, and could not join if it did not fit.
 const SENT_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
-/// Earlier versions kept of a document, and the bytes of their texts.
+/// Maximum number of earlier versions kept per document, and maximum size of their texts in bytes.
 pub const EARLIER_MAX: usize = 50;
 const EARLIER_BYTES_MAX: usize = 512 << 10;
 
-/// By tenant, kind (such as `dashboards`) and name. Shared, because most changes of the state leave
-/// them alone.
+/// All documents, keyed by tenant, kind (such as `dashboards`) and name. Shared between copies of
+/// the metadata, because most changes do not touch them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Documents(Arc<BTreeMap<Tenant, Kinds>>);
@@ -47,7 +48,7 @@ type Kinds = BTreeMap<String, Arc<BTreeMap<String, Arc<Document>>>>;
 pub struct Document {
     #[serde(flatten)]
     pub newest: Written,
-    /// The newest first.
+    /// Earlier versions, newest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub earlier: VecDeque<Written>,
 }
@@ -122,7 +123,7 @@ impl Documents {
 
     /// Whether all documents fit into the message that a new node receives.
     pub(super) fn can_be_sent(&self) -> bool {
-        // Escaped JSON has at most two bytes for a character of JSON.
+        // Escaping JSON text as a JSON string at most doubles its size.
         2 * self.bytes() <= SENT_BYTES_MAX
             || serde_json::to_vec(self).is_ok_and(|json| json.len() <= SENT_BYTES_MAX)
     }
@@ -152,7 +153,7 @@ pub struct DocumentChange {
 
 impl MetaState {
     /// # Errors
-    /// Why nothing changes.
+    /// Returns why the change was refused.
     pub(super) fn change_document(&mut self, change: DocumentChange) -> Result<(), String> {
         let DocumentChange { tenant, kind, name, from, body, by, at_ms } = change;
         if !self.tenants.contains_key(&tenant) {
@@ -170,7 +171,7 @@ impl MetaState {
             }
             return Ok(());
         };
-        // Proposed again because the outcome of the first proposal was unknown.
+        // This may be a retry of a proposal whose outcome was unknown.
         if there
             .as_ref()
             .is_some_and(|document| version == from + 1 && document.newest.body == body)

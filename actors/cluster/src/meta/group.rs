@@ -32,11 +32,13 @@ use voters::{META_VOTERS_MAX, can_change_to, choose_voters};
 pub const META: ShardId = ShardId(u16::MAX - 1);
 /// A learner may become a voter when it is at most this many entries behind the leader.
 const LEARNER_LAG_MAX: u64 = 8;
-/// Entries between snapshots, so that this group never keeps the shared log from being truncated.
+/// Number of entries between snapshots. It is small so that this group never keeps the shared log
+/// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
 /// How long to wait until this node has applied what was decided elsewhere.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Generous, because a single node waits only for its own disk.
+/// Timeout for proposals on a node without peers. It is generous, because such a node waits only
+/// for its own disk.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const _: () = assert!(tallymesh_protocol::limits::SHARDS_MAX < META.0 as usize);
@@ -50,7 +52,7 @@ pub struct MetaGroup {
     machine: MetaMachine,
     wal: Wal,
     durable: DurableIndex,
-    /// Of the current run: log and state machine share it.
+    /// The stop reason of the current run, shared by the log and the state machine.
     stop: Arc<RwLock<StopReason>>,
     /// A single node without peers, which is always the leader.
     is_alone: bool,
@@ -67,8 +69,8 @@ pub struct MetaStorage {
 }
 
 impl MetaGroup {
-    /// Opens the replica. One that stopped at an entry that panics opens with the state before it;
-    /// see [`Self::stopped`].
+    /// Opens the replica. If it stopped at an entry that panics, it opens with the state before
+    /// that entry; see [`Self::stopped`].
     ///
     /// # Errors
     /// A log or a file cannot be read.
@@ -129,7 +131,7 @@ impl MetaGroup {
         first_command: impl FnOnce() -> MetaCommand,
     ) -> Result<(), String> {
         match self.lead(me).await {
-            // The state from before the entry that panics is good enough to run with.
+            // The node can run with the state from before the entry that panics.
             Err(_) if self.stop().entry().is_some() && self.state().is_bootstrapped() => {
                 return Ok(());
             }
@@ -180,7 +182,7 @@ impl MetaGroup {
         self.raft.read().clone()
     }
 
-    /// What the election code needs to know of this replica; the same as for a shard.
+    /// Returns this replica's interface to the election code, which is the same as for a shard.
     pub fn voter(&self, channel: Arc<dyn ReplicaChannel>) -> Voter {
         Voter::new(
             self.me,
@@ -200,8 +202,8 @@ impl MetaGroup {
         self.stop.read().clone()
     }
 
-    /// Why the replica has ended, if neither its disk nor its state is known to be damaged, so that
-    /// a restart may help.
+    /// Returns why the replica has ended, but only if a restart may help: neither its disk nor its
+    /// state is known to be damaged.
     pub fn ended_by_itself(&self) -> Option<String> {
         let stop = self.stop();
         if let Err(error) = &self.raft().metrics().borrow().running_state {
@@ -296,7 +298,7 @@ impl MetaGroup {
         self.machine.state()
     }
 
-    /// Waits a moment until this node has applied a decision that was made elsewhere, so that its
+    /// Waits briefly until this node has applied a decision that was made elsewhere, so that its
     /// next answers reflect it.
     pub async fn has_heard(&self, is_there: impl Fn(&MetaState) -> bool) {
         let mut state = self.watch();
@@ -309,7 +311,8 @@ impl MetaGroup {
         self.machine.applied_index()
     }
 
-    /// `None` where the replica has stopped: the leader it last knew may be outdated.
+    /// Returns the leader, or `None` if the replica has stopped, because the leader it last knew
+    /// may be outdated.
     pub fn leader(&self) -> Option<u64> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow();
@@ -349,7 +352,7 @@ impl MetaGroup {
         }
         match self.raft().initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            // Initialized long ago, and stopped since.
+            // The group was initialized earlier and has stopped since.
             Err(RaftError::Fatal(_)) if self.state().is_bootstrapped() => Ok(()),
             Err(error) => Err(self.stop_reason().unwrap_or_else(|| error.to_string())),
         }
@@ -366,7 +369,7 @@ impl MetaGroup {
         wait: Duration,
     ) -> Result<Result<(), String>, ReplicatorError> {
         if let Some(why) = self.stopped() {
-            // Nothing would apply it; the log would only grow.
+            // The command would never be applied and would only grow the log.
             return Err(ReplicatorError::Stopped(why));
         }
         let command = match encode(command) {
@@ -459,7 +462,8 @@ impl MetaGroup {
         }
     }
 
-    /// Takes a snapshot if there is something new, so that this group does not hold the log back.
+    /// Takes a snapshot if there are new entries, so that this group does not keep the log from
+    /// being truncated.
     pub fn save(&self) {
         let metrics = self.raft().metrics();
         let behind = {
@@ -496,9 +500,10 @@ fn open_log(
     Ok(if is_alone { log.alone() } else { log })
 }
 
-/// Starts openraft on the log and the state. It first applies what it knows to be committed. If an
-/// entry panics there, it starts again without applying, and meets the entry when a leader sends
-/// it. Either way there is a replica with the state from before that entry.
+/// Starts openraft on the log and the state. It first applies the entries that it knows to be
+/// committed. If one of them panics, it starts again without applying them, and reaches that entry
+/// again when a leader sends it. Either way the result is a replica with the state from before that
+/// entry.
 async fn start_raft_or_skip_committed(
     me: u64,
     log: impl Fn() -> Result<LogStore, String>,

@@ -31,21 +31,23 @@ impl MetaState {
         now_ms.saturating_add(tolerance).max(self.future_until_ms.unwrap_or(i64::MIN))
     }
 
-    /// The most shards that can count one event: widths are powers of two, so this is the number of
-    /// shards, rounded down to one. Only tests have clusters where it makes a difference.
+    /// Returns the maximum number of shards that can count one event. Widths are powers of two, so
+    /// this is the shard count rounded down to a power of two. The rounding only matters for
+    /// clusters in tests.
     fn width_max(&self) -> u16 {
         let shards = self.placement.len().max(1);
         1 << shards.ilog2()
     }
 
-    /// Applies the configured widths to all time, as nothing has been counted yet.
+    /// Applies the configured widths from the beginning of time, since nothing has been counted
+    /// yet.
     pub(super) fn widen_from_the_start(&mut self) {
         self.hot = Arc::new(HotEvents::from_the_start(&self.asked_widths()));
         self.widen_budgets();
     }
 
     /// # Errors
-    /// Why nothing is planned.
+    /// Returns why the plan was refused.
     pub(super) fn widen(
         &mut self,
         settings_version: u64,
@@ -120,8 +122,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// Gives each shard that counts a hot event the full key budget of that name. Other names have
-    /// theirs divided among the shards.
+    /// Gives each shard that counts a hot event the full key budget for that event name. The
+    /// budgets of other names are divided among the shards.
     pub(super) fn widen_budgets(&mut self) {
         let Some(budget) =
             self.settings.as_mut().and_then(|settings| settings.cardinality.as_mut())
@@ -135,7 +137,8 @@ impl MetaState {
         }
     }
 
-    /// Remembers how far into the future events could be before the tolerance shrinks.
+    /// If the future tolerance shrinks, records the latest timestamp that the old tolerance
+    /// allowed.
     pub(super) fn note_future(&mut self, tolerance_ms: u64, at_ms: i64) {
         if tolerance_ms < self.intake.future_tolerance_ms {
             self.future_until_ms = Some(self.latest_said_ms(at_ms));

@@ -12,21 +12,21 @@ use tallymesh_protocol::tenant::Tenant;
 use super::MetaState;
 use text::KeyDigest;
 
-/// The largest number of keys. Every node has all of them in memory, and every metadata snapshot
+/// Maximum number of keys. Every node has all of them in memory, and every metadata snapshot
 /// contains them.
 pub const KEYS_MAX: usize = 10_000;
 
-/// The kind of documents that a key can give access to, and the prefix of such an entry in its
+/// The document kind that a key can give access to. Also the prefix of such an entry in the key's
 /// `queries`.
 pub const DASHBOARDS: &str = tallymesh_protocol::dashboard::DASHBOARDS;
 pub const DASHBOARD_PREFIX: &str = "dashboard:";
 
-/// By key id. Shared, because most changes of the state leave them alone.
+/// API keys by id. Shared between copies of the metadata, because most changes do not touch them.
 pub type Keys = Arc<BTreeMap<String, KeyRecord>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
-    /// A label for people.
+    /// A human-readable label.
     #[serde(default)]
     pub name: String,
     pub tenant: Tenant,
@@ -55,7 +55,7 @@ pub struct Replaced {
 }
 
 impl KeyRecord {
-    /// The expiry it was created with.
+    /// Returns the expiry that the key was created with.
     pub fn original_expiry_ms(&self) -> Option<i64> {
         self.replaced.map_or(self.expires_ms, |before| before.expires_ms)
     }
@@ -74,10 +74,10 @@ impl KeyRecord {
 
 impl MetaState {
     /// Adds a key. `at_ms` is the proposer's clock. `ends` names the key that this one replaces and
-    /// the time when that one expires, unless it expires earlier.
+    /// the time at which the old key expires, unless it already expires earlier.
     ///
     /// # Errors
-    /// Why nothing changes.
+    /// Returns why the key was refused.
     pub(super) fn add_key(
         &mut self,
         id: String,
@@ -90,7 +90,7 @@ impl MetaState {
         }
         match self.keys.get(&id) {
             None => {}
-            // Proposed again because the outcome of the first proposal was unknown.
+            // This is a retry of a proposal whose outcome was unknown.
             Some(there) if *there == record => return Ok(()),
             Some(_) => return Err(format!("a key {id} exists already: try again")),
         }
@@ -118,13 +118,13 @@ impl MetaState {
         Ok(())
     }
 
-    /// Removing an unknown key is no error: it may have been removed already.
+    /// Removes a key. An unknown key is not an error: it may have been removed already.
     pub(super) fn remove_key(&mut self, id: &str) {
         Arc::make_mut(&mut self.keys).remove(id);
     }
 
-    /// Removes a deleted dashboard from the keys that show it, so that they do not show a later
-    /// dashboard of the same name. Keys that showed nothing else are deleted.
+    /// Removes a deleted dashboard from the keys that give access to it, so that they do not apply
+    /// to a later dashboard of the same name. Keys that gave access to nothing else are deleted.
     pub(super) fn end_links(&mut self, tenant: &Tenant, dashboard: &str) {
         let is_link = |query: &String| query.strip_prefix(DASHBOARD_PREFIX) == Some(dashboard);
         let shows =
@@ -142,8 +142,8 @@ impl MetaState {
         });
     }
 
-    /// Whether a permanent admin key would remain without the key `but`. Once the first key exists,
-    /// nobody gets in without one.
+    /// Whether there is a permanent admin key other than `but`. Once the first key exists, access
+    /// requires a key.
     pub fn has_admin_key(&self, but: Option<&str>) -> bool {
         self.keys.iter().any(|(id, key)| Some(id.as_str()) != but && key.is_permanent_admin())
     }

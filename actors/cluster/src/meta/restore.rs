@@ -1,5 +1,5 @@
-//! The metadata of a new cluster that is made from a backup. The new cluster has an id and members
-//! of its own, and does nothing that the old cluster may still be doing.
+//! The metadata of a new cluster that is restored from a backup. The new cluster has its own id and
+//! members, and does nothing that the old cluster may still be doing.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,13 @@ impl MetaState {
     ) -> Self {
         let number = me.node.member();
         let before = std::mem::replace(&mut self.cluster_id, cluster_id.to_owned());
-        // From here on its logs may have other entries than those of the old cluster.
+        // From here on, the new cluster's logs may differ from those of the old cluster.
         self.epoch += 1;
         self.members = BTreeMap::from([(number, Member::from(me))]);
         self.placement
             .iter_mut()
             .for_each(|placement| *placement = Placement { replicas: vec![number], generation: 0 });
-        // These belong to databases with the rows of the old cluster.
+        // These mappings belong to databases that hold the rows of the old cluster.
         self.clickhouse.clear();
         self.alerts.forget_messages();
         let entry = json!({

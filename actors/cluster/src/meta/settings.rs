@@ -12,9 +12,9 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 
 use super::MetaState;
 
-/// The largest number of copies of a shard.
+/// Maximum number of copies of a shard.
 pub const COPIES_MAX: u8 = 7;
-/// Copies under `auto` in a cluster with at least this many members.
+/// Number of copies under `auto`, once the cluster has at least this many members.
 const COPIES_AUTO: u8 = 3;
 
 /// The configured number of copies of every shard.
@@ -32,7 +32,7 @@ pub enum Copies {
 pub struct IntakeSettings {
     /// How far ahead of the cluster's time an event may be, in milliseconds.
     pub future_tolerance_ms: u64,
-    /// For the whole cluster; each shard has its part of it in the shard settings.
+    /// The cardinality budget of the whole cluster; each shard's share is in the shard settings.
     pub cardinality: CardinalityBudget,
     /// Which events are sampled.
     #[serde(default, skip_serializing_if = "keeps_all")]
@@ -40,7 +40,8 @@ pub struct IntakeSettings {
     /// Which events several shards count.
     #[serde(default, skip_serializing_if = "is_left_alone")]
     pub hot_events: Arc<HotSettings>,
-    /// Retention of single metrics and tenants. Shards keep everything for the longest of them.
+    /// Retention of individual metrics and tenants. Shards keep all data for the longest of these
+    /// periods.
     #[serde(default, skip_serializing_if = "keeps_alike")]
     pub retention: Arc<OwnRetention>,
 }
@@ -82,8 +83,8 @@ pub struct SettingsChange {
     /// Refused unless the settings are still at this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_version: Option<u64>,
-    /// The proposer's clock, UTC milliseconds. It tells which data the old retention has dropped by
-    /// now.
+    /// The proposer's clock, in UTC milliseconds. It determines which data the old retention has
+    /// already dropped.
     #[serde(default)]
     pub at_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,7 +97,7 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
-    /// A change of the number of copies alone.
+    /// Creates a change that only sets the number of copies.
     pub fn copies(copies: Copies) -> Self {
         Self { replication: Some(copies), ..Self::default() }
     }
@@ -134,10 +135,10 @@ impl MetaState {
             .collect()
     }
 
-    /// The number of copies that every shard should have now. Under `auto` it becomes three with
-    /// the third member. Below that it stays what it was: with two copies a write needs both nodes,
-    /// so a second node would only add a way to fail; and removing a node must not remove copies
-    /// elsewhere.
+    /// Returns the number of copies that every shard should have now. Under `auto` it becomes three
+    /// when the third member joins. With fewer members it stays unchanged: with two copies a write
+    /// needs both nodes, so a second node would only add a way to fail; and removing a node must
+    /// not remove copies elsewhere.
     pub fn copies(&self) -> u8 {
         match self.asked_copies {
             Copies::Fixed(copies) => copies,
@@ -152,8 +153,8 @@ impl MetaState {
         }
     }
 
-    /// Whether shards stay on their nodes until a third member joins. They are then copied, which
-    /// makes a move now useless.
+    /// Whether shards stay on their nodes until a third member joins. They are copied at that
+    /// point, so moving them now would be pointless.
     pub fn awaits_members(&self) -> bool {
         self.asked_copies == Copies::Auto && self.present().count() < usize::from(COPIES_AUTO)
     }
@@ -167,7 +168,7 @@ impl MetaState {
         }
     }
 
-    /// Records what the retention before this change has dropped.
+    /// Records which data the previous retention has already dropped.
     fn keep_whole(&mut self, before: &OwnRetention, at_ms: i64) {
         let after = self.own_retention();
         let Some(settings) = self.settings.as_ref().filter(|_| *before != after) else { return };
@@ -183,7 +184,7 @@ impl MetaState {
     }
 
     /// # Errors
-    /// Why nothing changes.
+    /// Returns why the change was refused.
     pub(super) fn set(&mut self, change: SettingsChange) -> Result<(), String> {
         let SettingsChange { from_version, at_ms, replication, shards, intake } = change;
         if let Some(from) = from_version.filter(|from| *from != self.settings_version) {
@@ -209,7 +210,7 @@ impl MetaState {
             }
         }
         if shards.as_ref().is_some_and(ShardSettings::keeps_raw) && !self.all_read(FORMAT_RAW) {
-            // Its copies would lack the raw events and differ from all others.
+            // An older build's copies would lack the raw events and differ from all others.
             return Err("retention.raw: some node runs a build without support for raw events: \
                         upgrade all nodes first"
                 .to_owned());
@@ -217,7 +218,7 @@ impl MetaState {
         if intake.as_ref().is_some_and(|intake| !intake.retention.is_none())
             && !self.all_read(FORMAT_OWN_RETENTION)
         {
-            // It would treat data that has expired as complete.
+            // An older build would treat expired data as complete.
             return Err("retention: some node runs a build without retention for single metrics: \
                         upgrade all nodes first"
                 .to_owned());
@@ -231,7 +232,7 @@ impl MetaState {
                 (settings.definitions_version, std::mem::take(&mut settings.definitions));
             let wanted = ShardSettings { definitions_version, definitions, ..wanted };
             let known = std::mem::replace(settings, wanted);
-            // Only the dedup horizon; `keep_whole` handles the rest.
+            // Update only the dedup horizon; `keep_whole` handles the rest.
             let ids = self.whole_since.changed(&known, settings, at_ms).ids_ms;
             self.whole_since.ids_ms = ids;
         }

@@ -13,7 +13,7 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
 
-/// The largest number of tenants of a cluster.
+/// Maximum number of tenants in a cluster.
 pub const TENANTS_MAX: usize = 1_000;
 
 /// What the cluster stores for a [`Tenant`].
@@ -26,17 +26,18 @@ pub struct TenantRecord {
     /// builds look for them.
     #[serde(default)]
     pub definitions: Vec<MetricDefinition>,
-    /// Schemas of its events. Shared, because most changes of the state leave them alone.
+    /// Schemas of the tenant's events. Shared between copies of the metadata, because most changes
+    /// do not touch them.
     #[serde(default)]
     pub schemas: Arc<Vec<Schema>>,
 }
 
-/// What a tenant may use of a cluster; `None` means no limit.
+/// A tenant's limits on the use of the cluster; `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TenantLimits {
     pub events_per_s: Option<u64>,
-    /// Concurrent queries on each node.
+    /// Maximum number of concurrent queries on each node.
     pub queries_max: Option<u32>,
 }
 
@@ -78,7 +79,7 @@ impl MetaState {
     /// Adds a tenant. An existing one keeps its record.
     ///
     /// # Errors
-    /// Why nothing changes; the same for all methods below.
+    /// Returns why the change was refused, as do all methods below.
     pub(super) fn add_tenant(
         &mut self,
         tenant: Tenant,
@@ -103,8 +104,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// Changes the definitions of a tenant. All tenants share one version of them, which
-    /// invalidates whatever was compiled from older ones.
+    /// Changes the definitions of a tenant. All tenants share one definitions version, and a new
+    /// version invalidates everything compiled from older ones.
     pub(super) fn define_for(
         &mut self,
         tenant: &Tenant,
@@ -179,7 +180,7 @@ impl fmt::Debug for IdentitySecret {
     }
 }
 
-/// 32 hexadecimal digits.
+/// Serializes the secret as 32 hexadecimal digits.
 impl Serialize for IdentitySecret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&format!("{:032x}", u128::from_be_bytes(self.0)))
@@ -192,7 +193,7 @@ impl<'de> Deserialize<'de> for IdentitySecret {
         let number = u128::from_str_radix(&text, 16)
             .ok()
             .filter(|_| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        // Without the text itself, because errors are logged.
+        // The error omits the text itself, because errors are logged.
         number
             .map(|number| Self(number.to_be_bytes()))
             .ok_or_else(|| serde::de::Error::custom("a secret has 32 hexadecimal digits"))

@@ -158,7 +158,8 @@ fn evacuate(state: &MetaState, availability: &NodeAvailability) -> Option<Step> 
                 to[at] = target;
                 step(shard, placement, to, reason)
             }
-            // No node can take the replica, and its own does not return: the group shrinks.
+            // No node can take the replica, and its current node will not return, so the group
+            // shrinks.
             None if reason == Reason::Removed && placement.replicas.len() > 1 => {
                 let mut to = placement.replicas.clone();
                 to.remove(at);
@@ -179,7 +180,7 @@ fn evacuate(state: &MetaState, availability: &NodeAvailability) -> Option<Step> 
 }
 
 /// Adds all missing replicas of a shard in one step. Adding them one by one would turn a group of
-/// one into a group of two, which fails with either node.
+/// one into a group of two, which stops if either node fails.
 fn add_missing(state: &MetaState, availability: &NodeAvailability) -> Option<Step> {
     let copies = usize::from(state.copies());
     movable_shards(state, availability)
@@ -196,8 +197,8 @@ fn add_missing(state: &MetaState, availability: &NodeAvailability) -> Option<Ste
         })
 }
 
-/// Removes one surplus replica of a shard: first that of an unavailable node, then that of the node
-/// with the most replicas. The preferred leader's goes last.
+/// Removes one surplus replica of a shard, preferably from an unavailable node, otherwise from the
+/// node with the most replicas. The preferred leader's replica is removed last.
 fn remove_extra(state: &MetaState, availability: &NodeAvailability) -> Option<Step> {
     let replica_counts = replica_counts(state, |placement| &placement.replicas);
     let (shard, placement) = movable_shards(state, availability)

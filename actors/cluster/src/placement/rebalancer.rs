@@ -32,16 +32,17 @@ use crate::bootstrap::{Membership, NodeDescriptor};
 use crate::meta::group::voters::has_quorum;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Groups that this node changes concurrently.
+/// Maximum number of groups that this node changes concurrently.
 const STEPS_AT_ONCE: usize = 8;
-/// Shards that get new replicas at the same time. They share the bandwidth of `peer.bulk_rate`.
+/// Maximum number of shards that get new replicas at the same time. They share the bandwidth of
+/// `peer.bulk_rate`.
 const COPIES_AT_ONCE: usize = 4;
 /// A learner at most this many entries behind its leader may become a voter.
 const LEARNER_LAG_MAX: u64 = 64;
-/// Time for a membership change to be committed.
+/// Timeout for committing a membership change.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 /// A preferred leader must have been up for this long before it gets its leadership back. This
-/// spares nodes that keep restarting.
+/// avoids transfers to nodes that keep restarting.
 const TRANSFER_AFTER: Duration = Duration::from_secs(3);
 /// Delay before a failed leadership transfer is retried. It doubles up to the maximum: during each
 /// attempt the shard accepts no writes, and on an overloaded machine further elections make things
@@ -99,8 +100,8 @@ pub fn next_step(
             && ready.contains(member)
             && near(member, TARGET_LAG_MAX)
     };
-    // A leader that is not placed here transfers first, while the group is small: the target needs
-    // this node's vote and a majority.
+    // A leader that is not in the placement transfers its leadership first, while the group is
+    // small: the target needs this node's vote and a majority.
     if !wanted.contains(&me)
         && let Some(target) = placement.replicas.iter().copied().find(|member| may_lead(member))
     {
@@ -115,7 +116,7 @@ pub fn next_step(
     let (come, waited_for): (Vec<u64>, Vec<u64>) = missing.into_iter().partition(caught_up);
     if group.voters.len() < wanted.len() && !come.is_empty() {
         // The group grows to an odd number of voters, or to its final size. Two voters would be
-        // worse than one, because the group fails with either of them.
+        // worse than one, because the group stops if either fails.
         let grown: BTreeSet<u64> = group.voters.iter().copied().chain(come).collect();
         let is_safe = waited_for.is_empty() || !grown.len().is_multiple_of(2);
         return if is_safe { GroupStep::ChangeVoters(grown) } else { GroupStep::Wait };
@@ -147,8 +148,8 @@ pub fn next_step(
     if let Some(left) = group.learners.iter().find(|member| !wanted.contains(member)) {
         return GroupStep::RemoveLearner(*left);
     }
-    // A leader that is placed here hands over only to the preferred one. A leader that is not waits
-    // until any member can take over.
+    // A leader that is in the placement hands over only to the preferred leader. Any other leader
+    // waits until some member can take over.
     match placement.replicas.first().copied() {
         Some(first) if first != me && wanted.contains(&me) && may_lead(&first) => {
             GroupStep::Transfer(first)
@@ -157,7 +158,7 @@ pub fn next_step(
     }
 }
 
-/// Since when members have been up without interruption.
+/// The time since which each member has been up without interruption.
 #[derive(Default)]
 struct Uptimes(BTreeMap<u64, Duration>);
 
@@ -209,8 +210,8 @@ impl PendingSettings {
             .is_some_and(|(term, index)| status.term == *term && status.applied_index < *index)
     }
 
-    /// Proposes changed settings to the shards that this node leads. All at once, because a shard
-    /// without a majority takes long.
+    /// Proposes changed settings to the shards that this node leads. The proposals run
+    /// concurrently, because a shard without a majority takes a long time.
     async fn propose(&mut self, cluster: &Cluster, state: &MetaState) {
         let (Some(settings), false) =
             (&state.settings, cluster.is_leaving() || !cluster.has_cluster_time())
@@ -289,16 +290,16 @@ pub async fn run(cluster: Cluster, mut context: Context) {
                     lead_cluster(&cluster, meta, &mut absent).await;
                 }
             } else {
-                // Absence is counted anew if this node becomes leader again, because it has not
-                // watched in between.
+                // Absences are measured afresh if this node becomes leader again, because it did
+                // not track them in between.
                 absent.clear();
             }
         }
     }
 }
 
-/// Whether another node should lead the metadata group, because this one is drained. A node that is
-/// shutting down transfers its leadership elsewhere.
+/// Whether another node should lead the metadata group because this one is being drained. False for
+/// a node that is shutting down, which transfers its leadership by a separate path.
 fn should_hand_over_metadata(cluster: &Cluster, state: &MetaState) -> bool {
     state.is_bootstrapped()
         && !state.is_active(cluster.inner.me)

@@ -1,6 +1,6 @@
-//! Opens and closes replicas on this node. Open are those that are placed here, and those that
-//! still belong to their group, whatever the placement says. A replica is closed only after its
-//! group has removed it, and its data is deleted later ([`super::replica_gc`]).
+//! Opens and closes replicas on this node. A replica is kept open if it is placed here, or if it
+//! still belongs to its group regardless of the placement. It is closed only after its group has
+//! removed it, and its data is deleted later ([`super::replica_gc`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::Cluster;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two restarts of one replica.
 const REOPEN_PAUSE: Duration = Duration::from_secs(30);
-/// The first replica of a new shard initialises the group. The others wait this long for those
-/// before them.
+/// The first replica of a new shard initialises the group. Each other replica waits this long for
+/// every replica ahead of it in the placement.
 const INITIALIZE_STAGGER: Duration = Duration::from_millis(1_000);
 
 pub async fn run(cluster: Cluster, mut context: Context) {

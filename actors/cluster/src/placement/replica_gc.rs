@@ -1,6 +1,6 @@
 //! Deletes the data of replicas that were removed from this node.
 //!
-//! Data is deleted once the shard's leader has said for
+//! Data is deleted once the shard's leader has reported for
 //! [`crate::ClusterOptions::replica_gc_delay`], without interruption, that the committed membership
 //! does not include this node. Until then a replica that is placed here again can reuse it.
 
@@ -12,11 +12,12 @@ use tallymesh_replica::raft::Remains;
 
 use super::super::messages::GroupLeadership;
 
-/// Since when the groups of local data have been known to exclude this node. Pure.
+/// Tracks, for each shard with local data, since when its group has been known to exclude this
+/// node. Pure.
 #[derive(Default)]
 pub struct ReplicaGc {
     removed: BTreeMap<ShardId, Duration>,
-    /// Deleted already. Forgotten if the shard is placed here again.
+    /// Shards whose data is already deleted. An entry is dropped if the shard is placed here again.
     deleted: BTreeSet<ShardId>,
 }
 

@@ -21,8 +21,8 @@ pub struct ReplicaChecksums {
 pub struct Difference {
     /// The log position.
     pub index: u64,
-    /// Members that agree with a majority of the voters. Empty without such a majority: then nobody
-    /// can tell which copies are wrong.
+    /// Members that agree with a majority of the voters. Empty if there is no such majority, in
+    /// which case it is unknown which copies are wrong.
     pub right: BTreeSet<u64>,
     /// The other members; all of them if there is no majority.
     pub odd: BTreeSet<u64>,
@@ -60,7 +60,7 @@ pub fn compare(said: &BTreeMap<u64, &ReplicaChecksums>, voters: &BTreeSet<u64>) 
         voters,
     );
     match (running, whole) {
-        // Only one of the two checksums may tell which copy is wrong.
+        // It is possible that only one of the two checksums shows which copy is wrong.
         (Verdict::Differ(running), Verdict::Differ(whole)) if running.right.is_empty() => {
             Verdict::Differ(whole)
         }
@@ -75,8 +75,8 @@ fn compare_at(marks: impl Iterator<Item = (u64, Mark)>, voters: &BTreeSet<u64>) 
         places.entry(index).or_default().entry(hash).or_default().insert(member);
     }
     let (mut unclear, mut equal) = (None, BTreeMap::new());
-    // Prefers the newest position that shows who is wrong over a newer one that shows only a
-    // difference.
+    // Prefer the newest position that shows which replica is wrong, even if a newer one shows only
+    // that they differ.
     for (index, by_hash) in places.into_iter().rev() {
         let is_majority =
             |members: &&BTreeSet<u64>| 2 * members.intersection(voters).count() > voters.len();

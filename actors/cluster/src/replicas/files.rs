@@ -24,7 +24,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::meta::group::META;
 
-/// Pause and limit for repeated requests to a peer that is busy or broke off.
+/// Retry delay and retry limit for requests to a peer that is busy or broke off the transfer.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const TRIES_MAX: u32 = 50;
 

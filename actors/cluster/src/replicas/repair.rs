@@ -28,7 +28,7 @@ pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after the first failed repair of a replica, and how many times it doubles.
 const REPAIR_BACKOFF: Duration = Duration::from_secs(10);
 const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 8;
-/// After this long without a repair, the pause is the shortest again.
+/// After this long without a repair, the backoff is reset to its minimum.
 const HEALTHY_AFTER: Duration = Duration::from_secs(6 * 3_600);
 
 /// Used in place of a log position when files on disk are damaged but the state is right. Equal
@@ -183,7 +183,7 @@ impl Cluster {
     async fn compare_replicas(&self) {
         let replicas = self.replicas();
         let snapshots: Vec<_> = replicas.iter().map(|(_, replica)| replica.snapshots()).collect();
-        // It may take long, and nobody waits for the result.
+        // This may take a long time, and nothing waits for the result.
         tokio::spawn(async move {
             for of_shard in snapshots {
                 of_shard.daily_checksum().enable();

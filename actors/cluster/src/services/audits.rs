@@ -24,7 +24,7 @@ pub struct AuditOrder {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditState {
     pub running: Option<AuditProgress>,
-    /// The last one that completed.
+    /// The last audit that completed.
     pub last: Option<Arc<NodeAudit>>,
 }
 
@@ -36,7 +36,7 @@ pub struct AuditQueue {
 
 #[derive(Default)]
 struct Inner {
-    /// Not started yet.
+    /// A requested audit that has not started yet.
     order: Option<AuditOrder>,
     shown: AuditState,
     /// Set to cancel the running audit.

@@ -11,10 +11,11 @@ use tallymesh_protocol::profile::Profile;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::time::Instant;
 
-/// Its size in bytes, and how long an entry lives in case a notice of its change is lost.
+/// Maximum size of the cache in bytes, and how long an entry lives in case its invalidation message
+/// is lost.
 const CACHE_BYTES_MAX: u64 = 64 << 20;
 const TIME_TO_LIVE: Duration = Duration::from_secs(60);
-/// Memory of an entry besides the profile itself.
+/// Memory overhead of an entry, excluding the profile itself.
 const OVERHEAD_BYTES: usize = 160;
 /// How long events wait for a profile: long enough to elect a new leader.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -25,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 struct Cached {
-    /// By the monotonic clock.
+    /// When the profile was current, on the monotonic clock.
     since: Duration,
     profile: Option<Profile>,
 }
@@ -52,7 +53,8 @@ impl Default for ProfileCache {
 }
 
 impl ProfileCache {
-    /// Differs after every change. A response requested at an earlier version is not cached.
+    /// Returns a number that changes with every invalidation. A response requested at an earlier
+    /// version is not cached.
     pub fn version(&self) -> u64 {
         self.changes.load(Ordering::SeqCst)
     }

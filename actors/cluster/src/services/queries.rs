@@ -42,10 +42,10 @@ struct Shared {
 #[derive(Clone)]
 pub struct QueryInfo {
     pub tenant: Tenant,
-    /// Who asked; `None` for the node itself.
+    /// Address of the client; `None` if the node itself issued the query.
     pub client: Option<IpAddr>,
     pub kind: QueryKind,
-    /// Formatted only when somebody looks at the list.
+    /// The query's description, formatted only when the list is requested.
     pub question: Arc<dyn Display + Send + Sync>,
 }
 
@@ -59,8 +59,8 @@ pub enum QueryKind {
     Sql,
 }
 
-/// How many shards a query has asked, and how many have answered. Shards that are asked several
-/// times count each time.
+/// How many shards a query has sent requests to, and how many have answered. A shard that gets
+/// several requests counts each time.
 #[derive(Clone, Default)]
 pub struct Progress {
     pub asked: Arc<AtomicU32>,
@@ -69,11 +69,11 @@ pub struct Progress {
 
 struct Entry {
     about: QueryInfo,
-    /// By the monotonic clock.
+    /// Start time, on the monotonic clock.
     began: Duration,
     progress: Progress,
     is_cancelled: AtomicBool,
-    /// Set while it runs.
+    /// Set while the query runs.
     actor: Mutex<Option<ActorCell>>,
 }
 
@@ -111,7 +111,8 @@ pub struct Query {
 impl Queries {
     /// Must be called within a runtime.
     pub fn start(clock: Arc<dyn Clock>) -> Self {
-        // Without a name: names are global to the process, and tests run several nodes in one.
+        // The actor has no name, because names are global to the process and tests run several
+        // nodes in one process.
         let supervisor = ActorRuntime::spawn_instant(None, Supervisor, ())
             .ok()
             .map(|(supervisor, _)| supervisor.get_cell());
@@ -127,7 +128,7 @@ impl Queries {
         }
     }
 
-    /// [`Self::start`] under a node's supervisor, with which the queries end.
+    /// Like [`Self::start`], but under a node's supervisor, so that the queries end when it does.
     pub fn start_under(above: &tallymesh_supervision::Supervisor, clock: Arc<dyn Clock>) -> Self {
         let this = Self::start(clock);
         this.shared.supervisor.iter().for_each(|supervisor| above.link(supervisor));
@@ -202,7 +203,7 @@ impl Queries {
 }
 
 impl Drop for Shared {
-    /// For a node that was dropped without [`Queries::shutdown`].
+    /// Cleans up after a node that was dropped without [`Queries::shutdown`].
     fn drop(&mut self) {
         self.supervisor.iter().for_each(|supervisor| supervisor.stop(None));
     }

@@ -1,14 +1,14 @@
-//! Events taken in for tenants with a rate limit. A limit holds for the whole cluster, yet
+//! Counts ingested events for tenants with a rate limit. A limit applies to the whole cluster, yet
 //! accepting an event needs no communication: each node adds its own count to those that the others
-//! report with every heartbeat. So a tenant may exceed its limit for a moment; the excess counts
-//! against what comes next.
+//! report with every heartbeat. So a tenant may briefly exceed its limit; the excess counts against
+//! its later events.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tallymesh_protocol::tenant::Tenant;
 
-/// Events by tenant, since the node started.
+/// Number of events per tenant since the node started.
 pub type IngestCounts = BTreeMap<Tenant, u64>;
 
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub struct Usage {
 #[derive(Default)]
 struct Others {
     said: BTreeMap<u64, IngestCounts>,
-    /// From all other nodes, since this node started.
+    /// Events ingested by all other nodes since this node started.
     sum: IngestCounts,
 }
 
@@ -45,7 +45,7 @@ impl Usage {
         said.insert(member, taken);
     }
 
-    /// Records events that this node took in.
+    /// Records events that this node ingested.
     pub fn record(&self, tenant: &Tenant, events: u64) {
         let mut mine = self.mine.lock();
         match mine.get_mut(tenant) {
@@ -54,7 +54,7 @@ impl Usage {
         }
     }
 
-    /// Events that the other nodes took in since this one started.
+    /// Returns the number of events that the other nodes have ingested since this one started.
     pub fn elsewhere(&self, tenant: &Tenant) -> u64 {
         self.others.lock().sum.get(tenant).copied().unwrap_or(0)
     }

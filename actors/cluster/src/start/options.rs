@@ -15,7 +15,7 @@ use tallymesh_storage::disk::Disk;
 
 use crate::meta::settings::IntakeSettings;
 
-/// Number of the only node in a cluster of one.
+/// Member number of the only node in a cluster of one.
 pub const ONLY_NODE: u64 = 1;
 
 /// Options of every node, whether it has peers or not.
@@ -32,12 +32,13 @@ pub struct NodeOptions {
     pub intake: IntakeSettings,
     /// Size of one log file, in bytes.
     pub log_segment_bytes: u64,
-    /// Log of all shards together that triggers snapshots of the shards that hold it back, in
-    /// bytes.
+    /// Size of the shared log, in bytes, at which the shards that keep it from being truncated
+    /// write snapshots.
     pub log_bytes_max: u64,
     /// Memory for deduplication entries of all shards, in bytes.
     pub dedup_memory_bytes: u64,
-    /// Batches queued for one shard's log, in bytes. More is refused.
+    /// Maximum size of the batches queued for one shard's log, in bytes. Further batches are
+    /// refused.
     pub shard_queue_bytes_max: usize,
     /// How often idle shards advance their time.
     pub tick_interval: Duration,
@@ -84,7 +85,7 @@ pub struct ClusterOptions {
     /// Address to listen on for peers. Gossip uses the UDP port with the same number. A host name
     /// is resolved at start, which waits until that succeeds.
     pub listen: String,
-    /// Address that other nodes dial. Resolved like `listen`.
+    /// Address that other nodes dial. It is resolved in the same way as `listen`.
     pub advertise: String,
     /// Peer addresses of all initial members, or of any members of an existing cluster.
     pub join: Vec<String>,
@@ -95,13 +96,14 @@ pub struct ClusterOptions {
     pub cookie: String,
     /// Mutual TLS between nodes. `None` only if all nodes run on one host.
     pub tls: Option<TlsFiles>,
-    /// Replicas of every shard. `None` means three with three or more initial members, else one.
+    /// Number of replicas of every shard. `None` means three if there are at least three initial
+    /// members, otherwise one.
     pub replication: Option<u8>,
     pub version: String,
     /// Replicas of a member that has been away for this long are moved to other nodes.
     pub lost_after: Duration,
     /// How long the data of a removed replica is kept after its group has confirmed the removal.
     pub replica_gc_delay: Duration,
-    /// Bulk transfers to all peers together, in bytes per second.
+    /// Rate limit for bulk transfers to all peers together, in bytes per second.
     pub bulk_bytes_per_second: u64,
 }

@@ -44,7 +44,7 @@ impl Credentials {
     /// Authenticates on a connection that this node opened.
     ///
     /// # Errors
-    /// Why the connection was refused. The peer has been told.
+    /// Why the connection was refused. The peer has been informed.
     pub async fn greet(
         &self,
         mut stream: TcpStream,

@@ -47,7 +47,7 @@ pub enum Purpose {
     Bulk = 2,
 }
 
-/// Identity of a node, as it states it itself.
+/// Identity of a node, as stated by the node itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub node: NodeId,
@@ -61,7 +61,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Returns why these two nodes must not be connected, if they must not.
+    /// Returns the reason why these two nodes must not be connected, if there is one.
     fn objection(&self, other: &Self) -> Option<Refused> {
         if self.cluster_name != other.cluster_name {
             return Some(Refused::ClusterName {
@@ -148,11 +148,11 @@ pub struct Negotiated {
     pub version: u8,
     /// Identifies this connection; both sides have the same number.
     pub connection: u64,
-    /// Index of the cookie that both sides have, among this node's.
+    /// Index of the shared cookie in this node's list of cookies.
     pub cookie: usize,
 }
 
-/// What a node proves its membership of the cluster with.
+/// The secret with which a node proves that it belongs to the cluster.
 #[derive(Clone, Copy)]
 pub struct Secret<'a> {
     /// One cookie per line. During a rotation nodes have the old and the new one, and either is
@@ -164,7 +164,7 @@ pub struct Secret<'a> {
 }
 
 impl<'a> Secret<'a> {
-    /// For connections without TLS.
+    /// Creates a secret for connections without TLS.
     pub const fn of(cookie: &'a str) -> Self {
         Self { cookie, binding: &[] }
     }
@@ -197,7 +197,7 @@ pub fn cookies(text: &str) -> impl Iterator<Item = &str> {
 /// Runs the client's side of the handshake.
 ///
 /// # Errors
-/// Why the connection was refused. The peer has been told.
+/// Why the connection was refused. The peer has been informed.
 pub async fn dial<S>(
     stream: &mut S,
     secret: Secret<'_>,
@@ -241,7 +241,7 @@ where
 /// Runs the server's side of the handshake.
 ///
 /// # Errors
-/// Why the connection was refused. The peer has been told.
+/// Why the connection was refused. The peer has been informed.
 pub async fn accept<S>(
     stream: &mut S,
     secret: Secret<'_>,
@@ -265,7 +265,8 @@ where
         let ours = opening(purpose);
         let version = match version {
             Ok(version) => version,
-            // Preceded by an opening, so that the other side learns which versions this one speaks.
+            // The refusal is preceded by an opening message, so that the peer learns which versions
+            // this side supports.
             Err(refused) => {
                 send(stream, &ours).await?;
                 return Err(refused.into());

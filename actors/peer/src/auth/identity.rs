@@ -91,10 +91,10 @@ struct NodeFile {
 }
 
 /// Reads the id of a data directory, or creates one. `legacy_member` is the node's number in the
-/// Raft groups of a directory that is older than node ids.
+/// Raft groups of a directory that predates node ids.
 ///
 /// # Errors
-/// The disk's, or a file of another format.
+/// Fails on a disk error, or if the file has an unexpected format.
 pub fn load_or_make(
     disk: &dyn Disk,
     dir: &Path,

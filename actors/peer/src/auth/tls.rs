@@ -138,7 +138,7 @@ impl Tls {
     /// Runs the server's side of the TLS handshake.
     ///
     /// # Errors
-    /// Why it failed. The other side has been told.
+    /// Why it failed. The other side has been informed.
     pub async fn accept<S>(self: &Arc<Self>, stream: S) -> Result<Channel, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,

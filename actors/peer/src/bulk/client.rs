@@ -56,12 +56,12 @@ impl BulkClient {
     }
 
     /// Fetches a file from `offset` on, from the node at `address`. `sink` gets each block once its
-    /// checksum has been verified. If the transfer fails, what `sink` has got is valid, and the
-    /// rest can be fetched from there. The caller verifies the complete file against the snapshot's
-    /// manifest.
+    /// checksum has been verified. If the transfer fails, the data that `sink` has received is
+    /// valid, and the rest can be fetched from that offset. The caller verifies the complete file
+    /// against the snapshot's manifest.
     ///
     /// # Errors
-    /// Those of the connection, the peer or the sink.
+    /// Returns errors from the connection, the peer or the sink.
     pub async fn fetch(
         &self,
         (node, address): (NodeId, &str),

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// Delays callers so that bytes pass at a constant rate.
 pub struct RateLimiter {
     bytes_per_second: u64,
-    /// When the bytes admitted so far will have used up their time.
+    /// When the bytes admitted so far will have been sent at the configured rate.
     paid_until: tokio::sync::Mutex<Option<Instant>>,
 }
 

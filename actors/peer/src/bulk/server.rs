@@ -19,17 +19,17 @@ use crate::limits::{BULK_BLOCK_BYTES, BULK_STALL_MAX, BULK_STREAMS_MAX};
 
 /// Storage of the files. They are immutable: the content behind a name never changes.
 pub trait BulkSource: Send + Sync + 'static {
-    /// Length of a file in bytes, or `None` if it does not exist. `name` has been checked: it is no
-    /// path.
+    /// Returns the length of a file in bytes, or `None` if it does not exist. `name` has been
+    /// checked to be a plain file name, not a path.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     fn length(&self, shard: ShardId, name: &str) -> io::Result<Option<u64>>;
 
     /// Reads exactly `len` bytes from `offset`. Called where blocking is allowed.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     fn read_at(&self, shard: ShardId, name: &str, offset: u64, len: usize) -> io::Result<Bytes>;
 }
 

@@ -51,7 +51,7 @@ fn client() -> BulkClient {
     )
 }
 
-/// Serves this many connections. `damage` alters everything that is sent.
+/// Serves the given number of connections. `damage` alters everything that is sent.
 async fn serve(
     streams: usize,
     bytes_per_second: u64,
@@ -157,6 +157,6 @@ async fn pace_holds_over_all_streams() {
         }
     };
     tokio::join!(stream(), stream());
-    // The last of ten requests is admitted when nine have used up their time.
+    // The last of ten requests is admitted once the time for the first nine has passed.
     assert_eq!(began.elapsed().as_millis(), 4_500);
 }

@@ -26,7 +26,7 @@ use crate::rpc::{Lane, PeerError, Refusal, RefusalCode, Rpc, RpcKind};
 use outbox::Outbox;
 use reassembly::{Reassembled, Reassembler};
 
-/// What the caller has to do, in this order.
+/// An action for the caller to carry out. Effects must be carried out in order.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
     Send(Vec<u8>),
@@ -142,8 +142,8 @@ impl Link {
         Ok(request)
     }
 
-    /// Cancels a call: what is still queued is not sent, and the peer is told to stop working on
-    /// it.
+    /// Cancels a call: frames that are still queued are not sent, and the peer is asked to stop
+    /// working on it.
     pub fn cancel(&mut self, request: u64, effects: &mut Vec<Effect>) {
         if !self.pending.remove(&request) {
             return;
@@ -160,8 +160,8 @@ impl Link {
         self.pump(effects);
     }
 
-    /// Answers a request of the peer. An answer over the limits becomes a refusal, so that the
-    /// caller hears something.
+    /// Answers a request of the peer. An answer that exceeds the limits becomes a refusal, so that
+    /// the caller still gets a response.
     pub fn answer(
         &mut self,
         request: u64,

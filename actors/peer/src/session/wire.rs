@@ -13,13 +13,14 @@ use crate::rpc::Lane;
 const MAGIC: &[u8; 3] = b"TMF";
 const PREFIX_BYTES: usize = 8;
 
-/// The numbers are part of the wire format and never reused.
+/// The kind of a frame. The numbers are part of the wire format and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
     Request = 1,
     Answer = 2,
-    /// An answer without a result: `code`, with the detail as text in the body.
+    /// An answer without a result. `code` gives the reason, and the body contains the detail as
+    /// text.
     Refusal = 3,
     /// The caller no longer waits for the answer.
     Cancel = 4,
@@ -32,8 +33,8 @@ pub enum FrameKind {
     Clone, Copy, Debug, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub struct Head {
-    /// Number of the connection, known from the handshake. Tells frames of earlier connections
-    /// apart.
+    /// Number of the connection, known from the handshake. Used to recognise frames of earlier
+    /// connections.
     pub connection: u64,
     pub request: u64,
     /// Size of the whole message, and the offset of this frame's body in it, in bytes.
@@ -91,7 +92,7 @@ pub fn encode(mut head: Head, body: &[u8]) -> Vec<u8> {
 }
 
 /// # Errors
-/// Anything that is not a frame of a known version.
+/// Fails if the bytes are not a frame of a known version.
 pub fn decode(bytes: Vec<u8>) -> Result<Frame, FrameError> {
     let bytes = Bytes::from(bytes);
     if bytes.len() > FRAME_BYTES_MAX {

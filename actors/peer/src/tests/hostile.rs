@@ -105,7 +105,8 @@ async fn silent_connections_hold_the_port_for_a_bounded_time() {
             silent.push(TcpStream::connect(&address).await.expect("the port takes connections"));
         }
         still_answers(a, b).await;
-        // All places are taken now; the session is made again as soon as some are free.
+        // All handshake slots are taken now; the session is re-established as soon as some are
+        // free.
         a.peers.drop_session(b.peers.me().node, b.peers.me().boot);
         gone(a, b.peers.me().node).await;
         connected(a, b).await;

@@ -21,7 +21,8 @@ impl Rank {
     }
 
     /// Whether this connection, begun at `began`, is dropped in favour of an existing one that was
-    /// made at `since`. A peer that dials much later has lost the existing one.
+    /// established at `since`. If a peer dials much later, it must have lost the existing
+    /// connection.
     pub fn loses_to(self, began: Duration, other: Self, since: Duration) -> bool {
         other < self && began < since + CROSS_TIME_MAX
     }
@@ -34,8 +35,8 @@ mod tests {
     const LOW: NodeId = NodeId::from_u128(1);
     const HIGH: NodeId = NodeId::from_u128(2);
 
-    /// Returns the connection that one end keeps. Each has its number, who dialled it, when it was
-    /// begun and when it was made.
+    /// Returns the connection that one end keeps. Each connection is given as its number, the node
+    /// that dialled, the time it was begun and the time it was established.
     fn keeps(me: NodeId, mut made: Vec<(u64, NodeId, u64, u64)>) -> u64 {
         let peer = if me == LOW { HIGH } else { LOW };
         made.sort_by_key(|(.., made)| *made);

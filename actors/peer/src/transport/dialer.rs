@@ -26,7 +26,7 @@ struct Dial {
 /// Result of a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialled {
-    /// This node answered. There is a connection now, or there was one already.
+    /// The given node answered. There is a connection now, or there was one already.
     Reached(NodeId),
     SelfConnection,
     Failed,
@@ -52,7 +52,7 @@ impl Dialer {
             }
             let dial = match before.remove(&address) {
                 Some(dial) if node.is_none() || dial.node == node => dial,
-                // The dial under way now has a known node.
+                // The dial in progress continues, now that its node is known.
                 Some(dial) if dial.node.is_none() && dial.dialling => Dial { node, ..dial },
                 _ => Dial {
                     node,
@@ -87,7 +87,7 @@ impl Dialer {
             Dialled::Reached(node) => {
                 dial.node = Some(node);
                 dial.failures = 0;
-                // Time for the session to become ready.
+                // Allow time for the session to become ready.
                 dial.next = now + DIAL_GRACE;
             }
             Dialled::Failed => {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use crate::{BootId, NodeId};
 
 /// Two runs of one node that overlap for this long are an original and a copy. A node that moved
-/// overlaps with its former session only until that one is found dead, which takes less.
+/// overlaps with its former session only until that session is found dead, which takes less time.
 const OVERLAP_MIN: Duration = Duration::from_secs(10);
 /// A run that has not tried to connect for this long is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// Runs that are remembered.
+/// Maximum number of runs that are remembered.
 const RUNS_MAX: usize = 256;
 
 struct Run {
@@ -72,7 +72,8 @@ mod tests {
         for second in 0..=12 {
             duplicates.note(NODE, copy, at(second));
         }
-        // However long the original is away, as long as the copy keeps trying.
+        // The copy is refused however long the original is away, as long as it keeps trying to
+        // connect.
         assert!((13..200).all(|second| duplicates.is_duplicate(NODE, copy, at(second))));
         assert!(
             !duplicates.is_duplicate(NODE, BootId(8), at(200)),

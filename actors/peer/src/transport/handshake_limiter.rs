@@ -14,7 +14,7 @@ pub struct HandshakeLimiter {
     open: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// Held by one unauthenticated connection. Dropping it frees the place.
+/// Held by one unauthenticated connection. Dropping it frees the slot.
 pub struct HandshakePermit {
     limiter: Arc<HandshakeLimiter>,
     from: IpAddr,

@@ -9,8 +9,8 @@ use crate::{BootId, NodeId};
 /// Peers send something at least four times a second. One that has been silent for this long may be
 /// dead, which gossip takes longer to notice.
 const SILENCE_MIN: Duration = Duration::from_millis(300);
-/// After a silence of up to this length, a peer is granted one and a half times as long for a
-/// while. After a longer one it was away, not slow.
+/// After a silence of up to this length, a peer is allowed silences 1.5 times as long for a while.
+/// A longer silence means that the peer was away, not slow.
 const STALL_MAX: Duration = Duration::from_millis(1_500);
 /// The remembered silence shrinks by a twentieth of the time that passes.
 const STALL_DECAY: u32 = 20;
@@ -25,7 +25,8 @@ struct Heard {
     stall: Duration,
 }
 
-/// Uses the time of a [`crate::stall_clock::StallAwareClock`].
+/// Tracks when each peer last sent a frame, using the time of a
+/// [`crate::stall_clock::StallAwareClock`].
 #[derive(Default)]
 pub struct LivenessTracker {
     now: Duration,
@@ -33,7 +34,7 @@ pub struct LivenessTracker {
 }
 
 impl LivenessTracker {
-    /// Takes the number of frames received from each peer. A new session starts at zero.
+    /// Records the number of frames received from each peer. A new session starts at zero.
     pub fn observe(
         &mut self,
         sessions: impl IntoIterator<Item = (NodeId, BootId, u64)>,
@@ -75,7 +76,8 @@ mod tests {
     const NODE: NodeId = NodeId::from_u128(3);
     const BOOT: BootId = BootId(1);
 
-    /// Milliseconds for which a peer counts as heard after the last of these frames.
+    /// Returns how many milliseconds a peer counts as recently heard after the last of these
+    /// frames.
     fn heard_for(times_ms: &[u64]) -> u64 {
         let (mut liveness, mut frames) = (LivenessTracker::default(), 0);
         let last = *times_ms.last().expect("a time");

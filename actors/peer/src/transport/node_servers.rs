@@ -55,8 +55,8 @@ impl NodeServers {
             Actor::spawn(None, Endpoint, Arc::downgrade(&start.registry)).await?;
         this.actors.push((endpoint.get_cell(), endpoint_task));
         let me = start.me.read().clone();
-        // Includes the endpoint's id: if several nodes run in one process, each session shows the
-        // endpoints of all of them.
+        // The name includes the endpoint's id: if several nodes run in one process, each session
+        // shows the endpoints of all of them.
         let name = format!("{}.{}.{}", me.node, me.boot, endpoint.get_id().pid());
         let host = format!("{}.{}", me.node, me.boot);
         let mode = Some(NodeConnectionMode::Isolated);

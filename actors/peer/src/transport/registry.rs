@@ -68,7 +68,7 @@ impl Registry {
             .filter(|old| old.connection != session.connection);
         let mut slots = self.by_connection.lock();
         let early = slots.insert(session.connection, Slot::Ready(session.clone()));
-        // Still under the lock, so that later frames wait for these.
+        // This happens under the lock, so that later frames cannot overtake the early ones.
         if let Some(Slot::Opening { frames, .. }) = early {
             frames.into_iter().for_each(|frame| session.frame(frame));
         }
@@ -106,7 +106,7 @@ impl Registry {
     pub fn end_for_violation(&self, connection: u64, what: &str) {
         let session = match self.by_connection.lock().get(&connection) {
             Some(Slot::Ready(session)) => session.clone(),
-            // It times out unless it becomes ready.
+            // A connection that is still opening times out unless it becomes ready.
             Some(Slot::Opening { .. }) | None => return,
         };
         session.end_for_violation(what);

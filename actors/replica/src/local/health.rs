@@ -11,11 +11,11 @@ use super::LocalShards;
 use crate::shard::Shard;
 
 /// A disk that takes longer than this for one write of the log is considered hanging. Its node
-/// gives up leadership, and writes that wait for it fail over within their own deadline.
+/// gives up leadership, and writes that wait for the disk fail over within their own deadline.
 const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// With less free disk space than this, the age of unsaved events is no reason for a snapshot: it
-/// might take the space that the log needs, and the events are safe in the log.
+/// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
+/// snapshot might take the space that the log needs, and the events are safe in the log.
 pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// How long the disk has been busy with its current write, if that is too long.

@@ -22,7 +22,7 @@ use super::LocalShards;
 use super::problems::unavailable;
 use crate::shard::Shard;
 
-/// Longest wait until an entry is committed.
+/// Maximum wait for an entry to be committed.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The replicas of shards on other nodes.
@@ -228,9 +228,8 @@ impl LocalShards {
             .ok_or_else(|| unavailable(format!("{} cannot be read", kept.file.name)))
     }
 
-    /// Proposes an entry about history in a shard that this node leads, and waits until it is
-    /// applied. Returns whether it had an effect: the shard may have changed since the entry was
-    /// made.
+    /// Proposes a history entry in a shard that this node leads, and waits until it is applied.
+    /// Returns whether it had an effect: the shard may have changed since the entry was created.
     ///
     /// # Errors
     /// `ShardUnavailable`. The entry may still be applied later.

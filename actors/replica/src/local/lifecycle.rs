@@ -16,27 +16,27 @@ use crate::raft::{LogEnd, LogId, Peer, Remains, StopReason, recovery};
 use crate::replicator::Replicator;
 use crate::shard::Shard;
 
-/// Longest wait for the lock of a shard's directory. After that the removal is tried again later.
+/// Maximum wait for the lock of a shard's directory. After that the removal is tried again later.
 const DIRECTORY_TIME_MAX: Duration = Duration::from_millis(100);
-/// Time for a replica to write a snapshot before it is closed.
+/// Time allowed for a replica to write a snapshot before it is closed.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_millis(400);
-/// Time for a shard to apply new settings. After that it is tried again later.
+/// Timeout for a shard to apply new settings. After that the change is tried again later.
 const SETTINGS_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time after which a snapshot is requested again, if the last request was ignored.
 const TRIGGER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Remains of closed replicas that were removed since the node started.
+/// Statistics on the closed replicas whose data was deleted since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemovedReplicas {
     pub replicas: u64,
     /// Size of the deleted files. Log entries are deleted later, with their segments.
     pub bytes: u64,
-    /// Failed attempts. Each is repeated.
+    /// Number of failed attempts. Each is retried.
     pub failures: u64,
 }
 
-/// Writes a snapshot with everything that the replica has applied by now. If the replica ends
-/// first, it waits for ever.
+/// Writes a snapshot with everything that the replica has applied by now. Never returns if the
+/// replica ends first.
 pub async fn save_now(replica: &dyn Replicator) {
     let mut written = replica.wait_for_snapshot();
     loop {
@@ -50,13 +50,13 @@ pub async fn save_now(replica: &dyn Replicator) {
 }
 
 impl LocalShards {
-    /// Must be held while replicas of this node are opened or closed.
+    /// Takes the lock that must be held while replicas of this node are opened or closed.
     pub async fn lock_replicas(&self) -> MutexGuard<'_, ()> {
         self.inner.replicas_lock.lock().await
     }
 
-    /// Must be held while files are written to a shard's directory or deleted from it. `None` if
-    /// there is no such shard.
+    /// Takes the lock that must be held while files are written to a shard's directory or deleted
+    /// from it. Returns `None` if there is no such shard.
     pub async fn lock_directory(&self, shard: ShardId) -> Option<OwnedMutexGuard<()>> {
         self.inner.replicas.lock_directory(shard).await
     }
@@ -203,7 +203,7 @@ impl LocalShards {
     /// Deletes what is left of a closed replica; see `tombstone::remove`.
     ///
     /// # Errors
-    /// Why it failed. The next attempt continues.
+    /// Why it failed. The next attempt continues where this one stopped.
     pub async fn remove_remains(&self, shard: ShardId) -> Result<(), String> {
         let removed = self.try_to_remove(shard).await;
         let mut so_far = self.inner.removed.lock();
@@ -239,7 +239,7 @@ impl LocalShards {
         removed.map(Some).map_err(|e| e.to_string())
     }
 
-    /// Remains of closed replicas that were removed from this node.
+    /// Returns statistics on the closed replicas whose data was deleted from this node.
     pub fn removed(&self) -> RemovedReplicas {
         *self.inner.removed.lock()
     }
@@ -249,8 +249,8 @@ impl LocalShards {
     pub async fn sync_settings(&self, shard: ShardId, wanted: &ShardSettings) -> Option<u64> {
         let running = self.shard(shard)?;
         let is_behind = || match running.parts.state.try_read() {
-            // Settings never go back to an older version, which this node may still have. Otherwise
-            // the shard would accept batches again that it has to refuse as stale.
+            // This node may still have older settings, but the shard must never go back to them.
+            // Otherwise it would again accept batches that it has to refuse as stale.
             Some(applied) => {
                 let its = applied.state.settings();
                 its != wanted && its.definitions_version <= wanted.definitions_version

@@ -133,8 +133,8 @@ impl Maintenance {
         let (stopped, running): (Vec<_>, Vec<_>) =
             self.shards.running().into_iter().partition(|shard| shard.parts.stop.get().is_some());
         for shard in stopped {
-            // Repeated each time, because the shard may have been reopened and have stopped again
-            // since.
+            // This is repeated on every check, because the shard may have been reopened and stopped
+            // again in between.
             self.set_aside.insert(shard.parts.id.0);
             self.wal.set_aside(shard.parts.id.0);
         }

@@ -2,7 +2,8 @@
 
 use tallymesh_protocol::error::{ErrorCode, Problem};
 
-/// The shard cannot answer now. It may a moment later, or on another node.
+/// Creates the error for a shard that cannot answer now. A retry may succeed a moment later, or on
+/// another node.
 pub fn unavailable(detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::ShardUnavailable, detail)
 }

@@ -34,7 +34,7 @@ use crate::raft::SharedState;
 use crate::shard::Shard;
 use crate::status::ShardAnswer;
 
-/// Tasks that may work on queries at the same time, for each processor.
+/// Maximum number of tasks per processor that work on queries at the same time.
 pub const QUERIES_PER_THREAD: usize = 2;
 
 /// The answers of all shards that were queried.
@@ -54,7 +54,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// A query, as the threads that compute it need it.
+/// A query, with the data that its worker threads need.
 #[derive(Clone)]
 struct QueryRun {
     query: Arc<ShardQuery>,
@@ -356,8 +356,8 @@ impl LocalShards {
         self.slots().iter().map(of).fold(0, u64::wrapping_add)
     }
 
-    /// The event names that these shards have counted, as far as they have a replica here. Defined
-    /// metrics are not included.
+    /// Returns the event names counted by those of the given shards that have a replica here.
+    /// Defined metrics are not included.
     pub async fn event_names(&self, tenant: &Tenant, shards: &[u16]) -> Vec<String> {
         let (tenant, states) = (tenant.clone(), self.states(shards));
         let names = move || {
@@ -371,7 +371,7 @@ impl LocalShards {
         self.options().blocking.run(names).await.unwrap_or_default()
     }
 
-    /// The states of these shards, as far as they have a replica here.
+    /// Returns the states of those of the given shards that have a replica here.
     pub(super) fn states(&self, shards: &[u16]) -> Vec<SharedState> {
         let running = self.running();
         running
@@ -386,8 +386,8 @@ impl LocalShards {
         self.running().iter().map(|shard| shard.parts.id.0).collect()
     }
 
-    /// Runs `work` on a thread for blocking work, as soon as a query permit is free. `work` can ask
-    /// whether the caller has gone or the deadline has passed.
+    /// Runs `work` on a thread for blocking work, as soon as a query permit is free. `work` can
+    /// check whether the caller has gone or the deadline has passed.
     pub(super) async fn run_with_permit<T: Send + 'static>(
         &self,
         until: Instant,

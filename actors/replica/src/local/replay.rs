@@ -10,7 +10,7 @@ use tallymesh_protocol::replay::{ReplayEntry, ReplayStep};
 use super::LocalShards;
 use super::problems::unavailable;
 
-/// Longest wait until an entry is committed.
+/// Maximum wait for an entry to be committed.
 const ENTRY_TIME_MAX: Duration = Duration::from_secs(30);
 /// Pause before trying again while the log is full. New events take precedence.
 const ROOM_PAUSE: Duration = Duration::from_millis(200);

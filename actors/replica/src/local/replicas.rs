@@ -1,4 +1,4 @@
-//! What this node has of each shard of the cluster.
+//! The state of each shard of the cluster on this node.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::raft::peers::{Behind, GaveDamaged, ReplicaServer};
 use crate::raft::{RaftReplica, StopReason};
 use crate::shard::Shard;
 
-/// What this node has of one shard.
+/// The state of one shard on this node.
 #[derive(Clone)]
 pub enum Slot {
     Running(Replica),
@@ -124,7 +124,7 @@ impl Replicas {
             .collect()
     }
 
-    /// `None` if there is no such shard.
+    /// Locks a shard's directory. Returns `None` if there is no such shard.
     pub async fn lock_directory(&self, shard: ShardId) -> Option<OwnedMutexGuard<()>> {
         let entry = self.0.get(usize::from(shard.0))?;
         Some(entry.directory.clone().lock_owned().await)

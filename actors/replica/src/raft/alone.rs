@@ -12,7 +12,8 @@ use openraft::{OptionalSend, Snapshot, Vote};
 
 use crate::raft::{Peer, ShardRaft};
 
-/// Reports every peer as unreachable. There is none, so openraft has nobody to call.
+/// A network that reports every peer as unreachable. The group has no peers, so openraft has nobody
+/// to call.
 #[derive(Clone, Copy, Debug)]
 pub struct Alone;
 

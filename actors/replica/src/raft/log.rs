@@ -1,5 +1,6 @@
-//! The log of one Raft group, in the write-ahead log that all groups of a node share: [`store`] is
-//! what openraft writes to, [`end`] reads it beside that, and [`codec`] has the format.
+//! The log of one Raft group, stored in the write-ahead log that all groups of a node share.
+//! openraft writes to [`store`], [`end`] gives separate read-only access, and [`codec`] defines the
+//! format.
 
 pub(super) mod codec;
 pub(super) mod end;

@@ -52,8 +52,8 @@ const APPEND_TIME_MAX: Duration = Duration::from_secs(15);
 /// Time limit for fetching and installing a snapshot while there is progress.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Time without progress after which a snapshot is announced again, because the receiver may hang
-/// or its answer may be lost. Nothing is lost by that. A receiver that is still installing the
-/// snapshot finishes first, and then answers the new request.
+/// or its answer may be lost. Repeating the announcement is harmless: a receiver that is still
+/// installing the snapshot finishes first, and then answers the new request.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(30);
 /// How often the progress of a snapshot is checked.
 const SNAPSHOT_LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,7 +123,7 @@ impl Behind {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// Whether that happened within the last `age`.
+    /// Whether such a rejection happened within the last `age`.
     pub fn within(&self, age: Duration) -> bool {
         self.0.lock().is_some_and(|at| at.elapsed() < age)
     }
@@ -142,7 +142,7 @@ impl GaveDamaged {
         }
     }
 
-    /// Whether that happened since the last call.
+    /// Whether a follower has received damaged files since the last call.
     pub fn take(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
@@ -162,12 +162,14 @@ impl PeerNetworks {
         Self { channel, shard, behind: Behind::default(), gave_damaged: GaveDamaged::default() }
     }
 
-    /// Shared with all connections, which keep it up to date.
+    /// Returns the record of rejections for a short log. It is shared with all connections, which
+    /// keep it up to date.
     pub fn behind(&self) -> Behind {
         self.behind.clone()
     }
 
-    /// Shared with all connections, which keep it up to date.
+    /// Returns the record of damaged files sent. It is shared with all connections, which keep it
+    /// up to date.
     pub fn gave_damaged(&self) -> GaveDamaged {
         self.gave_damaged.clone()
     }

@@ -20,7 +20,7 @@ use super::log::end::LogEnd;
 use super::log::tombstone::synced;
 use super::{Command, Peer};
 
-/// Distance between the newest known term and the new one, because the lost replicas may have held
+/// Number of terms skipped beyond the newest known one, because the lost replicas may have held
 /// elections since.
 const TERMS_SKIPPED: u64 = 1 << 20;
 
@@ -47,11 +47,12 @@ pub async fn make_only_voter(
     let term = voted.max(last.map_or(0, |last| last.leader_id.term)) + TERMS_SKIPPED;
     let next = last.map_or(0, |last| last.index + 1);
     if state.meta.is_some() {
-        // Clears the vote threshold: no other replica could send the entries that it asks for.
+        // Clears the vote threshold: no other replica is left to send the entries that it requires.
         let nothing = codec::encode_tombstone(&ReplicaTombstone { is_removed: true, last: None })?;
         synced(|done| wal.meta(group.0, nothing, done)).await?;
     }
-    // Written first. Otherwise the log could have an entry from a later term than the vote.
+    // The vote is written first. Otherwise the log could have an entry from a later term than the
+    // vote.
     let vote = codec::encode_vote(&Vote::new(term, me))?;
     synced(|done| wal.vote(group.0, vote, done)).await?;
     let alone = openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));

@@ -30,13 +30,13 @@ use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorEr
 const HEARTBEAT_MS: u64 = 250;
 const ELECTION_MIN_MS: u64 = 1_000;
 const ELECTION_MAX_MS: u64 = 1_500;
-/// Limit for the entries of one replication message. The log store limits their bytes.
+/// Maximum number of entries in one replication message. The log store limits their size in bytes.
 const PAYLOAD_ENTRIES_MAX: u64 = 64;
 /// Time limit for a single replica to become the leader after it is opened.
 const LEADER_WAIT: Duration = Duration::from_secs(30);
 
-/// Entries that remain in the log after a snapshot in a cluster, so that a follower that is only a
-/// moment behind needs no snapshot.
+/// Number of entries that remain in the log after a snapshot in a cluster, so that a follower that
+/// is only slightly behind needs no snapshot.
 const KEPT_ENTRIES: u64 = 4;
 
 /// The configuration that all groups share. `kept` entries remain in the log after a snapshot.
@@ -55,7 +55,7 @@ pub fn config(name: &str, kept: u64) -> openraft::Config {
     }
 }
 
-/// What a replica is opened with.
+/// Parameters for opening a replica.
 pub struct OpenReplica {
     pub node: u64,
     pub shard: ShardId,
@@ -131,13 +131,14 @@ pub struct RaftReplica {
     snapshots: Arc<Snapshots>,
     stop: StopReason,
     barriers: ReadBarriers,
-    /// Last index of the log when the replica was opened. Everything that was acknowledged before
-    /// is up to there.
+    /// Last index of the log when the replica was opened. All entries acknowledged before then are
+    /// at or below this index.
     recovered_index: u64,
     resumed: Resumed,
     end: LogEnd,
     vote_threshold: Option<VoteThreshold>,
-    /// What the leader last said is committed: a replica that lags has not applied all of it.
+    /// The commit index that the leader last reported. A lagging replica has not applied all
+    /// entries up to it.
     leader_commit: Arc<AtomicU64>,
 }
 
@@ -155,7 +156,8 @@ impl Resumed {
 }
 
 impl RaftReplica {
-    /// Why openraft ended the replica although its disk and state are fine. It can be opened again.
+    /// Returns the reason if openraft ended the replica although its disk and state are fine. Such
+    /// a replica can be opened again.
     pub fn ended_by_itself(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -313,8 +315,8 @@ impl RaftReplica {
         heard.ok().flatten().is_some_and(|at| at.elapsed() < age)
     }
 
-    /// What the log has to reach before this replica takes part in elections. `None` if the replica
-    /// was never removed.
+    /// Returns the entry that the log has to reach before this replica takes part in elections.
+    /// `None` if the replica was never removed.
     pub fn vote_threshold(&self) -> Option<VoteThreshold> {
         self.vote_threshold.clone()
     }
@@ -335,8 +337,8 @@ impl RaftReplica {
     }
 
     /// Ends the lease of the leader of `term`, so that `target` can take over before the lease
-    /// expires. In the next term, this replica votes for nobody but `target`. Whether it does is
-    /// decided as usual, by the log, when `target` asks for the vote.
+    /// expires. In the next term, this replica votes for nobody but `target`. When `target`
+    /// requests the vote, the usual comparison of logs decides whether it is granted.
     pub async fn release_lease(&self, term: u64, target: u64) -> bool {
         Self::release_lease_in(&self.raft, term, target).await
     }
@@ -380,8 +382,8 @@ impl RaftReplica {
         self.barriers.join(round).boxed()
     }
 
-    /// Creates this replica's part in elections. Should be called once, because the result keeps
-    /// state.
+    /// Creates the part of this replica that handles elections. Should be called only once, because
+    /// the result keeps state.
     pub fn voter(&self, channel: Arc<dyn ReplicaChannel>) -> Voter {
         Voter::new(
             self.node,
@@ -433,7 +435,8 @@ pub async fn lead_alone(
 }
 
 fn fatal(stop: &StopReason, error: &Fatal<u64>) -> ReplicatorError {
-    // Prefers the reason recorded by the storage, which names the file, to openraft's own error.
+    // Prefer the reason recorded by the storage over openraft's own error, because it names the
+    // file.
     stop.error_for_callers(error)
 }
 
@@ -444,7 +447,8 @@ fn ended(stop: &StopReason) -> ReplicatorError {
 impl Replicator for RaftReplica {
     fn submit(&self, command: Bytes, done: Done) {
         let stop = self.stop.clone();
-        // Sending does not block unless the group has ended. So the log has the order of the calls.
+        // Sending does not block unless the group has ended, so entries are logged in the order of
+        // the calls.
         let Some(sent) = self.raft.client_write_ff(Command(command)).now_or_never() else {
             return done(Err(ended(&stop)));
         };

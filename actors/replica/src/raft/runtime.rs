@@ -31,7 +31,7 @@ pub struct Hooks {
     pub spawned: Box<dyn Fn(Scope, tokio::task::AbortHandle)>,
     /// Source of all random numbers.
     pub random: Box<dyn FnMut(Scope) -> u64>,
-    /// Delay for blocking work, asked before and after it.
+    /// Returns the delay for blocking work. Called before and after the work.
     pub pause: Box<dyn FnMut(Scope) -> Duration>,
     /// Called before a task runs.
     pub may_run: MayRun,
@@ -71,7 +71,7 @@ pub(super) fn notify(change: StateChange<'_>) {
     });
 }
 
-/// Sleeps for the delay that the hooks want for blocking work.
+/// Sleeps for the delay that the hooks specify for blocking work.
 pub(super) async fn simulate_delay() {
     let time = HOOKS.with_borrow_mut(|hooks| {
         hooks.as_mut().map_or(Duration::ZERO, |hooks| (hooks.pause)(SCOPE.get()))

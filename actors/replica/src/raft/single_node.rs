@@ -28,12 +28,12 @@ use super::log::codec;
 use super::{Command, LogStore, RaftReplica, ReplicaRuntime, ShardRaft, StateMachine, StopReason};
 use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
 
-/// After applying this many bytes, the task yields to others. Each entry counts for
-/// [`YIELD_ENTRY_BYTES`] more.
+/// After applying this many bytes, the task yields to others. Each entry counts as its size plus
+/// [`YIELD_ENTRY_BYTES`].
 const YIELD_BYTES_MIN: usize = 64 << 10;
 const YIELD_ENTRY_BYTES: usize = 1 << 10;
 
-/// The reason for rejecting a command if none was recorded.
+/// The reason given for rejecting a command if no stop reason was recorded.
 const ENDED: &str = "its log has ended";
 
 pub struct SingleNodeReplica {
@@ -45,7 +45,7 @@ pub struct SingleNodeReplica {
 struct Inner {
     node: u64,
     shard: ShardId,
-    /// Never changes, because there are no other candidates.
+    /// The current term. It never changes, because there are no other candidates.
     term: u64,
     wal: Wal,
     /// Used to delete log entries after a snapshot.
@@ -254,7 +254,8 @@ impl Replicator for SingleNodeReplica {
             command.clone(),
         );
         queue.push_back(PendingEntry { index, command, done });
-        // Appended while the queue is locked, so that the log has the order of the calls.
+        // The entry is appended while the queue is locked, so that entries are logged in the order
+        // of the calls.
         let writing = inner.clone();
         inner.wal.append(
             inner.shard.0,

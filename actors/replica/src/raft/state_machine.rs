@@ -84,7 +84,7 @@ pub struct Snapshots {
     durable: watch::Sender<Option<u64>>,
     current: Mutex<Option<Snapshot<ShardRaft>>>,
     gauges: Mutex<SnapshotGauges>,
-    /// Set if the newest state is in no snapshot, because the disk had no space for one.
+    /// Set if the newest state is not in a snapshot because the disk had no space for one.
     out_of_space: Mutex<Option<OutOfSpace>>,
     /// Locked while a snapshot is built or installed, so that an older one never replaces a newer
     /// one. False once the replica is closed and its directory must not be changed.
@@ -106,14 +106,14 @@ struct OutOfSpace {
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 
 impl Snapshots {
-    /// Why the newest state is in no snapshot, if the disk had no space for one. Text for
-    /// operators.
+    /// Returns a message for operators if the newest state is not in a snapshot because the disk
+    /// had no space for one.
     pub fn lacks_room(&self) -> Option<String> {
         self.out_of_space.lock().as_ref().map(|out_of_space| out_of_space.why.clone())
     }
 
-    /// Whether another snapshot is worth trying. While it is being written, one that does not fit
-    /// takes the space that the log needs.
+    /// Whether another snapshot is worth trying. A snapshot that does not fit takes up space that
+    /// the log needs while it is being written.
     pub fn may_fit(&self) -> bool {
         let out_of_space = self.out_of_space.lock();
         let Some(OutOfSpace { free_bytes, at, .. }) = &*out_of_space else { return true };
@@ -228,7 +228,7 @@ pub struct StateMachine {
     snapshots: Arc<Snapshots>,
 }
 
-/// What a state machine is opened with.
+/// Parameters for opening a state machine.
 pub struct OpenState {
     pub files: ShardFiles,
     pub options: ShardOptions,
@@ -301,7 +301,7 @@ impl StateMachine {
         match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(error)) => stop.set(&error),
-            // [`StopOnUnwind`] has recorded it. The state is not used any more.
+            // [`StopOnUnwind`] has recorded the panic. The state is not used any more.
             Err(_) => {}
         }
         self.snapshots.wake_purge();
@@ -372,8 +372,8 @@ impl Drop for StopOnUnwind<'_> {
 }
 
 impl StateMachine {
-    /// Builds a snapshot of what changed since the last one. The state is only locked to collect
-    /// it.
+    /// Builds a snapshot of the changes since the last one. The state is locked only while the
+    /// changes are collected.
     async fn build(&self) -> Result<Snapshot<ShardRaft>, StorageError> {
         let open = self.snapshots.is_open.lock().await;
         if !*open {

@@ -74,8 +74,8 @@ impl StopReason {
         }
     }
 
-    /// Failures in a row, including the one that stopped this replica. A lost log writer does not
-    /// count as a failure of the shard.
+    /// Returns the consecutive failures, including the one that stopped this replica. A lost log
+    /// writer does not count as a failure of the shard.
     fn failures(&self) -> Failures {
         let stopped = self.stopped.get().filter(|stopped| stopped.is_own);
         stopped.map_or(self.failures, |stopped| {
@@ -83,7 +83,8 @@ impl StopReason {
         })
     }
 
-    /// Failures in a row, for operators. 0 after the replica has run well for a while.
+    /// Returns the number of consecutive failures, for operators. It is 0 once the replica has run
+    /// without failure for a while.
     pub fn consecutive_failures(&self) -> u32 {
         let running = if self.is_set() { Duration::ZERO } else { self.began.elapsed() };
         self.failures().count_while_running(running)
@@ -118,13 +119,13 @@ impl StopReason {
         self.note(Stopped::new(&"its actor panicked", true));
     }
 
-    /// openraft ended the group, without a fault of the disk or the state.
+    /// Records that openraft ended the group without a fault of the disk or the state.
     pub fn ended_by_itself(&self, error: &dyn Display) {
         self.note(Stopped::new(error, true));
     }
 
-    /// Applying an entry panicked. The replica restarts once. If the same entry panics again, it
-    /// stays stopped, because the entry would panic every time.
+    /// Records that applying an entry panicked. The replica restarts once. If the same entry panics
+    /// again, the replica stays stopped, because the entry would panic every time.
     pub fn entry_panicked(&self, entry: u64) {
         let is_again = self.panicked_at == Some(entry);
         let again = if is_again { ", and again after a restart: it stays stopped" } else { "" };
@@ -193,8 +194,8 @@ impl StopReason {
     /// The error for callers of a stopped replica. `fallback` is used if no reason was recorded.
     pub(super) fn error_for_callers(&self, fallback: impl Display) -> ReplicatorError {
         if self.may_restart() {
-            // As after a lost leader: the proposal may or may not be in the log, and a retry will
-            // soon succeed.
+            // Report this like a lost leader: the proposal may or may not be in the log, and a
+            // retry will soon succeed.
             return ReplicatorError::NotLeader { leader: None };
         }
         ReplicatorError::Stopped(self.get().unwrap_or_else(|| fallback.to_string()))

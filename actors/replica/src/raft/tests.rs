@@ -61,7 +61,8 @@ where
         )
         .expect("log");
         let log = WalThread::spawn(opened.writer).expect("thread");
-        // The suite purges without snapshots. That a purge waits for a snapshot is tested below.
+        // The suite purges without snapshots. A test below checks that a purge waits for a
+        // snapshot.
         let (_, everything) = DurableIndex::new(Some(u64::MAX));
         let store =
             LogStore::open(opened.wal, SHARD, everything, StopReason::new(SHARD)).expect("store");

@@ -15,8 +15,8 @@ use crate::append::{AppendError, AppendOutcome};
 use crate::raft::StopReason;
 use crate::replicator::{Committed, ReplicatorError};
 
-/// Longest time without a tick on a shard without other entries. Retention and the dedup horizon
-/// move by the day, and each tick costs a log entry.
+/// Maximum time between ticks on a shard without other entries. Retention and the dedup horizon
+/// advance in whole days, and each tick costs a log entry.
 const IDLE_TICK_MS: i64 = 10 * 60 * 1_000;
 
 /// Where to send the result of an append, and the permit that is released with it.
@@ -27,7 +27,8 @@ pub struct Reply {
 
 impl Reply {
     fn send(self, result: Result<AppendOutcome, AppendError>) {
-        // Released first: with the result, the caller may send its next batch at once.
+        // The permit is released first, because the caller may send its next batch as soon as it
+        // has the result.
         drop(self.permit);
         // The caller may have gone.
         let _ = self.sender.send(result);

@@ -1,5 +1,5 @@
 //! Group commit. While an entry is being synced, all arriving batches are collected for the next
-//! one, so more load means more batches for each sync.
+//! one, so more load means more batches per sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tallymesh_storage::fail_point;
 use crate::append::{AppendError, AppendOutcome};
 use crate::replicator::{Committed, ReplicatorError};
 
-/// Entries that are proposed but not yet applied. With two, one is applied while the next is
-/// synced. More would only make the entries smaller.
+/// Maximum number of entries that are proposed but not yet applied. With two, one is applied while
+/// the next is synced. More would only make the entries smaller.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// Batches are merged up to this size. Applying an entry holds the shard's write lock, and this
-/// limits that to some tens of milliseconds. A single batch may be larger.
+/// size limits the time to some tens of milliseconds. A single batch may be larger.
 pub const MERGED_ENTRY_BYTES_MAX: usize = 4 << 20;
 
 const _: () = assert!(MERGED_ENTRY_BYTES_MAX <= ENTRY_BYTES_MAX);

@@ -52,8 +52,9 @@ impl<S, M> Mailbox<S, M> {
                 let mut inbox = self.inbox.lock();
                 if inbox.waiting.is_empty() {
                     inbox.handler = Handler::Idle(state);
-                    // `thread::panicking` would not do: the thread may have been unwinding before
-                    // it came here.
+                    // The guard is disarmed explicitly. Checking `thread::panicking` would not
+                    // work, because the thread may already have been unwinding when it entered this
+                    // function.
                     return std::mem::forget(guard);
                 }
                 std::mem::swap(&mut messages, &mut inbox.waiting);

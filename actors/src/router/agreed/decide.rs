@@ -10,15 +10,15 @@ use tallymesh_protocol::tenant::Tenant;
 
 use crate::router::ShardRouter;
 
-/// Longest wait for a decision.
+/// Maximum time to wait for a decision.
 const DECIDE_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl ShardRouter {
-    /// Replaces a tenant's metric definitions. Batches that were encoded with older definitions are
-    /// refused as stale from then on.
+    /// Replaces a tenant's metric definitions. From then on, batches that were encoded with older
+    /// definitions are refused as stale.
     ///
     /// # Errors
-    /// Why it was refused, as text for operators.
+    /// Returns the reason why the change was refused, as text for operators.
     pub async fn define(
         &self,
         by: &Author,
@@ -44,11 +44,11 @@ impl ShardRouter {
         Ok(())
     }
 
-    /// Proposes a command to the metadata group. Shards apply new settings within a moment. On a
-    /// single node, they have done so when this returns.
+    /// Proposes a command to the metadata group. Shards apply new settings shortly afterwards. On a
+    /// single node, they have applied them by the time this returns.
     ///
     /// # Errors
-    /// Why it was refused, or that there was no decision in time. Text for operators.
+    /// Fails if the command is refused or not decided in time. The error is text for operators.
     pub async fn decide(&self, command: MetaCommand) -> Result<(), String> {
         if let Some(cluster) = self.cluster() {
             return cluster.propose(command, DECIDE_TIME_MAX).await;

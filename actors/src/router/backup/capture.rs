@@ -25,8 +25,8 @@ pub struct CapturedShard {
 enum Source {
     /// The files are kept until this is dropped.
     Here(Arc<HeldFiles>),
-    /// On another member, which may delete some of the files before they are read. Then the shard
-    /// has to be captured again.
+    /// The files are on another member, which may delete some of them before they are read. The
+    /// shard then has to be captured again.
     There(u64),
 }
 
@@ -35,7 +35,7 @@ impl ShardRouter {
     /// for a leader if there is none.
     ///
     /// # Errors
-    /// Why there was no snapshot in time, as text for operators.
+    /// Fails if no snapshot is written in time. The error is text for operators.
     pub async fn capture_shard(
         &self,
         shard: ShardId,
@@ -93,8 +93,8 @@ impl ShardRouter {
     /// complete file.
     ///
     /// # Errors
-    /// An error of the disk, or the file was deleted. In that case, the shard has to be captured
-    /// again.
+    /// Fails on a disk error, or if the file was deleted. In the latter case, the shard has to be
+    /// captured again.
     pub async fn read_captured(
         &self,
         taken: &CapturedShard,

@@ -1,8 +1,8 @@
-//! Creates a data directory from a backup. It belongs to a new cluster of one node, which continues
-//! where the backup ends. Other nodes can join it as usual.
+//! Creates a data directory from a backup. The directory belongs to a new single-node cluster,
+//! which continues where the backup ends. Other nodes can join it as usual.
 //!
-//! Until the directory is complete it contains a note that keeps a node from starting. Another
-//! attempt continues with the files that are already there.
+//! Until the directory is complete, it contains a marker file that keeps a node from starting. A
+//! retry continues with the files that are already there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -85,7 +85,8 @@ pub(in crate::router) fn check_whole(options: &NodeOptions) -> Result<(), StartE
     )))
 }
 
-/// Returns the name of any entry in the directory.
+/// Returns the name of an entry in the directory that is not in `IGNORED_NAMES`, or `None` if there
+/// is no such entry.
 fn occupant(dir: &Path) -> std::io::Result<Option<String>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -130,7 +131,7 @@ impl Restoring {
     /// backup.
     ///
     /// # Errors
-    /// What else the directory contains, or an error of the disk.
+    /// Fails if the directory contains anything else, or on a disk error.
     pub fn check(options: &NodeOptions, backup: &str) -> Result<(), StartError> {
         previous_attempt(options, backup).map(drop)
     }
@@ -201,11 +202,11 @@ impl Restoring {
         self.local_options().shard_options()
     }
 
-    /// Raft's part of a snapshot that ends at this index: a group with this node as its only
-    /// member, before its first election.
+    /// Encodes the Raft metadata for a snapshot that ends at `applied_index`. It describes a group
+    /// with this node as its only member, before the first election.
     ///
     /// # Errors
-    /// It cannot be written as JSON.
+    /// Fails if the metadata cannot be serialised as JSON.
     pub fn log_meta(&self, applied_index: u64) -> Result<Bytes, StorageError> {
         self.tail(applied_index).encode()
     }
@@ -219,11 +220,11 @@ impl Restoring {
         SnapshotTail { last_log_id: last, membership: Membership::new(last, alone) }
     }
 
-    /// Starts the node after all shards were copied. The caller has to shut it down. Then the
-    /// directory is complete.
+    /// Starts the node after all shards have been copied. The directory is complete once the caller
+    /// has shut the node down.
     ///
     /// # Errors
-    /// What cannot be opened.
+    /// Fails if the restored data cannot be opened, or if the backup has no settings.
     pub async fn finish(self, state: MetaState, at_ms: i64) -> Result<ShardRouter, StartError> {
         let state =
             state.restored(&self.note.cluster_id, self.me.clone(), &self.note.backup, at_ms);

@@ -13,16 +13,18 @@ use super::load::{Load, Seen};
 /// A shard is hot if its load is more than this many times the average of all shards, and more than
 /// [`HOT_EVENTS_PER_S`].
 const HOT_LOAD_RATIO: f64 = 1.6;
-/// With fewer events per second, no shard is hot. A shard can take a hundred times as many.
+/// A shard with fewer events per second than this is never hot. A shard can handle a hundred times
+/// this rate.
 const HOT_EVENTS_PER_S: f64 = 500.0;
 /// A shard has to be hot in this many checks in a row before anything is changed.
 const HOT_CHECKS: u32 = 3;
 /// A name is spread over more shards while one of its shards is expected to have more than this
 /// many times the average load, unless the name has less than [`SPREAD_LOAD_MIN`].
 const TARGET_LOAD_RATIO: f64 = 1.25;
-/// Events of a name on a shard that are worth spreading, as a fraction of the average load.
+/// Minimum load of an event name on a shard that is worth spreading, as a fraction of the average
+/// shard load.
 const SPREAD_LOAD_MIN: f64 = 0.25;
-/// Limit for the names in one change.
+/// Maximum number of event names in one change.
 const NAMES_MAX: usize = 16;
 /// Pause after a change that a shard did not agree to in time, in milliseconds. Each attempt forces
 /// requests in flight to be encoded again.
@@ -97,7 +99,8 @@ pub(super) struct Spread {
     pub average: f64,
 }
 
-/// Event names that more shards should count, and how many.
+/// Returns the expected distribution of the load, and the event names that more shards should
+/// count, each with its new number of shards.
 pub(super) fn widen(hot: &HotEvents, load: &Load) -> (Spread, BTreeMap<String, u16>) {
     let mut expected = Expected::of(load);
     for event in hot.widths.keys() {
@@ -160,8 +163,8 @@ impl Expected {
         self.shards.iter().map(|events| events.values().sum::<f64>()).fold(0.0, f64::max)
     }
 
-    /// Doubles the number of shards that count a name. Each shard gives half of its events to the
-    /// one that is `width` further.
+    /// Doubles the number of shards that count a name. Each shard gives half of that name's events
+    /// to the shard `width` positions after it.
     fn double(&mut self, event: &str, width: u16) {
         let (count, width) = (self.shards.len(), usize::from(width));
         let before: Vec<f64> =

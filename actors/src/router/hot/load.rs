@@ -1,5 +1,5 @@
-//! Measures how many events of each name every shard gets, from the shards' change feeds. So
-//! nothing has to be counted while events are ingested. Pure.
+//! Measures how many events of each name every shard receives. The numbers come from the shards'
+//! change feeds, so nothing has to be counted during ingest. Pure.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::time::HOUR_MS;
 use tallymesh_storage::shard::changes::{ChangedMetric, Changes};
 
-/// Events that arrived between two checks. Only those of the current time count, because events of
-/// earlier hours always go to the same shard.
+/// Events that arrived between two checks. Only events with a current timestamp count, because
+/// events of earlier hours always go to the same shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Load {
     /// Time of the previous check, UTC milliseconds.
@@ -36,7 +36,7 @@ pub struct Meter {
 #[derive(Debug, Default)]
 struct Counted {
     until: u64,
-    /// Events by number of the metric and hour, for the current hour and the one before.
+    /// Event counts by metric number and hour, for the current hour and the one before.
     hours: BTreeMap<(u32, i64), u64>,
 }
 

@@ -33,7 +33,7 @@ const BEGAN_MS: i64 = 1_767_225_600_000;
 const STEPS: usize = 3_000;
 const SEEDS: u64 = 24;
 
-/// An event on its client.
+/// An event as its client created it.
 #[derive(Clone, Copy)]
 struct Made {
     id: u64,
@@ -51,8 +51,8 @@ struct World {
     heard: [usize; NODES],
     clocks_ms: [i64; NODES],
     shards: Vec<(ShardState, u64)>,
-    /// On average, a shard or node learns of changes once in this many steps. For some of them that
-    /// is very rare.
+    /// A shard or node learns of changes once in this many steps, on average. Some of them learn
+    /// very rarely.
     follows: [u32; SHARDS as usize],
     hears: [u32; NODES],
     made: Vec<Made>,

@@ -10,8 +10,8 @@ use tallymesh_storage::clock::Clock;
 use crate::router::ShardRouter;
 
 impl ShardRouter {
-    /// The clock for log time and for checking event times: the cluster's, or on a single node the
-    /// machine's.
+    /// Returns the clock for log time and for checking event times: the cluster's clock, or the
+    /// machine's on a single node.
     pub fn clock(&self) -> Arc<dyn Clock> {
         match self.cluster() {
             Some(cluster) => Arc::new(cluster.time()),
@@ -45,19 +45,19 @@ impl ShardRouter {
         }
     }
 
-    /// Whether this node's log works and it reaches a majority of the members.
+    /// Checks that this node's log works and that the node can reach a majority of the members.
     ///
     /// # Errors
-    /// Why not, as text for operators.
+    /// Returns the reason if the check fails, as text for operators.
     pub fn can_write(&self) -> Result<(), String> {
         self.local().log_works()?;
         self.cluster().map_or(Ok(()), Cluster::reaches_majority)
     }
 
-    /// Whether all replicas that belong on this node are open and up to date.
+    /// Checks that all replicas that belong on this node are open and up to date.
     ///
     /// # Errors
-    /// Which ones are not, as text for operators.
+    /// Names the replicas that are not, as text for operators.
     pub async fn replicas_caught_up(&self) -> Result<(), String> {
         match self.cluster() {
             Some(cluster) => cluster.replicas_caught_up().await,
@@ -65,8 +65,8 @@ impl ShardRouter {
         }
     }
 
-    /// Shards that cannot be written from this node, because it reaches no leader with a majority
-    /// or because the only replica has stopped.
+    /// Returns the shards that this node cannot write to, either because it cannot reach a leader
+    /// with a majority or because the only replica has stopped.
     pub fn without_leader(&self) -> Vec<u16> {
         if let Some(cluster) = self.cluster() {
             return cluster.without_leader();

@@ -30,7 +30,7 @@ impl ShardRouter {
     async fn reopen_stopped(&self) {
         let local = self.local();
         if local.log().has_lost_writer() {
-            // The log is read again first.
+            // Shards can only be reopened after a new writer has read the log again.
             return;
         }
         let is_due = |stop: &&StopReason| stop.may_restart() && stop.is_due();
@@ -55,7 +55,8 @@ impl ShardRouter {
             if let Err(error) = self.inner.meta.restart_alone_if_ended().await {
                 tracing::error!(error, "could not restart the metadata group: trying again");
             }
-            // Otherwise, an unsaved decision would keep the log of all shards from being truncated.
+            // Save now, because an unsaved decision would keep the shared log of all shards from
+            // being truncated.
             if self.inner.meta.stop_reason().is_none() {
                 self.inner.meta.save();
             }

@@ -8,11 +8,12 @@ use tokio::time::Instant;
 
 use crate::router::ShardRouter;
 
-/// Time for transferring leadership, including retries. For groups that this node still leads after
-/// that, the others have to elect a new leader.
+/// Time limit for transferring leadership, including retries. If this node still leads a group
+/// after that, the other members have to elect a new leader.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(4);
-/// Limit for attempts to transfer the metadata group. Waiting for its election only delays
-/// placement and definitions, and members with an older build do not accept a transfer.
+/// Maximum number of attempts to transfer leadership of the metadata group. Waiting for an election
+/// instead only delays changes to placement and definitions, and members with an older build do not
+/// accept a transfer.
 const METADATA_OFFERS_MAX: usize = 2;
 
 impl ShardRouter {

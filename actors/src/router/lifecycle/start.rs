@@ -39,10 +39,10 @@ use cluster_file::ClusterFile;
 
 /// Name of the root of the supervision tree.
 const NODE: &str = "node";
-/// Memory for recent log entries, which are read soon after they are written, to apply them and to
-/// send them to other nodes, in bytes.
+/// Size of the cache for recent log entries, in bytes. Entries are read soon after they are
+/// written, to apply them and to send them to other nodes.
 const LOG_CACHE_BYTES_MAX: usize = 64 << 20;
-/// Like [`LOG_CACHE_BYTES_MAX`], on a single node. It keeps entries in memory until they are
+/// Like [`LOG_CACHE_BYTES_MAX`], for a single node, which keeps entries in memory until they are
 /// applied anyway.
 const LOG_CACHE_ALONE_BYTES_MAX: usize = 1 << 20;
 
@@ -52,7 +52,7 @@ struct Opened {
     log: LogWriter,
     local: LocalShards,
     services: Arc<NodeServices>,
-    /// Released last, because then another process may open the directory.
+    /// Released last, because another process may open the directory as soon as the lock is gone.
     lock: Option<DirLock>,
 }
 
@@ -228,7 +228,8 @@ pub async fn start_cluster(
     }
 }
 
-/// Checks that this node fits its cluster, and returns what the cluster has agreed on.
+/// Checks that this node's configuration matches its cluster. Returns the cluster id, the metadata
+/// group and the agreed state.
 fn check_member(
     options: &NodeOptions,
     cluster: &Cluster,
@@ -256,9 +257,9 @@ fn check_member(
     }
 }
 
-/// Applies the agreed settings to every shard of a single node. The configuration file only counts
-/// when the cluster is founded. Metrics are an exception: until the first event, and unless some
-/// were defined at run time, the file replaces them. After that, it can only add new ones.
+/// Applies the agreed settings to every shard of a single node. The configuration file only applies
+/// when the cluster is created. Metrics are an exception: the file replaces them until the first
+/// event arrives, unless some were defined at run time. After that, it can only add new ones.
 async fn apply_agreed(
     options: &NodeOptions,
     meta: &MetaGroup,

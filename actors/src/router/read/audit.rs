@@ -35,17 +35,17 @@ impl ShardRouter {
         &self.inner.services.audits
     }
 
-    /// Whether this node leads the metadata group. That node starts what is done for all nodes
-    /// together.
+    /// Whether this node leads the metadata group. That leader starts the tasks that involve all
+    /// nodes.
     pub fn leads_metadata(&self) -> bool {
         self.inner.meta.leads()
     }
 
     /// Compares a replica's state in memory with its snapshot files and its log, both read from
-    /// disk. `period` is a range of event time, UTC milliseconds.
+    /// disk. `period` is a range of event time, in UTC milliseconds.
     ///
     /// # Errors
-    /// Why they cannot be compared.
+    /// Returns the reason if the comparison is not possible.
     pub async fn audit_copy(
         &self,
         shard: ShardId,
@@ -61,8 +61,8 @@ impl ShardRouter {
         Ok(found)
     }
 
-    /// Compares the replicas of each shard that this node leads. Has nothing to do if there is only
-    /// one of each.
+    /// Compares the replicas of each shard that this node leads. Does nothing if shards have only
+    /// one replica.
     pub async fn audit_replicas(&self) -> CopyAudit {
         let mut found = CopyAudit::default();
         let Some(cluster) = self.cluster() else { return found };
@@ -148,13 +148,14 @@ impl ShardRouter {
     }
 }
 
-/// Members with a replica that have not reported its state.
+/// Returns the members that have a replica but have not reported its state.
 fn silent(verdict: &Verdict, members: &BTreeSet<u64>) -> BTreeSet<u64> {
     match verdict {
         Verdict::Equal(equal) => {
             members.iter().copied().filter(|member| !equal.contains_key(member)).collect()
         }
-        // Without a majority, the members that are still missing may tell which replica is wrong.
+        // Without a majority, the members that have not answered yet may show which replica is
+        // wrong.
         Verdict::Differ(difference) if difference.right.is_empty() => members - &difference.odd,
         Verdict::Differ(_) => BTreeSet::new(),
     }

@@ -30,10 +30,10 @@ impl ShardRouter {
     }
 
     /// Checks that everything a tenant has counted can still be queried with these definitions. A
-    /// definition can be corrected freely until it has counted something.
+    /// definition can be changed freely until it has counted something.
     ///
     /// # Errors
-    /// What could not be queried, and what to do. Text for users.
+    /// Explains which data could no longer be queried and what to do about it, as text for users.
     pub async fn can_define(
         &self,
         tenant: &Tenant,

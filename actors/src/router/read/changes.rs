@@ -15,13 +15,14 @@ use super::super::ShardRouter;
 use super::super::scatter::Leader;
 
 impl ShardRouter {
-    /// What changed in a shard after log entry `since`. The first call passes 0, each later one
-    /// `until` of the previous answer. Includes every write that was acknowledged before the call.
-    /// So a change that a reader sees afterwards is in this answer or in the next one.
+    /// Returns the changes in a shard after log entry `since`. Pass 0 in the first call, and the
+    /// `until` of the previous answer in each later call. The answer includes every write that was
+    /// acknowledged before the call, so any change that a reader sees afterwards is in this answer
+    /// or the next one.
     ///
     /// # Errors
-    /// `ShardUnavailable` while this node reaches no leader, or `QueryTimeout`. The call can be
-    /// repeated with the same entry.
+    /// `ShardUnavailable` while this node cannot reach a leader, or `QueryTimeout`. The call can be
+    /// retried with the same `since`.
     pub async fn changes_since(
         &self,
         shard: ShardId,

@@ -1,5 +1,5 @@
 //! Gathers the rows for funnels, sessions, retention and paths from all shards, and prepares them
-//! before anybody asks.
+//! in the background before they are queried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,14 +30,14 @@ type Found = Result<FoundRows, Problem>;
 const JOURNEYS: &str = "journeys";
 /// Pause between two rounds of preparing the rows of all shards.
 const PREPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// Preparing rows takes at most one part in this many of one thread's time.
+/// Preparing rows may use at most `1 / PREPARE_SHARE` of one thread's time.
 const PREPARE_SHARE: u32 = 5;
-/// Time limit for preparing the rows of one shard. Questions to the shard have to wait meanwhile.
-/// The next round continues where this one stopped.
+/// Time limit for preparing the rows of one shard. Queries to the shard have to wait meanwhile. The
+/// next round continues where this one stopped.
 const PREPARE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the actor that prepares the rows of the shards that this node leads. Without it, the
-/// first question after many new events would have to wait until they are read.
+/// first query after many new events would have to wait until they are read.
 pub(in super::super) fn start(inner: &Arc<Inner>) {
     let router = Arc::downgrade(inner);
     inner.services.supervisor.spawn(JOURNEYS, move |mut context| {
@@ -54,7 +54,7 @@ pub(in super::super) fn start(inner: &Arc<Inner>) {
                     let prepare =
                         router.local().prepare_rows(&router, shard, began + PREPARE_TIME_MAX);
                     match context.wait(prepare).await {
-                        // The next question will meet the same problem, and tell it.
+                        // The next query will hit the same problem and report it.
                         Some(Err(problem)) => {
                             tracing::debug!(%shard, why = problem.detail, "rows not prepared");
                         }
@@ -110,7 +110,8 @@ impl ShardRouter {
         }
     }
 
-    /// Rows of a shard that another node leads. They are cached here, so only new ones are sent.
+    /// Fetches the rows of a shard that another node leads. Rows are cached here, so only new ones
+    /// are transferred.
     async fn rows_remote(
         &self,
         cluster: &Cluster,
@@ -234,7 +235,8 @@ fn decode_rows_remote<'a>(
     .boxed()
 }
 
-/// Size of the compact rows, as a number of ordinary rows.
+/// Returns the size of the compact rows, as the number of ordinary rows that would take the same
+/// memory.
 fn rows_kept(found: &FoundRows) -> usize {
     found.kept.iter().map(|source| source.run.bytes()).sum::<usize>() / ROW_BYTES
 }

@@ -1,5 +1,6 @@
-//! Tells caches when late events have changed windows that were already closed. Replicas on this
-//! node report such changes at once. For other shards, their leaders are polled while a cache asks.
+//! Notifies caches when late events have changed windows that were already closed. Replicas on this
+//! node report such changes at once. The leaders of other shards are polled for as long as a cache
+//! keeps asking.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::super::ShardRouter;
 
-/// Shortest interval between two polls of the leaders.
+/// Minimum interval between two polls of the leaders.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for a leader's answer. After that it is asked again in the next poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,9 +84,9 @@ impl RemoteLateChanges {
 }
 
 impl ShardRouter {
-    /// A number that changes whenever events arrive late, after their window had closed, for these
-    /// metrics and the days of these ranges. For shards without a replica here, it changes some
-    /// seconds later.
+    /// Returns a number that changes whenever late events (those whose window had closed) arrive
+    /// for these metrics on the days of these ranges. For shards without a replica here, it changes
+    /// a few seconds later.
     pub fn late_changes(&self, ranges: &[TimeRange], metrics: &[MetricMark]) -> u64 {
         let count = |late: &LateChanges| {
             ranges.iter().map(|range| late.count(*range, metrics)).fold(0, u64::wrapping_add)

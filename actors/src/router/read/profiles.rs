@@ -1,5 +1,5 @@
-//! Reads user profiles from the leaders of their shards. Ingest adds them to events, and can only
-//! wait for them for a short time.
+//! Reads user profiles from the leaders of their shards. Ingest adds profiles to events, and can
+//! only wait a short time for them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use super::super::ShardRouter;
 use super::super::scatter::{Leader, retry_until_led};
 
-/// Time limit for one node. If it takes longer, the node may hang, and another one may soon lead
-/// the shard.
+/// Time limit for one node's answer. A node that takes longer may be hung, and another one may soon
+/// lead the shard.
 const ASK_TIME_MAX: Duration = Duration::from_millis(500);
 /// Time limit for other nodes to drop changed profiles from their caches.
 const FORGET_TIME_MAX: Duration = Duration::from_millis(250);
@@ -42,8 +42,8 @@ impl ShardRouter {
         Arc::new(move |person| services.profiles.get_fresh(&tenant, person, clock.monotonic()))
     }
 
-    /// Looks up profiles that are not cached, for as long as events can wait. If a shard does not
-    /// answer, the last known profiles are used.
+    /// Looks up profiles that are not cached, waiting no longer than ingest allows. If a shard does
+    /// not answer, the last known profiles are used.
     pub async fn find_profiles(&self, tenant: &Tenant, people: &[u64]) -> Vec<(u64, Known)> {
         let mut by_shard: BTreeMap<ShardId, Vec<u64>> = BTreeMap::new();
         for &person in people {

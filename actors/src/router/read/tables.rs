@@ -12,8 +12,8 @@ use tallymesh_replica::local::replicas::Slot;
 use super::super::ShardRouter;
 
 impl ShardRouter {
-    /// A node with a replica of a shard that this node does not have. `None` if there is a replica
-    /// here, or no such node can be reached.
+    /// Returns a node that has a replica of a shard that this node lacks. Returns `None` if there
+    /// is a replica here, or if no such node can be reached.
     pub fn who_has(&self, shard: ShardId) -> Option<u64> {
         let cluster = self.cluster()?;
         let Some(Slot::Elsewhere { .. }) = self.local().slot(shard) else { return None };
@@ -26,7 +26,7 @@ impl ShardRouter {
     /// Sends a request about open tables to another node.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// Returns the reason if the node does not answer.
     pub async fn ask_for_tables(
         &self,
         member: u64,

@@ -55,9 +55,9 @@ fn damage(dir: &Path, name: &str, bytes: &[u8]) {
     assert!(damaged > 0, "the bytes are nowhere in {}", dir.display());
 }
 
-/// A single node with 100 events in a snapshot, and 50 more that are only in the log. Returns the
-/// batch of those 50. Each test uses its own node, because an automatic snapshot might remove the
-/// damage or save it.
+/// Starts a single node with 100 events in a snapshot, and 50 more that are only in the log.
+/// Returns the batch of those 50. Each test uses its own node, because an automatic snapshot might
+/// remove the damage or persist it.
 async fn audited_node(dir: &Path) -> (ShardRouter, Bytes) {
     let router =
         ShardRouter::start(options(Arc::new(RealDisk), Arc::new(SystemClock::new()), dir, 1))

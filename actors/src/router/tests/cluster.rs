@@ -19,8 +19,8 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A free address that nobody else takes. On the usual loopback address, a port that was free a
-/// moment ago may already be used by an outgoing connection.
+/// Returns a free address that nothing else will take. On the usual loopback address, a port that
+/// was free a moment ago may already be used by an outgoing connection.
 fn free_address() -> String {
     // Two callers may get the same port before either listens on it, so each gets its own host.
     static CALLS: AtomicU8 = AtomicU8::new(0);
@@ -82,7 +82,7 @@ async fn replica_that_openraft_ended_is_reopened_with_every_acked_write() {
     );
 
     let ended = cluster.replica(ShardId(0)).expect("a replica");
-    // File names are unique on all nodes, because a name always has the same content.
+    // File names must be unique across nodes, because a name always stands for the same content.
     let name_of_next = |replica: &RaftReplica| {
         replica.snapshots().files().clone().write("keys", b"any").expect("written").name
     };
@@ -331,8 +331,8 @@ fn metadata_term(cluster: &Cluster) -> u64 {
     RaftReplica::group_of(&cluster.meta().expect("a member").raft()).term
 }
 
-/// A leaving node has a successor when it has left, so nobody has to detect a lost leader. With
-/// five voters, those other than the two have to release their leases.
+/// By the time a node has left, it has a successor, so no node has to detect a lost leader. With
+/// five voters, the three other nodes have to release their leases.
 async fn leaving_node_transfers_leadership_of_the_metadata_group(size: usize) {
     let nodes = cluster_of(size).await;
     let leader = nodes
@@ -487,7 +487,7 @@ async fn every_node_learns_of_changes_even_in_shards_without_a_replica_there() {
         without.changes_since(shard, changes.until, TIMEOUT).await.expect("its leader says").hours,
         []
     );
-    // The other node learns of late changes, and of no others.
+    // The other node learns of late changes, and of no other changes.
     let day = TimeRange { from_ms: EVENT_TIME_MS, to_ms: EVENT_TIME_MS + 1 };
     let metrics = MetricMark::all_of(&count_query());
     let late = || without.late_changes(&[day], &metrics);

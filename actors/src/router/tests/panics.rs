@@ -259,8 +259,8 @@ fn has_tenant(router: &ShardRouter, name: &str) -> bool {
     router.agreed().state().tenants.contains_key(name)
 }
 
-/// Makes a decision that panics on every node. The metadata group gives up after two attempts, and
-/// the node continues with what it knew before.
+/// Proposes a command that panics on every node. The metadata group gives up after two attempts,
+/// and the node continues with its previous state.
 async fn lives_with_a_poisoned_decision(router: &ShardRouter, poison: &'static str) {
     router.add_tenant(&Author::default(), Tenant::new("before")).await.expect("added");
     planted::TENANTS.lock().insert(poison.to_owned());

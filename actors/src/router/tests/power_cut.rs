@@ -1,6 +1,6 @@
-//! Cuts the power at every point of a workload: no acknowledged event is lost, and none is counted
-//! twice. Runs actors, openraft, log and snapshots on one thread, with a simulated disk and virtual
-//! time.
+//! Cuts the power at every point of a workload, and checks that no acknowledged event is lost or
+//! counted twice. Runs actors, openraft, log and snapshots on one thread, with a simulated disk and
+//! virtual time.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! What was sent, and the outcome. Every ack is checked against what was sent; batches of unknown
-//! outcome are sent again at the end.
+//! Records the batches that were sent, and their outcomes. Every ack is checked against its batch;
+//! batches with an unknown outcome are sent again at the end.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,8 +33,8 @@ pub struct Entry {
     pub events: u32,
 }
 
-/// By event name, how many events must be counted and how many may be. Readers use it while writers
-/// are writing.
+/// Lower and upper bounds on the number of counted events, by event name. Readers use them while
+/// writers are writing.
 #[derive(Debug, Default)]
 pub struct Bounds {
     acked: [AtomicU64; NAMES.len()],
@@ -70,7 +70,7 @@ fn sum(counters: &[AtomicU64], name: Option<usize>) -> u64 {
 pub struct Ledger {
     pub seed: u64,
     pub bounds: Bounds,
-    /// The same by source.
+    /// Lower and upper bounds on the number of counted events, by writer.
     sources: Mutex<BTreeMap<u16, [u64; 2]>>,
     entries: Mutex<Vec<Entry>>,
     findings: Findings,
@@ -136,7 +136,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// How many events of a writer must be counted, and how many may be.
+    /// Returns the lower and upper bounds on the number of counted events of one writer.
     pub fn of_source(&self, writer: u16) -> [u64; 2] {
         self.sources.lock().get(&writer).copied().unwrap_or_default()
     }
@@ -170,7 +170,7 @@ impl Ledger {
     }
 }
 
-/// Checks what must hold for an ack, whatever happened before.
+/// Checks the invariants that hold for every ack, regardless of earlier attempts.
 fn check_ack(entry: &Entry, request: &Request, ack: &Value) -> Result<()> {
     let number = |name: &str| ack[name].as_u64().with_context(|| format!("no {name}"));
     let (count, duplicates) = (number("count")?, number("duplicates")?);

@@ -1,14 +1,14 @@
-//! Measures how much slower than idle the machine is while a fleet runs on it. What must hold at
-//! any speed is always checked, with [`Patience`](crate::patience::Patience). That no request times
-//! out is checked only while the machine is fast enough; otherwise `make test` would fail next to
-//! other work.
+//! Measures the slowdown of the machine, compared with idle, while a fleet runs on it. Properties
+//! that must hold at any speed are always checked, with [`Patience`](crate::patience::Patience).
+//! Request time-outs only count as failures while the machine is fast enough; otherwise `make test`
+//! would fail when it runs alongside other work.
 
 use parking_lot::Mutex;
 
 use super::Load;
 use crate::patience::{LOOK_EVERY, times_slower};
 
-/// From this slowdown on, a node is not blamed for a request that ended late.
+/// At this slowdown factor or above, a node is not blamed for a request that ended late.
 pub const SLOW: f64 = 3.0;
 /// A measurement applies to requests that were in progress up to this long before or after it.
 const AROUND_MS: f64 = 1_000.0;
@@ -27,8 +27,8 @@ impl Pace {
         }
     }
 
-    /// Whether the machine was too slow, at some time during a request, to hold a node to its time
-    /// limits.
+    /// Whether the machine was so slow at some point during a request that a node cannot be
+    /// expected to meet its time limits.
     pub fn was_slow(&self, began_ms: f64, ended_ms: f64) -> bool {
         let around = (began_ms - AROUND_MS)..=(ended_ms + AROUND_MS);
         self.0.lock().iter().any(|(at, slower)| around.contains(at) && *slower > SLOW)

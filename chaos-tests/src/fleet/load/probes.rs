@@ -1,5 +1,5 @@
-//! Probes: for each node and shard, one client that keeps sending single events, so that it shows
-//! when a shard accepts no writes.
+//! Probes: one client for each node and shard that keeps sending single events, to detect when a
+//! shard accepts no writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use crate::fleet::load::token;
 use crate::fleet::node::Life;
 use crate::fleet::wall_clock::wall_ms;
 
-/// Probes have writer numbers from here on.
+/// The writer number of the first probe.
 const FIRST_PROBE: u16 = 10_000;
-/// How many home keys are tried until each shard has one.
+/// Maximum number of home keys to try when looking for one for each shard.
 const KEYS_MAX: u16 = 2_000;
 
 /// Finds the number of a home key for each shard by sending events, as a client would.

@@ -1,5 +1,5 @@
-//! Readers check that an answer marked complete is complete; else it must be marked incomplete or
-//! be an error. Events must never be missing silently.
+//! Readers check that an answer marked as complete really is complete. An answer that lacks events
+//! must be marked as incomplete or be an error; events must never be missing silently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,7 +124,7 @@ async fn ask(load: &Load, node: usize, of: &Of, heavy: bool, allow_partial: bool
     question(load, node, &query, heavy, allow_partial, least, most).await;
 }
 
-/// Asks for a count and checks that it is at least `least` and at most what `most` returns after
+/// Queries a count and checks that it is between `least` and the value that `most` returns after
 /// the answer has arrived.
 async fn question(
     load: &Load,

@@ -42,7 +42,7 @@ value = "properties.amount"
 pub enum Shape {
     /// Up to `events_max` events, `late_percent` of them late.
     Mixed { events_max: u16, late_percent: u8 },
-    /// One event with the home key of this number.
+    /// A single event with the home key numbered `key`.
     Probe { key: u16 },
 }
 
@@ -89,7 +89,7 @@ impl Event {
     }
 }
 
-/// Source names tell writers and the keys of probes apart.
+/// Returns the source name of an event, which identifies its writer or, for a probe, its key.
 pub fn source_name(name: usize, source: u16) -> String {
     if name == PROBE { format!("p{source}") } else { format!("w{source}") }
 }
@@ -159,7 +159,7 @@ pub fn request(seed: u64, batch: &Batch) -> Request {
     Request { text, is_lines, gzip, events, items: good, rejected }
 }
 
-/// Usually small, sometimes large.
+/// Returns a random batch size: usually small, sometimes large.
 fn size(random: &mut StdRng, events_max: u16) -> usize {
     let most = match random.random_range(0..10) {
         0..3 => 1,

@@ -9,10 +9,10 @@ const VERSION: u8 = 2;
 const CLUSTER_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 
-/// Shards, with the log index of the write in each.
+/// Decodes a token into its shards, each with the log index of the write.
 ///
 /// # Errors
-/// The token does not have the format of this version.
+/// Fails if the token does not have the format of this version.
 pub fn positions(token: &str) -> Result<Vec<(u64, u64)>> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).context("a token is base64")?;
     ensure!(
@@ -29,7 +29,7 @@ pub fn positions(token: &str) -> Result<Vec<(u64, u64)>> {
     Ok(positions)
 }
 
-/// LEB128.
+/// Reads a LEB128-encoded number.
 fn number<'a>(bytes: &mut impl Iterator<Item = &'a u8>) -> Result<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {

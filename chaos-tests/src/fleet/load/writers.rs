@@ -19,7 +19,7 @@ use crate::fleet::node::http::Body;
 use crate::fleet::wall_clock::wall_ms;
 use crate::patience::Patience;
 
-/// Immediate retries; after them a batch waits until the end of the run.
+/// Maximum number of immediate retries. After that, a batch waits until the end of the run.
 const RETRIES_MAX: u32 = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Share of the acked batches that are read back from another node, with their token.

@@ -32,10 +32,10 @@ pub fn run(words: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
-/// The first of these files that exists.
+/// Returns the first of these paths that exists.
 ///
 /// # Errors
-/// None exists; `package` provides it.
+/// Fails if none exists. `package` names the package that provides the file.
 pub fn find<'a>(paths: &[&'a str], package: &str) -> Result<&'a str> {
     paths
         .iter()

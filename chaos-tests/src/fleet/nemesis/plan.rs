@@ -41,7 +41,7 @@ pub enum Kind {
     Rolling,
     /// A node loses its disk and returns under the same name.
     Wipe,
-    /// An operator drains a node of its leaderships, and later reverses that.
+    /// An operator drains a node, so that it leads no shards, and later undoes the drain.
     Drain,
     /// SIGKILL of as many nodes at once as the cluster tolerates.
     KillMinority,
@@ -54,7 +54,7 @@ pub enum Kind {
     /// SIGKILL of a node whose disk is then rolled back by some seconds, as by a restored virtual
     /// machine snapshot or a write cache that lost data.
     SetBack,
-    /// The same on one node, while all nodes are killed.
+    /// Like `SetBack`, but all nodes are killed while the disk of one is rolled back.
     SetBackAll,
     /// SIGKILL of a node; one bit is then flipped in each of its history files.
     Damage,
@@ -128,7 +128,7 @@ impl Kind {
         }
     }
 
-    /// The fault of the object store, if this is one.
+    /// Returns the object store fault that this kind stands for, if any.
     pub const fn trouble(self) -> Option<Trouble> {
         Some(match self {
             Self::StoreErrors => Trouble::Errors,
@@ -158,13 +158,13 @@ impl Kind {
         }
     }
 
-    /// Whether no request may fail because of it.
+    /// Whether this is a graceful operation, which must not make any request fail.
     pub const fn is_graceful(self) -> bool {
         matches!(self, Self::Restart | Self::Rolling | Self::Drain | Self::Move)
             || self.trouble().is_some()
     }
 
-    /// Whether no node may be able to accept writes during it.
+    /// Whether this fault takes down a majority, so that no node can accept writes while it lasts.
     pub const fn takes_majority(self) -> bool {
         matches!(self, Self::KillAll | Self::KillMajority | Self::SetBackAll)
     }
@@ -219,15 +219,17 @@ pub struct Step {
     /// For faults of a leader and for [`Kind::Move`]: the shard, whichever node leads it by then.
     /// Otherwise the affected node, or the first of several.
     pub target: usize,
-    /// A second node, if the fault needs one. For [`Kind::OneWay`], even stands for what the node
-    /// sends and odd for what it receives. For [`Kind::Move`], selects one of the possible nodes.
+    /// A second node, if the fault needs one. For [`Kind::OneWay`], an even value drops what the
+    /// node sends, and an odd value drops what it receives. For [`Kind::Move`], it selects one of
+    /// the possible nodes.
     pub other: usize,
     #[serde(serialize_with = "seconds")]
     pub lasts: Duration,
     /// Quiet time after recovery.
     #[serde(serialize_with = "seconds")]
     pub then: Duration,
-    /// For partitions: connections break afterwards instead of continuing.
+    /// For partitions: whether open connections are closed when the partition ends, instead of
+    /// resuming.
     pub break_off: bool,
 }
 

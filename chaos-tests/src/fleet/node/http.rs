@@ -10,10 +10,10 @@ use super::Node;
 use crate::patience::Patience;
 
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
-/// Time-out for a health check; for that, a node asks the leaders of all its replicas.
+/// Time-out for a health check. To answer one, a node contacts the leaders of all its replicas.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
-/// How long a request is repeated while a node reports that it cannot answer now, as any client
-/// would.
+/// How long a request is retried while a node reports that it is temporarily unable to answer. Any
+/// client would retry too.
 const AGAIN_FOR: Duration = Duration::from_secs(20);
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// Time-out for a complete answer to a test's query.
@@ -70,18 +70,18 @@ impl Http {
         })
     }
 
-    /// Whether the node accepts requests.
+    /// Checks that the node accepts requests.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// Returns the reason why it does not.
     pub async fn ready(&self, node: &Node) -> Result<(), String> {
         self.says_ready(node, "/ready").await
     }
 
-    /// The same; in addition, all its replicas must have caught up.
+    /// Checks that the node accepts requests and that all its replicas have caught up.
     ///
     /// # Errors
-    /// The reason why it is not.
+    /// Returns the reason if the check fails.
     pub async fn whole(&self, node: &Node) -> Result<(), String> {
         self.says_ready(node, "/ready?copies=all").await
     }
@@ -132,7 +132,7 @@ impl Http {
         Ok(values.iter().sum())
     }
 
-    /// Repeats a request while the answer is that it is temporarily not possible.
+    /// Retries a request for as long as the node answers that it is temporarily unavailable.
     pub async fn again(mut ask: impl AsyncFnMut() -> Asked) -> Asked {
         let mut patience = Patience::new(AGAIN_FOR);
         loop {

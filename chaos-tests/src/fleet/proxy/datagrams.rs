@@ -11,7 +11,8 @@ use super::Counts;
 use super::links::Links;
 
 const DATAGRAM_BYTES_MAX: usize = 65_507;
-/// Limit of delayed datagrams to one node; more are dropped, as a router does.
+/// Maximum number of delayed datagrams to one node. Further ones are dropped, as a router would
+/// drop them.
 const DELAYED_MAX: usize = 1_024;
 
 /// The sockets of the proxy, one for each node.
@@ -21,7 +22,7 @@ pub struct ProxySockets {
     pub nodes: Vec<SocketAddr>,
 }
 
-/// Forwards the datagrams to node `to`. Those of a node `x` leave from the address that `x`
+/// Forwards datagrams to node `to`. A datagram from node `x` is sent from the address that `x`
 /// advertises, so that replies go there.
 pub async fn carry(proxies: Arc<ProxySockets>, to: usize, links: Links, counts: Arc<Counts>) {
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];

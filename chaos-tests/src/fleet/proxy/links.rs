@@ -62,7 +62,7 @@ impl Links {
     /// Waits until traffic can pass in this direction.
     pub async fn passable(&self, way: Way) {
         let passable = |table: &Table| !table.ways.get(&way).is_some_and(|link| link.cut);
-        // The sender is `self`, so this cannot fail.
+        // Cannot fail: `self` holds the channel's sender.
         let _ = self.table.subscribe().wait_for(passable).await;
     }
 

@@ -15,7 +15,8 @@ use super::Counts;
 use super::links::{Links, Way};
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Limit of chunks in transit. Beyond it the sender's kernel has to buffer, as with a slow network.
+/// Maximum number of chunks in transit. Beyond that, the sender's kernel has to buffer, as on a
+/// slow network.
 const CHUNKS_MAX: usize = 32;
 /// The minimum retransmission time-out of Linux.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);

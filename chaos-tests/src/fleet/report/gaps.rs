@@ -1,4 +1,5 @@
-//! Computes from the records of requests how long no ack or answer came. Pure functions.
+//! Pure functions that compute from the request records how long clients went without an ack or an
+//! answer.
 
 use std::collections::BTreeMap;
 
@@ -59,8 +60,8 @@ impl Acks {
     }
 }
 
-/// The longest interval between neighbours that overlaps `[from, to]`. The part after `to` does not
-/// count, because the next fault has started by then.
+/// Returns the longest gap between consecutive times in `sorted` that overlaps `[from, to]`. The
+/// part after `to` does not count, because the next fault has started by then.
 pub fn longest(sorted: &[f64], from: f64, to: f64) -> f64 {
     let first = sorted.partition_point(|&at| at <= from);
     let mut before = first.checked_sub(1).map_or(from, |at| sorted[at]);

@@ -1,4 +1,4 @@
-//! An HTTP proxy in front of the object store that injects faults of stores, keys and networks.
+//! An HTTP proxy in front of the object store that injects server, credential and network faults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,8 +29,8 @@ use crate::process::Node;
 
 /// Time-out for the store's own answer.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
-/// How many seconds an answer is delayed while the store is slow, and how long a request is held
-/// whose answer is lost.
+/// Range of the delay of an answer while the store is slow, in seconds. `HELD` is how long a
+/// request is held if its answer is lost.
 const LATE_SECONDS: std::ops::Range<f64> = 0.2..6.0;
 const HELD: Duration = Duration::from_secs(15);
 
@@ -199,7 +199,7 @@ fn refusal(of: &[(u16, &str)]) -> Response<Full<Bytes>> {
 }
 
 impl Inner {
-    /// Whether this is the current fault; if so, it is counted.
+    /// Returns whether `trouble` is the current fault, and counts it if so.
     fn meets(&self, trouble: Trouble) -> bool {
         let meets = self
             .trouble

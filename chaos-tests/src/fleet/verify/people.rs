@@ -1,5 +1,5 @@
-//! Checks funnels and sessions by person against plain maps. The events of a person lie in all
-//! shards and came late, twice, and before the person was identified.
+//! Checks funnels and sessions by person against plain maps. A person's events are spread over all
+//! shards, and may arrive late, twice, or before the person is identified.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +32,8 @@ pub struct Expected {
     /// a typo.
     has_all_steps: bool,
     visits: u64,
-    /// Number of sessions that two users began in the same millisecond: it is undefined whose their
-    /// anonymous events are.
+    /// Number of sessions that two users began in the same millisecond. It is undefined which user
+    /// their anonymous events belong to.
     doubtful: u64,
 }
 
@@ -91,8 +91,8 @@ fn name_of(event: &Event) -> &'static str {
     NAMES[usize::from(event.name)].0
 }
 
-/// The number of steps reached from an entry: each next step is its first event that is not
-/// earlier.
+/// Returns the number of funnel steps reached from an entry at `entry_ms`. Each step uses its first
+/// event that is not earlier than the previous step.
 fn reached(entry_ms: i64, steps: &[Vec<i64>]) -> usize {
     let mut at_ms = entry_ms;
     for (step, times) in steps.iter().enumerate().skip(1) {

@@ -1,5 +1,5 @@
-//! Acked writes survive: an ack names a log entry that contains the batch part, with these figures.
-//! At the end, when everything has been acked, no event is missing.
+//! Acked writes survive: an ack names a log entry that contains the batch part, with the same
+//! counts as the ack. At the end, when everything has been acked, no event is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 
 use tallymesh_storage::wal::Recovered;
 
-/// Reasons for a stop that are not disk errors. A panic is reported as a finding of its own. And
-/// openraft stops a replica that wants to send a snapshot over a replication stream which has just
-/// ended because the follower knows a newer term; a restart solves that.
+/// Reasons for a replica to stop that are not disk errors. A panic is reported as a separate
+/// finding. The second reason occurs when a replica tries to send a snapshot over a replication
+/// stream that has just ended because the follower knows a newer term. Openraft then stops the
+/// replica, and a restart fixes it.
 const KNOWN: [&str; 2] = ["panicked", "replication channel closed"];
 
 #[derive(Default)]
@@ -40,8 +41,8 @@ impl Disks {
         if self.is_flipped(node) {
             return;
         }
-        // A damaged end marker of a file whose own sync failed affects no group: the next file
-        // repeats its content.
+        // If the sync of a file failed, damage to its end marker affects no group, because the next
+        // file repeats its content.
         let harms = recovered
             .damage
             .iter()

@@ -8,7 +8,8 @@ use tallymesh_protocol::hash::ShardId;
 pub struct Once(HashMap<u128, ShardId>);
 
 impl Once {
-    /// `counted` are the events that an entry counts, without duplicates within the shard's log.
+    /// Checks that no event in `counted` was counted before. `counted` holds the events that an
+    /// entry counts, without duplicates within the shard's log.
     pub fn check(&mut self, shard: ShardId, counted: &[u128]) -> Result<(), String> {
         for hash in counted {
             if let Some(before) = self.0.insert(*hash, shard) {

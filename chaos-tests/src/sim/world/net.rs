@@ -119,7 +119,8 @@ pub struct Channel {
 }
 
 type Answer = Result<Bytes, PeerError>;
-/// Kept until the caller times out, so that a lost message does not show as a closed channel.
+/// The reply channel of a request. It is kept until the caller times out, so that a lost message
+/// does not show up as a closed channel.
 type Reply = Arc<Mutex<Option<oneshot::Sender<Answer>>>>;
 
 impl Channel {

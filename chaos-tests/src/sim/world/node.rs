@@ -72,7 +72,7 @@ pub struct Replica {
     pub state: SharedState,
     pub owner: Shard,
     pub files: ShardFiles,
-    /// Whether a voter's log is longer than this one's.
+    /// Records when a voter last rejected this replica because the voter's log is longer.
     pub behind: Behind,
 }
 
@@ -190,7 +190,7 @@ impl Node {
                 RaftReplica::join(open, networks).await
             };
             let raft = Arc::new(raft.map_err(|e| e.to_string())?);
-            // The guard decides who stands for election, as in a real cluster.
+            // `guard` decides which replica stands for election, as in a real cluster.
             raft.raft().runtime_config().elect(false);
             self.watch(world, shard, &raft);
             let server = ReplicaServer::new(raft.voter(channel.clone()));

@@ -84,7 +84,7 @@ async fn send_again(fleet: &Fleet, ledger: &Ledger) -> Result<()> {
 async fn a_backup_from_the_middle_of_a_failover_has_all_that_was_acked() -> Result<()> {
     let (mut test, dir) = (TestCluster::start(options(3)?).await?, tempfile::tempdir()?);
     test.write_some(&[0, 1, 2], 5).await?;
-    // The shards that it leads have no leader when the backup starts.
+    // The shards that this node led have no leader when the backup starts.
     test.fleet.nodes[2].kill().await?;
     let first = back_up(&test.fleet, 0, dir.path()).await?;
     let alone = restored(1, dir.path(), None).await?;

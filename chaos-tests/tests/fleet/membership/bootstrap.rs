@@ -152,7 +152,7 @@ async fn a_node_with_a_certificate_of_another_ca_is_kept_out_and_let_in_with_one
 async fn a_copy_of_another_nodes_data_does_no_harm() -> Result<()> {
     let mut test = three_and_a_guest().await?;
     test.write_some(&[0, 1, 2], 5).await?;
-    // A careless operator's copy: made while the node is stopped, which is then started again.
+    // A careless operator stops a node, copies its data directory, and starts it again.
     test.fleet.terminate(1).await?;
     let copied = std::process::Command::new("cp")
         .arg("-a")
@@ -195,7 +195,8 @@ async fn more_copies_than_nodes_are_not_promised() -> Result<()> {
         node.start().await?;
     }
     let test = TestCluster::at(fleet);
-    // Either way the operator is told, and nothing is acked with fewer replicas than configured.
+    // Whether the node exits or stays unready, the operator is informed, and nothing is acked with
+    // fewer replicas than configured.
     refused(&test, 0).await?;
     test.logged(0, "replication").await
 }

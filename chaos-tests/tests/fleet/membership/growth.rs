@@ -39,7 +39,7 @@ async fn one_node_with_data_becomes_three_of_which_any_may_die() -> Result<()> {
     growth::grow(&test.load, Mishap::Nothing).await?;
     let cluster = may_lose(&test, 0, 1).await?;
     ensure!(cluster["replication"] == 3, "{cluster}");
-    // Kills the node that had everything at first.
+    // Kills the node that initially had all the data.
     test.fleet.nodes[0].kill().await?;
     for node in [1, 2] {
         let until = test.fleet.until("the others answer for everything", PATIENCE, async || {

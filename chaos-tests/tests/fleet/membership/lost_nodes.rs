@@ -56,7 +56,7 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
     );
     test.fleet.all_ready(PATIENCE).await?;
     test.write_some(&[0], 5).await?;
-    // A restart does not change that.
+    // The recovered node still accepts writes after a restart.
     test.fleet.nodes[0].kill().await?;
     test.fleet.nodes[0].start().await?;
     test.fleet.all_ready(PATIENCE).await?;

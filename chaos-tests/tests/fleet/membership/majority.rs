@@ -43,8 +43,8 @@ async fn a_minority_acks_nothing_and_says_so_and_the_majority_goes_on_when_it_is
     test.fleet.all_ready(PATIENCE).await?;
     test.write_some(&[0, 2], 5).await?;
     test.fleet.nodes[1].start().await?;
-    // The event sent without a majority may have been stored. It appears in no compared query
-    // except `*`, so it is sent until it is acked.
+    // The event sent without a majority may or may not have been stored. The ledger does not know
+    // it, so the answers are not compared here.
     test.fleet.all_ready(PATIENCE).await.map(drop)
 }
 

@@ -81,7 +81,8 @@ async fn a_shard_that_went_elsewhere_leaves_no_bytes_and_comes_back_whole() -> R
     drain(&test, "n3", false).await?;
     let back = test.fleet.until("shards are on all nodes again", PATIENCE, async || {
         match replicas_on(&test, "n3").await? {
-            // Its share of two replicas of each shard.
+            // The node's share is two thirds of the shards, since each has two replicas on three
+            // nodes.
             few if few < usize::from(SHARDS) * 2 / 3 => Err(format!("{few} replicas on n3")),
             _ => whole(&test).await,
         }

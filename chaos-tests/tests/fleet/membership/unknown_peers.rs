@@ -45,7 +45,7 @@ async fn hostile_bytes_at_the_peer_port_change_nothing() -> Result<()> {
             test.write_some(&[0, 1, 2], 1).await?;
         }
     }
-    // A peer connection that breaks meanwhile must be restored despite the crowd.
+    // A peer connection that breaks meanwhile must be restored despite all the unknown clients.
     test.fleet.nodes[0].kill().await?;
     test.fleet.nodes[0].start().await?;
     test.fleet.all_ready(PATIENCE).await?;

@@ -22,7 +22,8 @@ struct TestCluster {
 }
 
 impl TestCluster {
-    /// Sends an event for each person of these thirds, with these ids, until it is acknowledged.
+    /// Sends an event for each person whose number modulo 3 is in `thirds`, and retries until it is
+    /// acknowledged. `ids` names the id fields to set.
     async fn did(
         &self,
         node: usize,
@@ -87,7 +88,7 @@ async fn people_stay_who_they_are_whoever_leads_and_whatever_comes_late() -> Res
     };
     test.did(0, &[0, 1, 2], "page_view", 180, &["anonymous_id"]).await?;
     test.did(1, &[0], "signup_started", 120, &["anonymous_id"]).await?;
-    // Too early to count, but the event is known from now on.
+    // This purchase is too early to count in the funnel, but it makes the event name known.
     test.did(2, &[2], "purchase", 200, &["anonymous_id"]).await?;
     test.says(&[0, 1, 2], [90, 30, 0], 90).await?;
 
@@ -101,7 +102,7 @@ async fn people_stay_who_they_are_whoever_leads_and_whatever_comes_late() -> Res
 
     test.fleet.nodes[0].start().await?;
     test.fleet.all_ready(PATIENCE).await?;
-    // Hours late, and twice.
+    // These events arrive hours late, and are sent twice.
     for node in [0, 2] {
         test.did(node, &[1], "signup_started", 100, &["anonymous_id"]).await?;
     }

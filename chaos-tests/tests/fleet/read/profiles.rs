@@ -97,8 +97,8 @@ async fn events_count_by_what_was_last_said_of_their_users() -> Result<()> {
     }
     let (mut counted, all) =
         (BTreeMap::new(), |plan: &str| BTreeMap::from([(plan.to_owned(), USERS)]));
-    // Two nodes have cached that these users are unknown; they must learn at once what a third node
-    // receives.
+    // Two nodes have cached these users as unknown. They must see at once the profiles that a third
+    // node receives.
     for node in [1, 2] {
         let added = buy(&fleet, node, &mut counted).await?;
         ensure!(added == all("null"), "{added:?}");

@@ -104,7 +104,7 @@ async fn native(
     Ok(figures)
 }
 
-/// The result of PromQL; an instant query has its values at 0.
+/// Returns the result of a PromQL query. The values of an instant query have the time 0.
 async fn promql(fleet: &Fleet, node: usize, path: &str, pairs: &[(&str, &str)]) -> Result<Figures> {
     let answer =
         fleet.http.get_ok(&fleet.nodes[node], &format!("/prometheus/api/v1/{path}"), pairs).await?;

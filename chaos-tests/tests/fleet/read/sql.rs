@@ -1,5 +1,5 @@
-//! SQL over shards that only other nodes have. They aggregate their own files, and if they cannot,
-//! the answer is the same.
+//! SQL over shards that only other nodes have. Those nodes aggregate their own files; if they
+//! cannot, the answer must still be the same.
 
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
@@ -11,7 +11,8 @@ use tallymesh_chaos_tests::process::binary;
 use super::events::send;
 use crate::test_cluster::{PATIENCE, SHARDS};
 
-/// More events than one batch of DataFusion has, and a multiple of the users, plans and sources.
+/// More events than fit into one DataFusion batch, and a multiple of the numbers of users, plans
+/// and sources.
 const EVENTS: usize = 19_600;
 const ELSEWHERE: &str = "Aggregated by another node";
 
@@ -27,7 +28,7 @@ async fn rows(fleet: &Fleet, node: usize, sql: &str) -> Result<Value> {
     }
 }
 
-/// The plan that gave the answer, which has no fragments if one of them failed.
+/// Returns the plan that was actually executed. It has no fragments if one of them failed.
 async fn plan_run(fleet: &Fleet, node: usize, sql: &str) -> Result<String> {
     Ok(rows(fleet, node, &format!("explain analyze {sql}")).await?.to_string())
 }
@@ -110,7 +111,7 @@ async fn other_nodes_aggregate_their_own_files_or_else_send_them() -> Result<()>
     let ids = (19_590..EVENTS).map(|id| json!([id.to_string()]));
     ensure!(rows(&fleet, 0, single).await? == ids.collect::<Value>());
 
-    // Only one node has the event at which this fails.
+    // The statement fails on one event, which only one node has.
     let failing = "select sum(1 / (event_id::int - 7)) from events";
     for node in 0..2 {
         let told = format!("{:?}", post(&fleet, node, failing).await);

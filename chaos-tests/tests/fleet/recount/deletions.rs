@@ -16,8 +16,8 @@ const IMPORT: &str = "march";
 /// Events of one user per round.
 const OF_A_USER: u64 = EVENTS / 100;
 
-/// What was sent: rounds of regular events worth 3 each, and rounds of an import worth `worth`
-/// each.
+/// Tracks the rounds that were sent: regular events have a value of 3, and imported events have a
+/// value of `worth`.
 struct Sent {
     now_ms: i64,
     rounds: u64,

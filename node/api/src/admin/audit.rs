@@ -237,7 +237,8 @@ async fn cancel_audit(State(app): State<AppState>) -> Json<Audit> {
     shown(&app).await
 }
 
-/// The range to compare: whole days, up to the end of an hour.
+/// Builds the audit order for a request. The requested range is widened to start at a day boundary
+/// and end at an hour boundary.
 fn order(mut pairs: Vec<(String, String)>, now_ms: i64) -> Result<AuditOrder, Problem> {
     let order = order_of_now(now_ms);
     if pairs.is_empty() {

@@ -25,9 +25,9 @@ use super::super::openapi::{ChangeProblems, PageProblems};
 use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::Caller;
 
-/// Kind of the documents with descriptions.
+/// The document kind under which metric descriptions are stored.
 const KIND: &str = "metrics";
-/// Longest texts, in bytes.
+/// Maximum lengths of the text fields, in bytes.
 const MEANING_BYTES_MAX: usize = 2_000;
 const OWNER_BYTES_MAX: usize = 200;
 const UNIT_BYTES_MAX: usize = 40;

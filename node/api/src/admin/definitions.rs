@@ -1,5 +1,5 @@
-//! `/v1/definitions`: defines metrics, in addition to those that every event name has. A definition
-//! applies to events that arrive later.
+//! `/v1/definitions`: defines metrics in addition to the default metric of each event name. A
+//! definition applies to events that arrive after it.
 
 use axum::Json;
 use axum::body::Body;

@@ -285,8 +285,8 @@ fn all_can(app: &App) -> Result<(), Problem> {
     Err(Problem::new(ErrorCode::ShardUnavailable, detail))
 }
 
-/// A running deletion that does the same. Repeated requests return it instead of starting another
-/// one.
+/// Finds an equivalent deletion that is already running. Repeated requests return it instead of
+/// starting another one.
 fn running(
     app: &App,
     caller: &Caller,
@@ -298,8 +298,8 @@ fn running(
         .then(|| Deletion::of(&order, app.router.shards()))?
 }
 
-/// The order for all nodes. Its definition has the name of the deletion, and the events that have
-/// to be read.
+/// Builds the deletion order for all nodes. Its `definition` holds the name of the deletion and the
+/// names of the events to read.
 fn order_of(
     app: &App,
     caller: &Caller,

@@ -1,5 +1,5 @@
-//! `/live`, `/ready` and `/health`: whether the process responds, whether it can take requests, and
-//! what operators should know.
+//! `/live`, `/ready` and `/health`: whether the process responds, whether it can accept requests,
+//! and which problems operators should know about.
 
 use std::collections::BTreeMap;
 
@@ -206,7 +206,7 @@ impl Health {
     }
 }
 
-/// A message about shards with a replica here whose replicas differ.
+/// Returns a message about local shards whose replicas differ, if there are any.
 fn unequal(app: &App) -> Option<String> {
     let (mut healing, mut unclear) = (Vec::new(), Vec::new());
     for (shard, difference) in app.router.cluster()?.unequal() {
@@ -284,7 +284,8 @@ fn of_history(app: &App) -> Vec<String> {
     stays.into_iter().chain(status.warning).chain(gone).chain(raw_events_gone(app)).collect()
 }
 
-/// Raw events that were deleted too early, until they would have expired anyway.
+/// Returns a message if raw events were deleted before their retention ended. The message
+/// disappears once they would have expired anyway.
 fn raw_events_gone(app: &App) -> Option<String> {
     let agreed = app.router.agreed();
     let before_ms = agreed.state().evicted_raw_ms?;
@@ -301,7 +302,7 @@ fn raw_events_gone(app: &App) -> Option<String> {
     })
 }
 
-/// Number of metrics over their budget that are listed by name.
+/// Maximum number of over-budget metrics that are listed by name.
 const NAMED_MAX: usize = 10;
 
 fn over_budget(app: &App) -> Vec<String> {

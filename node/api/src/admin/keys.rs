@@ -25,7 +25,7 @@ use crate::caller::dashboard_scope::DASHBOARD;
 use crate::caller::{Caller, signed_token};
 use crate::config::units::Period;
 
-/// Longest name of a key, in characters.
+/// Maximum length of a key's name, in characters.
 const NAME_CHARS_MAX: usize = 200;
 /// How long both keys work after a rotation, by default.
 const OVERLAP: Period = Period::days(7);
@@ -312,7 +312,8 @@ fn check(scopes: Scopes, narrowing: &Narrowing) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Checks the named queries of a key. With a misspelled name, it could not query anything.
+/// Checks that the named queries of a key exist. With a misspelled name, the key could not query
+/// anything.
 async fn check_queries(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Result<(), Problem> {
     for query in narrowing
         .queries
@@ -327,7 +328,8 @@ async fn check_queries(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Res
     Ok(())
 }
 
-/// Checks the dashboards of a key. With a misspelled name, its link would show nothing.
+/// Checks that the dashboards of a key exist. With a misspelled name, the key's link would show
+/// nothing.
 fn check_dashboards(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Result<(), Problem> {
     let agreed = app.router.agreed();
     let is_there =
@@ -360,13 +362,14 @@ fn after(now_ms: i64, field: &str, text: &str) -> Result<i64, Problem> {
     let period: Period =
         text.parse().map_err(|e: crate::config::units::UnitError| bad(field, e.to_string()))?;
     let ends_ms = i64::try_from(period.as_ms()).ok().and_then(|ms| now_ms.checked_add(ms));
-    // The last moment with a year of four digits.
+    // The time must be before the year 10000, so that its year has four digits.
     ends_ms
         .filter(|ms| *ms < 253_402_300_800_000)
         .ok_or_else(|| bad(field, format!("`{text}` is too long")))
 }
 
-/// Creates a key. `ends` has the id of the key that it replaces, and when that one ends.
+/// Creates a key. `ends` holds the id of the key that it replaces, and the time at which that key
+/// expires.
 async fn make(
     app: &App,
     caller: &Caller,
@@ -382,7 +385,8 @@ async fn make(
         .change(&caller.author(), command)
         .await
         .map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
-    // From the next request on, this node has to know the key, and whether one is needed.
+    // Wait until this node knows the key, and whether keys are required, so that both apply to the
+    // next request.
     app.router.has_heard(|state| state.keys.contains_key(&id)).await;
     app.auth.keyring.refresh();
     Ok(KeyMade { key: text, about })

@@ -635,8 +635,8 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     }),
 ];
 
-/// Number of metrics with series of their own. Only those with the most keys have them, so that the
-/// number of series is limited.
+/// Maximum number of metrics that get their own series. Only the metrics with the most keys get
+/// them, to limit the number of series.
 const METRIC_SERIES_MAX: usize = 50;
 
 type MetricSeries = (&'static str, Kind, &'static str, fn(&MetricInfo) -> f64);

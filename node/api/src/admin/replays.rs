@@ -1,5 +1,5 @@
-//! `/v1/replays`: recomputes the windows of a metric from stored raw events. `/v1/query/keep`
-//! defines a metric for a query first, and then counts the past for it.
+//! `/v1/replays`: recomputes the windows of a metric from stored raw events. `/v1/query/keep` first
+//! defines a metric for a query, and then computes it for past events.
 
 use axum::Json;
 use axum::body::Body;
@@ -167,8 +167,8 @@ impl Replay {
             (Some(_), None) => ReplayState::Done,
             (Some(_), Some(_)) => ReplayState::Failed,
         };
-        // New events are read as well, and after a change of leadership the progress of a shard may
-        // be unknown.
+        // The count of events read is only approximate: new events are read as well, and after a
+        // change of leadership the progress of a shard may be unknown.
         let read =
             if order.has_all(shards, Stage::Ready) { *events } else { order.read().min(*events) };
         let (began, ended) = (Some(rfc3339(*began_ms)), ended_ms.map(rfc3339));

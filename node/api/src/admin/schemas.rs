@@ -1,5 +1,5 @@
-//! `/v1/schemas`: what events should look like, how they differ from that, and suggestions for
-//! events without a schema.
+//! `/v1/schemas`: the expected shape of events, how actual events differ from it, and suggestions
+//! for events without a schema.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +141,7 @@ fn known(app: &App, caller: &Caller, event: &str) -> Vec<Schema> {
     app.router.agreed().schemas_of(&caller.tenant).of_event(event).cloned().collect()
 }
 
-/// Replaces the schemas of an event in the whole cluster, if they are still those in `before`.
+/// Replaces the schemas of an event in the whole cluster, provided that they still equal `before`.
 async fn change(
     app: &App,
     caller: &Caller,

@@ -14,8 +14,8 @@ use crate::caller::Caller;
 use crate::openapi::NamedProblems;
 use crate::{App, AppState, HttpProblem};
 
-/// While an incident lasts, the search is repeated after this time. It is shorter if nothing was
-/// found, because more events may show more.
+/// How long the result of a search is reused while an incident lasts. The time is shorter if
+/// nothing was found, because more events may reveal a cause.
 const FOUND_MS: i64 = HOUR_MS;
 const NOT_FOUND_MS: i64 = 5 * MINUTE_MS;
 
@@ -75,7 +75,7 @@ fn incident(app: &App, caller: &Caller, id: &str) -> Option<(String, Rule, Incid
     })
 }
 
-/// Whether a new search would find nothing else.
+/// Whether an earlier result can be reused instead of searching again.
 fn holds(cause: &Cause, incident: &Incident, now_ms: i64) -> bool {
     let is_found = !cause.suspects.is_empty();
     let is_of_all = incident.to_ms.is_some_and(|to_ms| is_found || cause.at_ms >= to_ms);

@@ -176,7 +176,7 @@ async fn remove(
     find(&app, &caller, RULES, &name)
         .ok_or_else(|| no_such(&app, &caller, (RULES, "alert"), &name))?;
     change(&app, &caller, (RULES, &name), None, None).await?;
-    // Otherwise they would also silence a later rule with the same name.
+    // Delete the rule's silences, or they would also apply to a later rule with the same name.
     lift_all(&app, &caller, &name).await?;
     Ok(list(State(app), caller).await)
 }

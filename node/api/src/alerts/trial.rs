@@ -1,4 +1,4 @@
-//! `/v1/alerts/test`: applies a rule to the past.
+//! `/v1/alerts/test`: evaluates a rule against past data.
 
 use std::collections::BTreeMap;
 

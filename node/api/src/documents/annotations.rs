@@ -20,7 +20,7 @@ use super::{change, check_name, find, may_write, signed};
 use crate::caller::Caller;
 use crate::request::{check_names, once, query_pairs};
 
-/// Longest note, in characters. Charts only show its beginning.
+/// Maximum length of a note, in characters. Charts only show its beginning.
 const TEXT_CHARS_MAX: usize = 300;
 const LINK_BYTES_MAX: usize = 1_000;
 

@@ -125,7 +125,7 @@ pub enum Code {
     UnsupportedSaslMechanism = 33,
     UnsupportedVersion = 35,
     InvalidRequest = 42,
-    /// Retriable, after the batches before it.
+    /// Retriable once the earlier batches have been accepted.
     OutOfOrderSequence = 45,
     TransactionalIdAuthorizationFailed = 53,
     SaslAuthenticationFailed = 58,

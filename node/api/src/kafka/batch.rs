@@ -135,7 +135,7 @@ impl Batch {
 /// Limits for reading a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Longest record, in bytes. Longer ones are truncated.
+    /// Maximum size of a record, in bytes. Longer records are truncated.
     pub record_bytes_max: usize,
     pub unpacked_bytes_max: u64,
 }
@@ -197,8 +197,8 @@ impl Records {
         }
     }
 
-    /// Reads the next message of a set, starting after its attributes. Returns whether it has a
-    /// timestamp.
+    /// Reads the next message of a set into `record`, without the fields up to its attributes.
+    /// Returns whether it has a timestamp, or `None` at the end.
     fn next_message(&mut self) -> io::Result<Option<bool>> {
         loop {
             let is_within = self.packed.is_some();
@@ -265,8 +265,8 @@ fn varint(source: &mut Source) -> io::Result<usize> {
     Err(io::ErrorKind::InvalidData.into())
 }
 
-/// Parses a record. If it is truncated, so is its value. What is left is still too long for an
-/// event, and is rejected for that reason.
+/// Parses a record. A truncated record has a truncated value, which is still too long for an event
+/// and is rejected for that reason.
 fn record(bytes: &[u8], first_ms: i64, is_cut: bool) -> Result<Record<'_>, Malformed> {
     let mut reader = Reader::new(bytes);
     reader.i8()?;

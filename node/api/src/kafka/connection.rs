@@ -28,8 +28,8 @@ use crate::limits::{
     KAFKA_RETRY_TIME_MAX, KAFKA_UNAUTHENTICATED_BYTES_MAX, RETRY_AFTER_MS, WRITE_STALL_MAX,
 };
 
-/// How much is kept of a request that exceeds the limit, in bytes. It contains the topic and
-/// partition for the error response.
+/// Number of bytes to keep from the start of a request that exceeds the limit. They contain the
+/// topic and partition for the error response.
 const HEAD_BYTES: usize = 4 << 10;
 const READ_AHEAD_BYTES: usize = 8 << 10;
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -474,7 +474,7 @@ impl Connection {
 
 const HOW_TO_AUTHENTICATE: &str =
     "a key is required: use the SASL mechanism PLAIN, any user name, and the key as password";
-/// Kafka's limit.
+/// Kafka's maximum length of a topic name, in bytes.
 const TOPIC_BYTES_MAX: usize = 249;
 
 fn is_topic(name: &str) -> bool {

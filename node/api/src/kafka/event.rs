@@ -32,7 +32,7 @@ pub struct Origin<'r> {
 pub enum Position {
     /// The record cannot be told apart from an equal one, so the event gets no id.
     Unknown,
-    /// Of an idempotent producer. `first` is the sequence number of this record.
+    /// The sequence of an idempotent producer. `first` is the sequence number of this record.
     Sequence(Sequence),
     /// Offset in the partition.
     Offset(i64),

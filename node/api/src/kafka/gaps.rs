@@ -1,6 +1,7 @@
-//! Failed batches of idempotent producers, which send several ahead. If a later batch got through
-//! before the failed one is sent again, librdkafka would assume that both arrived, and never send
-//! the failed one again. So, like Kafka, the node refuses later batches until then.
+//! Tracks the failed batches of idempotent producers, which have several batches in flight. If a
+//! later batch were accepted before the failed one is resent, librdkafka would assume that both
+//! arrived and never resend the failed one. So, like Kafka, the node refuses later batches until
+//! the failed one arrives.
 
 use std::collections::HashMap;
 
@@ -26,7 +27,8 @@ impl Gaps {
             return false;
         }
         let failed = self.0.get(&Self::key(sequence, topic, partition));
-        // Sequence numbers wrap around to 0, so up to half of them count as later.
+        // Sequence numbers wrap around to 0, so a number counts as later if it is up to half the
+        // range ahead.
         failed.is_some_and(|failed| {
             (1..=i32::MAX / 2).contains(&(sequence.first.wrapping_sub(*failed) & i32::MAX))
         })
@@ -45,7 +47,7 @@ impl Gaps {
         }
     }
 
-    /// Whether there are more than any real client leaves open.
+    /// Whether there are more gaps than any real client would leave open.
     pub fn are_too_many(&self) -> bool {
         self.0.len() > KAFKA_GAPS_MAX
     }

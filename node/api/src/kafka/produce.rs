@@ -76,7 +76,7 @@ struct Totals {
     records: u32,
     any_accepted: bool,
     refused_total: u64,
-    /// Positions in the batch, each with the reason.
+    /// Positions of rejected records in the batch, each with the reason.
     refused: Vec<(i32, String)>,
 }
 
@@ -259,7 +259,7 @@ impl Shared {
         lines: Bytes,
         deadline: Duration,
     ) -> Result<Ack, Problem> {
-        // The same for all attempts, so events without an id are not counted twice.
+        // All attempts use the same key, so events without an id are not counted twice.
         let key = format!("{:032x}", self.app.ids.next());
         loop {
             let request = IngestRequest {
@@ -290,8 +290,8 @@ impl Shared {
         }
     }
 
-    /// Returns an offset for producers that log where their records went. Nothing can be read by
-    /// it. Offsets increase and are based on the time in microseconds.
+    /// Returns an offset for producers that log where their records went. It cannot be used to read
+    /// anything. Offsets increase and are based on the time in microseconds.
     fn offset(&self, records: u32) -> i64 {
         let now = self.app.now_ms().saturating_mul(1_000);
         let next = |last: i64| Some(last.max(now) + i64::from(records));

@@ -16,7 +16,7 @@ pub struct Snappy {
     rest: Bytes,
     is_framed: bool,
     block: Cursor<Vec<u8>>,
-    /// Longest decompressed block.
+    /// Maximum size of a decompressed block, in bytes.
     block_bytes_max: u64,
 }
 

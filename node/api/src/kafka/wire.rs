@@ -15,8 +15,9 @@ pub type Read<T> = Result<T, Malformed>;
 #[derive(Clone, Debug)]
 pub struct Reader<'f> {
     rest: &'f [u8],
-    /// Whether the flexible encoding applies, which later versions of each request use: lengths are
-    /// varints and higher by one, and tagged fields end every structure.
+    /// Whether the flexible encoding applies, which later versions of each request use. In it, a
+    /// length is stored as a varint of the length plus one, and every structure ends with tagged
+    /// fields.
     pub is_flexible: bool,
 }
 
@@ -162,7 +163,7 @@ impl Writer {
     }
 
     pub fn string(&mut self, text: Option<&str>) -> &mut Self {
-        // Only messages with text from users can be longer.
+        // Truncate to the protocol's limit. Only messages that quote user input can exceed it.
         let text = text.map(|text| &text[..text.floor_char_boundary(i16::MAX as usize)]);
         match text {
             None if self.is_flexible => self.uvarint(0),

@@ -1,4 +1,4 @@
-//! Schemas for what is parsed by hand: events, queries, and answers in several formats.
+//! Schemas for the bodies that are parsed by hand: events, queries, and answers in several formats.
 
 use std::borrow::Cow;
 
@@ -115,7 +115,7 @@ schemas! {
         },
         "additionalProperties": false,
     }]}), [Query];
-    /// What one query or several are answered with.
+    /// The response to one query or to several.
     QueryAnswer: json!({"description": "The answer to one query, or the results of several.", "oneOf": [component("Answer"), {
         "type": "object",
         "description": "One result for each query, in the same order: an answer or an error.",
@@ -188,7 +188,7 @@ schemas! {
         "oneOf": [component("ProfileBody"), {"type": "array", "items": component("ProfileBody")}]
     }),
     [ProfileBody];
-    /// What events of a name should look like.
+    /// The expected shape of events with a given name.
     EventSchema: event_schema(), [];
     /// The dead letters to send again.
     RetryRequest: json!({
@@ -408,8 +408,8 @@ fn event() -> Value {
     })
 }
 
-/// The schema of a query. It has the same names as the query string, but lists may also be arrays,
-/// and numbers may be numbers.
+/// The schema of a query. Its fields have the same names as the query string parameters, but lists
+/// may also be JSON arrays, and numbers may also be JSON numbers.
 fn query() -> Value {
     let one = |name: &str| {
         let (description, mut schema) = described(name);

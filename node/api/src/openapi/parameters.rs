@@ -20,7 +20,7 @@ use crate::limits::{
 
 /// Pattern for aggregates without arguments.
 pub const AGGREGATE_PATTERN: &str = r"^(count|events|sum|min|max|avg|last|users|sessions|people|p([0-9]|[1-9][0-9]|100)(\.[0-9]{1,6})?)$";
-/// The same, with an optional field: `sum(properties.amount)`.
+/// Pattern for aggregates with an optional field, such as `sum(properties.amount)`.
 const AGGREGATE_OF_FIELD_PATTERN: &str = r"^(count|events|sessions|people|(sum|min|max|avg|last|users|p([0-9]|[1-9][0-9]|100)(\.[0-9]{1,6})?)(\([A-Za-z0-9_.]{1,100}\))?|unique\([A-Za-z0-9_.]{1,100}\))$";
 /// Pattern for `range`: `15m`, `24h`, `7d`, or a calendar period.
 pub const RANGE_PATTERN: &str = "^([0-9]{1,7}[smhdw]|today|yesterday|(this|last)_(week|month|quarter|year)|last_[0-9]{1,\
@@ -234,7 +234,7 @@ pub fn described(name: &str) -> (&'static str, Value) {
     }
 }
 
-/// Parameters of `/v1/named/{query}`, beside the name.
+/// Parameters of `/v1/named/{query}`, other than the name.
 pub const NAMED_PARAMETERS: [&str; 9] =
     ["range", "from", "to", "tz", "week_start", "timeout_ms", "token", "partial", "cache"];
 /// Parameters of `/metrics` with a `name`.

@@ -103,7 +103,7 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_document))
 }
 
-/// The document, and the same serialised. It is the same on every node of a version.
+/// The OpenAPI document and its serialised form. It is identical on all nodes of the same version.
 struct Document {
     value: Value,
     json: Bytes,
@@ -136,8 +136,8 @@ async fn get_document() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-cache")], DOCUMENT.json.clone())
 }
 
-/// Completes the document with what is the same for many operations: headers, access and errors of
-/// the HTTP server.
+/// Adds the parts that many operations have in common to the document: headers, access rules and
+/// errors of the HTTP server.
 fn finished(mut document: Value) -> Value {
     document["components"]["headers"] = json!({
         "RequestId": {

@@ -94,8 +94,8 @@ impl Connection {
                 Ok(None) => return Ok(()),
                 Err(Failed::Gone(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     self.close(Refusal::new(PROTOCOL, error.to_string())).await?;
-                    // Closed over unread input, the connection would break before the client reads
-                    // why.
+                    // Drain the input first. Closing with unread input would break the connection
+                    // before the client reads the error.
                     return tokio::time::timeout(WRITE_STALL_MAX, drain(&mut self.wire)).await?;
                 }
                 Err(Failed::Gone(error)) => return Err(error),
@@ -132,8 +132,8 @@ impl Connection {
         let shared = self.shared.clone();
         let patience = shared.app.config.sql.timeout.duration();
         loop {
-            // An unread result holds files and a stream of the SQL process, so it expires, whatever
-            // else the client asks.
+            // An unread result holds on to files and to a stream of the SQL process, so it expires
+            // even if the client sends other requests.
             let oldest = self.portals.values().filter_map(Portal::unread_since).min();
             let expired = async {
                 match oldest {
@@ -211,7 +211,7 @@ impl Connection {
                 send(&CloseComplete::new(), &mut self.out);
             }
             Message::Flush(_) => self.flush().await?,
-            // Leftovers of a refused `COPY`.
+            // These are ignored. The copy messages are left over from a refused `COPY`.
             Message::Sync(_)
             | Message::CopyData(_)
             | Message::CopyDone(_)

@@ -6,9 +6,10 @@ use bytes::BytesMut;
 use pgwire::messages::{DecodeContext, PgWireFrontendMessage, ProtocolVersion};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Longest message, in bytes. Most of it can only be parameters: statements have a lower limit.
+/// Maximum size of a message, in bytes. Only parameters can use most of it, because statements have
+/// a lower limit.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Input buffered while a statement runs, in bytes.
+/// Maximum amount of input to buffer while a statement runs, in bytes.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 const HEAD_BYTES: usize = 5;
 

@@ -34,7 +34,7 @@ pub const TOO_MUCH: &str = "54000";
 pub const CANCELLED: &str = "57014";
 pub const SHUTTING_DOWN: &str = "57P01";
 
-/// SQLSTATE by the beginning of a problem's detail.
+/// Maps the beginning of a problem's detail to an SQLSTATE.
 const KINDS: [(&str, &str); 7] = [
     ("expected: ", "42601"),
     ("there is no table", "42P01"),

@@ -15,15 +15,16 @@ use crate::sql::{Answer, LeaseGuard};
 const TYPES: u8 = b't';
 const COLUMNS: u8 = b'T';
 const ROW: u8 = b'D';
-/// A row of a copy. The SQL process only sends it for the line with the names of the columns.
+/// Message type of a `COPY` row. The SQL process only uses it for the header line with the column
+/// names.
 const COPIED_ROW: u8 = b'd';
-/// Begins a copy in binary format, without flags and extensions.
+/// The header of a binary `COPY`, without flags or extensions.
 const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
-/// Ends a copy in binary format: a row with -1 columns, and the message that no more follow.
+/// The end of a binary `COPY`: a row with -1 columns, followed by `CopyDone`.
 const COPY_END: &[u8] = b"d\0\0\0\x06\xff\xffc\0\0\0\x04";
-/// The same for a copy without rows, with the signature.
+/// Like `COPY_END`, for a `COPY` without rows. It includes the signature.
 const EMPTY_COPY: &[u8] = b"d\0\0\0\x19PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\xff\xffc\0\0\0\x04";
-/// Ends a copy as text.
+/// The end of a `COPY` in a text format.
 const TEXT_END: &[u8] = b"c\0\0\0\x04";
 /// Message type and length. The length includes itself.
 const HEAD_BYTES: usize = 5;
@@ -35,7 +36,7 @@ pub enum End {
     /// More rows may follow.
     NotYet,
     All,
-    /// The row or size limit cut it off.
+    /// The result was truncated by the row or size limit.
     CutOff,
 }
 
@@ -49,7 +50,7 @@ pub struct Rows {
     /// Remaining bytes of a row that is partly forwarded.
     open: usize,
     pub end: End,
-    /// What to send after the last row if the client asked with `COPY`.
+    /// The bytes to send after the last row if the client used `COPY`.
     pub copy_end: &'static [u8],
     /// When the client last asked for rows.
     pub read_at: Instant,
@@ -121,8 +122,8 @@ impl Rows {
         }
     }
 
-    /// Announces a copy. Its rows only get another message type: the SQL process wrote those of a
-    /// text format as lines, and those in binary format are the usual ones.
+    /// Announces a `COPY` to the client. The rows only need a different message type: the SQL
+    /// process has already written text rows as lines, and binary rows have the usual format.
     pub fn begin_copy(&mut self, is_binary: bool, out: &mut BytesMut) {
         self.copy_end = if is_binary { EMPTY_COPY } else { TEXT_END };
         let count = self

@@ -1,4 +1,4 @@
-//! What is known of a client once it is authenticated.
+//! The state of an authenticated client.
 
 use std::io;
 use std::sync::Arc;

@@ -31,9 +31,9 @@ use super::{CONNECTIONS_MAX, Shared, send};
 use crate::Wire;
 
 const CANCEL: i32 = 80_877_102;
-/// Longest startup message, in bytes.
+/// Maximum size of a startup message, in bytes.
 const STARTUP_BYTES_MAX: usize = 10_000;
-/// Encryption requests before the startup message.
+/// Maximum number of encryption requests before the startup message.
 const ENCRYPTION_REQUESTS_MAX: usize = 4;
 
 /// Reads a startup packet: its request code and the whole packet.
@@ -136,7 +136,8 @@ struct Handshake<'a> {
     shared: &'a Arc<Shared>,
     wire: Wire,
     peer: SocketAddr,
-    /// Whether nobody can eavesdrop: with TLS, or from the same machine.
+    /// Whether the connection is safe from eavesdropping: it uses TLS, or comes from the same
+    /// machine.
     is_private: bool,
     /// Whether the connection limit is reached.
     is_full: bool,

@@ -56,14 +56,14 @@ pub enum Command {
     },
     Execute {
         name: String,
-        /// `None` if one of them is no literal.
+        /// `None` if any argument is not a literal.
         arguments: Option<Vec<Literal>>,
     },
     /// One cursor, or all of them.
     Close(Option<String>),
     /// One prepared statement, or all of them.
     Deallocate(Option<String>),
-    /// `DISCARD ALL`: the session is as it began.
+    /// `DISCARD ALL`: resets the session to its initial state.
     Discard,
     /// A no-op with this command tag.
     NoOp(&'static str),

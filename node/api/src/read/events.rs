@@ -1,4 +1,4 @@
-//! `GET /v1/events`: the events behind a number.
+//! `GET /v1/events`: lists the raw events that make up a count.
 
 use axum::extract::State;
 use axum::http::Uri;

@@ -55,8 +55,8 @@ const ENDPOINTS: [&str; 6] = [
     )
 )]
 async fn get_config(State(app): State<AppState>) -> Json<Value> {
-    // DuckDB ignores its own credentials for the bucket if a table has a configuration. So this is
-    // only sent here.
+    // DuckDB ignores its own credentials for the bucket if a table has a configuration. So the
+    // access settings are only sent here, not with each table.
     let defaults: Map<String, Value> = app
         .tables
         .access()

@@ -53,11 +53,11 @@ fn renamed(mut problem: Problem, names: &[(&str, &str)]) -> Problem {
     problem
 }
 
-/// Handles `/metrics` with a `name`: one number, or one for each group, largest first; with a
-/// `step`, one for each step. All other parameters are dimensions with the value to filter.
+/// Handles `/metrics` with a `name`. Returns one number, or one per group, largest first; with a
+/// `step`, one per step. Every other parameter filters on the dimension of that name.
 ///
 /// # Errors
-/// Like `/v1/query`.
+/// The same as for `/v1/query`.
 pub(crate) async fn numbers(
     app: &App,
     caller: &Caller,
@@ -170,8 +170,8 @@ fn question(said: &QueryParams, now_ms: i64) -> Result<MetricQuery, Problem> {
     Ok(query)
 }
 
-/// Runs the query, and tries the singular if the metric does not exist. An exact name takes
-/// precedence, because both may exist.
+/// Runs the query, and retries with the singular form of the name if the metric does not exist. The
+/// exact name takes precedence, because both may exist.
 async fn run_singular_too(
     app: &App,
     caller: &Caller,
@@ -197,8 +197,8 @@ async fn run_singular_too(
     Err(refused.unwrap_or_else(|| unknown_metric(&query.metric, [], false)))
 }
 
-/// Names of which `plural` may be the plural, most likely first: `page_views`, `searches`,
-/// `queries`.
+/// Returns the possible singular forms of `plural`, most likely first. Handles names such as
+/// `page_views`, `searches` and `queries`.
 fn singulars(plural: &str) -> impl Iterator<Item = String> {
     let without = |end: &str, instead: &str| {
         plural.strip_suffix(end).filter(|s| !s.is_empty()).map(|s| format!("{s}{instead}"))

@@ -1,10 +1,10 @@
-//! `GET /v1/live?query=Q&named=N`: the answers of several queries and their changes, as server-sent
-//! events. Q is the query string of a `GET /v1/query`, and N what follows `/v1/named/`, both
-//! percent-encoded.
+//! `GET /v1/live?query=Q&named=N`: streams the answers of several queries and their changes as
+//! server-sent events. Q is the query string of a `GET /v1/query`, and N is the part of a URL after
+//! `/v1/named/`. Both are percent-encoded.
 //!
-//! `event: snapshot` has a complete answer, `event: delta` the changed rows and the keys (time and
-//! group) of removed ones, `event: problem` the reason why there is no newer answer, and
-//! `event: heartbeat` nothing but its id. The stream ends when the node drains. A client that
+//! `event: snapshot` carries a complete answer. `event: delta` carries the changed rows and the
+//! keys (time and group) of removed rows. `event: problem` explains why there is no newer answer,
+//! and `event: heartbeat` carries only its id. The stream ends when the node drains. A client that
 //! reconnects with `Last-Event-ID` gets the changes since then, if they are still known.
 
 mod socket;
@@ -113,8 +113,8 @@ fn watch(
     caller.may_ask_freely()?;
     let asked =
         form_urlencoded::parse(text.as_bytes()).into_owned().filter(|(name, _)| name != "key");
-    // With the filters of a restricted key, this is another query, and is shared only with such
-    // keys.
+    // The filters of a restricted key make this a different query, which is shared only with keys
+    // that have the same filters.
     let query = caller.narrowed(MetricQuery::parse(&QueryParams::from_pairs(asked)?)?)?;
     let refused =
         |field: &str, detail: &str| Problem::new(ErrorCode::BadParameter, detail).field(field);
@@ -130,7 +130,7 @@ fn watch(
     subscribe(app, caller, watcher, name, query.into())
 }
 
-/// Subscribes `watcher` to the built-in query in `text`, which is what follows `/v1/named/`.
+/// Subscribes `watcher` to the built-in query in `text`, the part of a URL after `/v1/named/`.
 ///
 /// # Errors
 /// Like [`watch`].
@@ -276,8 +276,8 @@ impl EventStream {
         })
     }
 
-    /// The next piece. It is only called when the connection has room, so that slow clients get the
-    /// newest state, not a backlog.
+    /// Returns the next piece. This is only called when the connection has room, so slow clients
+    /// get the newest state instead of a backlog.
     async fn next(&mut self) -> Option<Bytes> {
         if let Some(piece) = self.waiting.pop_front() {
             return Some(piece);

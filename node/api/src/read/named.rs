@@ -1,5 +1,5 @@
-//! `/v1/named`: queries with a name. The built-in ones are here; they consist of ordinary queries,
-//! and have their receipt. All others are SQL ([`user_defined`]).
+//! `/v1/named`: named queries. This module has the built-in ones, which are composed of ordinary
+//! queries and return their receipt. All others are written in SQL ([`user_defined`]).
 
 mod cache_headers;
 mod openapi;
@@ -213,7 +213,7 @@ async fn answer(
     found.map_err(about_range)
 }
 
-/// The subject of a live query, for a text that would follow `/v1/named/`.
+/// Returns the subject of a live query. `text` is the part of a URL after `/v1/named/`.
 ///
 /// # Errors
 /// Like `GET /v1/named/{query}`, except for errors that only a shard can find.
@@ -230,8 +230,8 @@ pub(super) fn watched(caller: &Caller, text: &str) -> Result<Subject, Problem> {
     }
     let said =
         form_urlencoded::parse(said.as_bytes()).into_owned().filter(|(name, _)| name != "key");
-    // With the filters of a restricted key, this is another query, and is shared only with such
-    // keys.
+    // The filters of a restricted key make this a different query, which is shared only with keys
+    // that have the same filters.
     let query_of_all = caller.narrowed(every_event(query, said.collect())?)?;
     Ok(Subject { ready_made: Some(query.as_str()), ..query_of_all.into() })
 }
@@ -261,8 +261,8 @@ pub(super) async fn answer_watched(
     Ok(answer)
 }
 
-/// The query for the number of all events, with the time range and options of the request. Each
-/// built-in query is derived from it. No row may be missing, hence the limit.
+/// Builds the query that counts all events, with the time range and options of the request. Each
+/// built-in query is derived from it. The limit is set so that no row is left out.
 fn every_event(query: NamedQuery, pairs: Vec<(String, String)>) -> Result<MetricQuery, Problem> {
     if let Some((name, _)) = pairs
         .iter()
@@ -291,7 +291,7 @@ fn about_range(mut problem: Problem) -> Problem {
     problem
 }
 
-/// A request: who asks, for what, and when.
+/// A request for a built-in query: its caller, its parameters and its time.
 struct Asked<'a> {
     service: &'a QueryService,
     caller: &'a Caller,
@@ -304,7 +304,7 @@ impl Asked<'_> {
         self.service.run_at(self.caller, query, self.now_ms).await.map(|(_, answer)| answer)
     }
 
-    /// Adds a filter to those of the key, which a live query already contains.
+    /// Returns the key's filters plus `more`. A live query already contains the key's filters.
     fn filters_and(&self, more: Option<Filter>) -> Vec<Filter> {
         self.every_event.filters.iter().cloned().chain(more).collect()
     }
@@ -387,7 +387,8 @@ async fn evaluate_ratio(asked: &Asked<'_>, ratio: &Ratio) -> Result<Answer, Prob
     let count = async |count: &Count| {
         asked.run(MetricQuery { may_be_cached: false, ..ratio.query(count, asked) }).await
     };
-    // The part is read first. Events that arrive in between can then only increase the whole.
+    // The numerator is read first, so events that arrive in between can only increase the
+    // denominator.
     let part = count(&ratio.part).await?;
     let mut whole = count(&ratio.whole).await?;
     // If different shards are missing, the two counts do not belong together.

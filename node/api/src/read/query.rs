@@ -134,8 +134,8 @@ async fn respond(
 ) -> Result<Response, HttpProblem> {
     let (prepared, answer) = app.queries.run(caller, MetricQuery::parse(params)?).await?;
     let is_table = matches!(prepared.query.format, ResponseFormat::Csv | ResponseFormat::Arrow);
-    // Without a `limit`, the client expects the complete table. It would be incomplete without
-    // anybody noticing, because the cursor is only in a header.
+    // Without a `limit`, the client expects the complete table. A truncated table would go
+    // unnoticed, because the cursor is only in a header.
     if is_table
         && answer.cursor.is_some()
         && params.get("limit").is_none()

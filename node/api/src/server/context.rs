@@ -82,8 +82,8 @@ fn authenticate(app: &AppState, request: &Request, access: Access) -> Result<Cal
     }
 }
 
-/// Responds with a problem. Reads the rest of the body first: closed while the client still sends,
-/// the connection would break before the client reads the response.
+/// Responds with a problem. Reads the rest of the body first, because closing the connection while
+/// the client is still sending would break it before the client reads the response.
 async fn refuse(app: &AppState, request: Request, problem: Problem) -> Response {
     discard(&mut request.into_body(), SMALL_BODY_BYTES_MAX, app.config.http.body_rate_min_busy.0)
         .await;

@@ -1,4 +1,5 @@
-//! Responses of a node that has not joined its cluster yet: it is alive, and what it waits for.
+//! The responses of a node that has not joined its cluster yet. They say that the node is alive,
+//! and what it is waiting for.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use tokio::time::Duration;
 use super::tls::{ClientTls, Wire};
 use crate::ids::IdGenerator;
 
-/// Connections served at the same time. More wait in the kernel's queue.
+/// Maximum number of connections served at the same time. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
 const HEAD_TIME_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER_MS: u64 = 1_000;
@@ -73,7 +74,8 @@ async fn refuse(stream: TcpStream, tls: Option<Arc<ClientTls>>, why: watch::Rece
 
 fn answer(path: &str, reason: &str) -> Response<Full<Bytes>> {
     if path == "/live" {
-        // The process is alive. A restart would not bring the other members.
+        // Report the process as alive, because restarting it would not bring the other members
+        // back.
         let built = Response::builder()
             .header(CONTENT_TYPE, "text/plain; charset=utf-8")
             .header(CONNECTION, "close");

@@ -34,7 +34,7 @@ const IMPORT_LABEL: HeaderName = HeaderName::from_static("import-label");
 const SCHEMA_VERSION: [HeaderName; 2] =
     [HeaderName::from_static("schema-version"), HeaderName::from_static("x-schema-version")];
 pub const PATH: &str = "/v1/events";
-/// The same as the CORS layer of the route sets.
+/// The same header values that the route's CORS layer sets.
 const VARIES: HeaderValue = HeaderValue::from_static(
     "origin, access-control-request-method, access-control-request-headers",
 );
@@ -72,8 +72,8 @@ pub fn for_senders(router: OpenApiRouter<AppState>, origins: &[String]) -> OpenA
         .expose_headers([REQUEST_ID, RETRY_AFTER])
         .max_age(std::time::Duration::from_secs(3_600));
     let (routes, description) = router.split_for_parts();
-    // Inside the CORS layer. Otherwise the fallback would answer preflight requests before the
-    // layer sees them.
+    // The fallback goes inside the CORS layer. Otherwise it would answer preflight requests before
+    // the layer sees them.
     let routes = routes.method_not_allowed_fallback(method_not_allowed).layer(cors);
     OpenApiRouter::with_openapi(description).merge(routes.into())
 }
@@ -268,7 +268,7 @@ fn cloud_event(headers: &HeaderMap) -> Option<Envelope> {
     Some(Envelope::new(&headers.iter().filter_map(attribute).collect()))
 }
 
-/// Decodes text that is not ASCII, as in the HTTP binding of CloudEvents.
+/// Decodes percent-encoding, which the HTTP binding of CloudEvents uses for non-ASCII text.
 fn percent_decoded(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len());
     let mut rest = bytes;

@@ -1,5 +1,5 @@
-//! `tallymesh audit`: lets all nodes compare log, memory, files, replicas, history, tables and
-//! ClickHouse; with `--against`, compares counts with a table of the user's own.
+//! `tallymesh audit`: has all nodes compare their log, memory, files, replicas, history, tables and
+//! ClickHouse. With `--against`, it compares counts with one of the user's own tables.
 
 mod comparison;
 mod hints;
@@ -51,7 +51,7 @@ pub struct AuditArgs {
     output: OutputArgs,
 }
 
-/// How often the node is asked for its progress.
+/// Interval between two polls of the audit's progress.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 pub async fn run(args: AuditArgs) -> Result<(), CliError> {
@@ -126,7 +126,7 @@ async fn wait(client: &Client, run: u64) -> Result<Value, CliError> {
     }
 }
 
-/// Failed requests in a row after which the node counts as gone.
+/// Number of consecutive failed requests after which the node is considered unreachable.
 const FAILURES_MAX: u32 = 20;
 
 fn print(audit: &Value, format: Format) -> Result<(), CliError> {

@@ -170,7 +170,8 @@ async fn export(ExportArgs { mut names, dir, server }: ExportArgs) -> Result<(),
     Ok(())
 }
 
-/// Lists the files, in order.
+/// Lists the given files and the `.json` files in the given directories, sorted and without
+/// duplicates.
 fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
     let mut found = Vec::new();
     for path in paths {
@@ -194,7 +195,7 @@ enum Step {
     Same,
     New,
     Changed(String),
-    /// It was changed on the page, and these changes would be lost.
+    /// The dashboard was edited in the browser, and applying the file would lose those edits.
     Held(String),
 }
 
@@ -248,7 +249,8 @@ async fn apply(ApplyArgs { paths, dry_run, force, server }: ApplyArgs) -> Result
             Err(other) => return Err(other),
         };
         let step = step(&file, there.as_ref().map(|(dashboard, _)| dashboard), force);
-        // If the files have caught up with a change on the page, they own the dashboard again.
+        // If the file has caught up with an edit made in the browser, the dashboard is managed by
+        // the file again.
         let is_taken_over = step == Step::Same
             && !dry_run
             && there.as_ref().is_some_and(|(dashboard, _)| !dashboard.applied);

@@ -119,7 +119,8 @@ async fn url(server: &ServerArgs) -> Result<(), CliError> {
 
 const LOCATION: &str = "tallymesh.location";
 
-/// A command for each program. `places` is what the catalogue reports about the location of files.
+/// Returns a command for each program. `places` is what the catalogue reports about the location of
+/// files.
 fn lines(url: &str, places: &Value, needs_key: bool) -> [String; 3] {
     let text = |name: &str| places[name].as_str();
     let (authorization, token, header) = match needs_key {
@@ -183,7 +184,8 @@ const TIERS: [(&str, &str); 3] = [
     ("cold", "the store"),
 ];
 
-/// Sums over all shards. Shards that the node has heard nothing of are counted as unknown.
+/// Sums the storage tiers over all shards. Shards for which the node has no data are counted as
+/// unknown.
 fn summary(cluster: &Value) -> Value {
     let shards = cluster["shards"].as_array().map(Vec::as_slice).unwrap_or_default();
     let total = |name: &str, rows: &str, of: &dyn Fn(&'_ Value) -> Value| {

@@ -78,7 +78,7 @@ pub async fn run(args: ReplayArgs) -> Result<(), CliError> {
     tell(&follow(&client, begun).await?, args.output.format)
 }
 
-/// Defines a metric for a query, and waits until its past has been computed.
+/// Defines a metric for a query, and waits until its history has been computed.
 pub async fn keep(
     client: &Client,
     mut asked: Vec<(&'static str, String)>,
@@ -156,7 +156,7 @@ fn describe(replay: &Value) -> String {
     out
 }
 
-/// Prints once why a deletion or a replay is waiting.
+/// Prints why a deletion or a replay is waiting, unless the reason is the same as `before`.
 pub fn report_waiting(before: &mut String, now: &Value) {
     let waits = now["waits"].as_str().unwrap_or_default();
     if !waits.is_empty() && waits != before {

@@ -31,7 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const AUDITED_DAYS: i64 = 30;
 /// The lateness set by [`SETTLE_LATENESS`].
 const LATENESS_MS: i64 = 2_000;
-/// Events in the hour whose arrival is measured.
+/// Number of events in the hour whose arrival in ClickHouse is measured.
 const CLOSING_EVENTS: u64 = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -201,7 +201,7 @@ async fn windows(
     Ok(())
 }
 
-/// Events of the next hour, so that it stays open all the time.
+/// Generates events for the next hour, so that their window stays open throughout the run.
 async fn open_hour(args: &ClickHouseArgs) -> Result<Arc<Vec<Body>>, CliError> {
     let (seed, events, batch) = (args.stream.seed, args.stream.events, args.stream.batch);
     let end_ms = Grain::Hour.ceil(SystemClock::new().wall_ms()) + HOUR_MS;
@@ -262,7 +262,7 @@ async fn closing(
     server: &Server,
     table: &mut Table,
 ) -> Result<(), CliError> {
-    // With this interval, only the end of the hour triggers writing it.
+    // With an interval this long, the hour is written only when it ends.
     let (clock, node) = (
         SystemClock::new(),
         args.start(Some(server), None, &[SETTLE_LATENESS, "clickhouse.open_every=1d"]).await?,

@@ -22,7 +22,7 @@ const IDLE_QUERIES: usize = 16;
 const WATCHED: &str = "metric=*&agg=count&range=24h";
 /// Duration of the load before each measurement.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Connections in addition to the subscribers.
+/// Connections allowed in addition to those of the subscribers.
 const OTHER_CONNECTIONS: usize = 200;
 const MIB: f64 = (1 << 20) as f64;
 
@@ -93,8 +93,7 @@ pub async fn run(args: LiveArgs) -> Result<(), CliError> {
     ];
     settings.extend(args.set.iter().cloned());
     let mut table = Table::new(["measure", "value", "unit"]);
-    // Each part has its own node, because memory that one part gave back would distort the next
-    // measurement.
+    // Each measurement gets its own node, because memory freed by one would distort the next.
     if args.subscribers > 0 {
         let server = warm(&args, &settings).await?.0;
         idle(&args, &server, &mut table).await?;
@@ -125,7 +124,7 @@ struct Load {
 impl Load {
     fn new(args: &LiveArgs) -> Self {
         let batch = body_events(args.offer);
-        // The four parts, with the warm-up before each.
+        // Long enough for the four measurements, each with its warm-up.
         let lasts =
             4.0 * (args.seconds as f64 + WARM_UP.as_secs_f64()) + WARM_UP.as_secs_f64() + 60.0;
         let events = ((args.offer * lasts) as u64).max(batch * 1_000);
@@ -146,7 +145,7 @@ async fn idle(
     table: &mut Table,
 ) -> Result<(), CliError> {
     let count = args.subscribers as usize;
-    // Different queries over all events, none of which matches any.
+    // Distinct queries over all events, with filters that no event matches.
     let queries: Vec<String> = (0..IDLE_QUERIES)
         .map(|i| format!("metric=*&agg=count&range=24h&filter=country_code:idle-{i}"))
         .collect();
@@ -155,7 +154,7 @@ async fn idle(
     let began = Instant::now();
     let subscribers = Subscribers::open(server.address(), &queries, count).await?;
     let opened = began.elapsed();
-    // Wait until the memory used for opening has been returned.
+    // Wait until the memory used to open the streams has been released.
     tokio::time::sleep(WARM_UP).await;
     eprintln!("Nothing happens for {} s ...", args.idle_seconds);
     let (start, received) = (server.usage(), subscribers.received());
@@ -196,8 +195,8 @@ fn cpu(before: Usage, after: Usage) -> f64 {
     after.cpu_seconds - before.cpu_seconds
 }
 
-/// The result of one part: CPU time, evaluations and deltas per second, and for each ack the delay
-/// of the last stream.
+/// The result of one measurement: CPU time, evaluations and deltas per second, and for each ack the
+/// delay of the slowest stream.
 struct Part {
     cpu: f64,
     evaluations: f64,
@@ -215,7 +214,7 @@ async fn busy(
     let none = part(args, server, load, 0).await?;
     let one = part(args, server, load, 1).await?;
     let all = part(args, server, load, args.watching as usize).await?;
-    // The data grows meanwhile, so one stream is measured before and after.
+    // The data keeps growing, so the single-stream case is measured both before and after.
     let again = part(args, server, load, 1).await?;
     let of_one = f64::midpoint(one.cpu, again.cpu);
     row(table, "watching: events", args.offer, "per second");

@@ -21,16 +21,17 @@ mod nodes;
 #[cfg(test)]
 mod tests;
 
-/// Smaller bodies are not compressed.
+/// Bodies smaller than this are not compressed.
 const COMPRESS_FROM_BYTES: usize = 16 << 10;
 const ZSTD_LEVEL: i32 = 1;
 /// Pause before the first retry. It doubles with each further one.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Timeout of one attempt. With several nodes it is short, because another one may answer sooner.
+/// Timeout of one attempt. With several nodes it is shorter, because another node may answer
+/// sooner.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT_OF_SEVERAL: Duration = Duration::from_secs(10);
-/// Reasons for rejection that are kept for the report.
+/// Maximum number of rejection reasons that are kept for the report.
 const REASONS_MAX: usize = 5;
 
 /// A batch of events as NDJSON, ready to be sent.
@@ -39,8 +40,8 @@ pub struct Batch {
     body: Bytes,
     is_zstd: bool,
     pub events: u64,
-    /// From this the node derives ids for events without one. It must be the same whenever the
-    /// batch is sent.
+    /// The node derives ids from this key for events that have none. It must be the same every time
+    /// the batch is sent.
     pub idempotency_key: Option<String>,
     /// The line number of each event in its file; empty if the events are not from a file.
     lines: Vec<u64>,
@@ -120,7 +121,7 @@ struct IngestAnswer {
     repaired: Vec<Repaired>,
     #[serde(default)]
     rejected: Vec<Rejected>,
-    /// The total; `rejected` may list only some of them.
+    /// Total number of rejected events; `rejected` may list only some of them.
     #[serde(default)]
     rejected_total: Option<u64>,
 }
@@ -200,8 +201,8 @@ impl Sender {
         Self::for_nodes([client].into(), retry_for)
     }
 
-    /// Creates a sender for several nodes, at least one. A batch that one does not accept goes to
-    /// the next.
+    /// Creates a sender for one or more nodes. If a node does not accept a batch, the next node is
+    /// tried.
     pub fn for_nodes(clients: Arc<[Client]>, retry_for: Duration) -> Self {
         let rotation = Arc::new(Mutex::new(NodeRotation::new(clients.len())));
         Self { clients, rotation, started: Instant::now(), retry_for, import_label: None }
@@ -235,7 +236,8 @@ impl Sender {
                 retries += 1;
                 continue;
             }
-            // Random pauses keep senders that were refused together from coming back together.
+            // Jitter keeps senders that were refused at the same time from all retrying at the same
+            // time.
             let jitter = 0.75
                 + 0.5
                     * rand::Rng::random::<f64>(

@@ -11,11 +11,12 @@ use crate::client::Client;
 use crate::client::sender::{Batch, Sender};
 use crate::output::paint::Paint;
 
-/// Elections take a fraction of this time.
+/// Maximum time to watch a failover. Elections take only a fraction of it.
 const FOLLOW_TIME_MAX: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 const LOOK_TIME_MAX: Duration = Duration::from_secs(2);
-/// The new leaders are known a little earlier than the record of whom they replaced.
+/// The new leaders are known slightly before the takeover is recorded, so the record is read after
+/// this delay.
 const NOTED_AFTER: Duration = Duration::from_millis(200);
 
 /// A node that has failed.
@@ -25,7 +26,7 @@ pub struct NodeFailure {
     pub when: Instant,
 }
 
-/// What happened after the failure; `None` for what took too long.
+/// What happened after the failure. A field is `None` if that step took too long.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failover {
     /// The new leaders, with the number of shards that each took over.
@@ -59,7 +60,8 @@ struct NewLeader {
 }
 
 impl Cluster {
-    /// The nodes that took over the shards of `node`, once none of its shards is without a leader.
+    /// Returns the nodes that took over the shards of `node`. `None` while any shard has no leader
+    /// or is still led by `node`.
     fn new_leaders_of(self, node: &str, since: jiff::Timestamp) -> Option<Vec<(String, usize)>> {
         if self
             .shards
@@ -86,8 +88,9 @@ impl Cluster {
     }
 }
 
-/// Polls the `others`, at least one, until they have taken over. Meanwhile it sends them `known`
-/// events again, which are not counted twice: once these are acknowledged, writes have continued.
+/// Polls the `others` (at least one node) until they have taken over. Meanwhile it resends the
+/// `known` events to them, which are not counted twice: once these are acknowledged, writes have
+/// resumed.
 pub async fn follow(
     failure: NodeFailure,
     others: Vec<Client>,

@@ -103,7 +103,8 @@ impl Fleet {
         let (ready, mut was_ready) = (self.ready.lock(), self.was_ready.borrow_mut());
         let pids = nodes.pids();
         let status = |at: usize| match (ready[at], pids[at]) {
-            // Even if it was restarted by hand, and not by the demo.
+            // A node that answers is ready, even if it was restarted by hand rather than by the
+            // demo.
             (true, _) => NodeStatus::Ready,
             (false, None) => NodeStatus::Down,
             (false, Some(_)) if was_ready[at] => NodeStatus::NotReady,
@@ -116,8 +117,8 @@ impl Fleet {
         statuses
     }
 
-    /// Clients of all running nodes but this one. A busy node that merely missed a probe counts as
-    /// running: it can still take over.
+    /// Returns clients for all running nodes except the one at index `at`. A busy node that merely
+    /// missed a probe counts as running: it can still take over.
     pub fn others(&self, at: usize, nodes: &Nodes) -> Vec<Client> {
         let statuses = self.statuses(nodes);
         let there = |other: &usize| *other != at && statuses[*other] != NodeStatus::Down;

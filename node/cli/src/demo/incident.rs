@@ -1,6 +1,7 @@
-//! The problem in the demo's product, for people to find: since three hours before the first start,
-//! verification mails to one provider are lost. The time is stored with the data, so that events
-//! sent again stay the same. An alert rule, created once, has noticed the problem.
+//! The incident in the demo's product, for users to discover: starting three hours before the
+//! demo's first start, verification mails to one provider are lost. That time is stored with the
+//! data, so that resent events stay the same. An alert rule, which is created once, detects the
+//! incident.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::traffic::demo::definitions::{ALERT, ERRORS, alert, errors};
 
 const FILE: &str = "incident.json";
 const BEFORE_FIRST_START_MS: i64 = 3 * HOUR_MS;
-/// Longer times are shown in days.
+/// Durations of more than this many hours are shown in days.
 const TOLD_HOURS_MAX: i64 = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +34,8 @@ pub struct Incident {
 }
 
 impl Incident {
-    /// Loads the incident, or creates it now, also if the directory has data of an earlier build.
+    /// Loads the incident, or creates it if there is none, even if the directory holds data from an
+    /// earlier build.
     ///
     /// # Errors
     /// The directory cannot be written to.

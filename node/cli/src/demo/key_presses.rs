@@ -10,7 +10,7 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcsetattr,
 };
 
-/// More input at once is not typed but, for example, pasted.
+/// Input of this many bytes or more at once is ignored: it was not typed but, for example, pasted.
 const TYPED_BYTES_MAX: usize = 64;
 const ESCAPE: u8 = 0x1b;
 
@@ -30,7 +30,7 @@ pub enum Key {
 pub struct Keys(());
 
 impl Keys {
-    /// `None` if there is no terminal to read from, or to show the result.
+    /// Starts listening for key presses. Returns `None` unless both stdin and stderr are terminals.
     pub fn listen() -> Option<Self> {
         static HOOK: Once = Once::new();
         let can_type = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
@@ -63,8 +63,8 @@ impl Drop for Keys {
     }
 }
 
-/// Interprets the input as one key, also if it was held or pressed repeatedly. Arrow keys and the
-/// like begin with an escape character and are ignored.
+/// Interprets the input as one key, even if the key was held down or pressed repeatedly. Arrow keys
+/// and the like begin with an escape character and are ignored.
 fn key(typed: &[u8]) -> Option<Key> {
     let last =
         typed.last().filter(|_| !typed.contains(&ESCAPE) && typed.len() < TYPED_BYTES_MAX)?;
@@ -76,13 +76,14 @@ fn key(typed: &[u8]) -> Option<Key> {
     }
 }
 
-/// A background job that changes the terminal's settings would be suspended.
+/// Whether this process is in the foreground. A background job would be suspended if it changed the
+/// terminal's settings.
 fn is_foreground() -> bool {
     tcgetpgrp(std::io::stdin()).is_ok_and(|group| group == getpgrp())
 }
 
-/// Switches the terminal to single key presses, also again after a shell had it. Returns whether
-/// that worked.
+/// Switches the terminal to single key presses; also used to switch it back after a shell has had
+/// it. Returns whether that worked.
 fn take() -> bool {
     if !is_foreground() {
         return false;
@@ -106,7 +107,7 @@ fn take() -> bool {
 }
 
 fn give_back() {
-    // A panic may occur while this is locked.
+    // Use `try_lock`, because a panic may occur while the lock is held.
     let before = BEFORE.try_lock().and_then(|mut before| before.take());
     if let Some(before) = before.filter(|_| is_foreground()) {
         // The terminal may be gone.

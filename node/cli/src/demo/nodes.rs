@@ -14,10 +14,10 @@ use tokio::time::Instant;
 use super::plan::{NodePlan, Plan};
 use crate::client::CliError;
 
-/// Nodes that have not stopped by then are killed.
+/// Nodes that have not stopped within this time are killed.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How much of a node's log is shown if it fails to start.
+/// Number of log lines that are shown if a node fails to start.
 const LOG_LINES_SHOWN: usize = 12;
 const LOG_BYTES_READ: u64 = 8 << 10;
 
@@ -109,7 +109,8 @@ impl Nodes {
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
 
-    /// Asks all nodes to stop, and kills those that take too long. Returns their names.
+    /// Asks all nodes to stop, and kills those that take too long. Returns the names of the killed
+    /// nodes.
     pub async fn stop(mut self) -> Vec<String> {
         for child in self.children.iter().flatten() {
             if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {

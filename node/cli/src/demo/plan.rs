@@ -185,7 +185,7 @@ fn http_addresses(nodes: u16, http: &str) -> Result<Vec<SocketAddr>, CliError> {
     };
     let addresses: Vec<SocketAddr> =
         (first.port()..=last).map(|port| SocketAddr::new(first.ip(), port)).collect();
-    // Each address is tested by itself, because the nodes that run already would occupy the others.
+    // Check that each address is free by binding to it briefly.
     match addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
         Some(taken) => Err(CliError::Failed(format!(
             "{taken} is taken: is another node running? {nodes} nodes need the ports {} to \
@@ -215,7 +215,7 @@ fn free_addresses(host: IpAddr, nodes: u16) -> Result<Vec<SocketAddr>, CliError>
     Err(CliError::Failed(format!("fewer than {nodes} free ports at {host}")))
 }
 
-/// Ports that are tried.
+/// Maximum number of ports to try.
 const ATTEMPTS_MAX: usize = 1_000;
 
 fn is_free(address: SocketAddr) -> bool {

@@ -12,7 +12,7 @@ use crate::output::{grouped, program};
 
 /// How often the status line is printed if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(10);
-/// A pending ack is shown after this time.
+/// An ack that has been pending for this long is shown.
 const SLOW_ACK: Duration = Duration::from_millis(500);
 
 /// The state of a node, as seen from outside.
@@ -44,7 +44,7 @@ pub struct Traffic {
     pub acked: u64,
     pub per_second: f64,
     pub last_ack: Duration,
-    /// Since when an ack is pending.
+    /// When the wait for the pending ack began.
     pub waiting_since: Option<Instant>,
 }
 

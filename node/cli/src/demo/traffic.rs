@@ -17,13 +17,14 @@ const SEED: u64 = 7;
 const BACKFILL_BATCH_EVENTS: usize = 10_000;
 const LIVE_BATCH_EVENTS_MAX: usize = 5_000;
 const LIVE_EVERY: Duration = Duration::from_millis(200);
-/// Batches waiting between the generator and the node.
+/// Maximum number of batches queued between the generator and the node.
 const BATCHES_WAITING_MAX: usize = 2;
 
-/// Events that are sent again to check whether writes continue; enough for every shard to get some.
+/// Number of events that are resent to check whether writes have resumed; enough for every shard to
+/// get some.
 const KNOWN_EVENTS: usize = 1_000;
 
-/// The parameters of the traffic. The same ones always generate the same events.
+/// The parameters of the traffic. The same parameters always generate the same events.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipe {
     /// Events per second.
@@ -77,8 +78,8 @@ pub async fn backfill(
     Ok((totals, progress.finish()))
 }
 
-/// Events of the last minutes, which were sent at this rate. Sent again, they are written like any
-/// others, but not counted twice. `None` if there were none at that time.
+/// Returns a batch of recent events that have already been sent. When resent, they are written like
+/// any others, but not counted twice. `None` if there were no events in that period.
 pub fn known_events(recipe: Recipe, now_ms: i64) -> Option<Batch> {
     let rate = backfill_rate(recipe.rate);
     // At night, there are fewer events than on average.
@@ -87,7 +88,8 @@ pub fn known_events(recipe: Recipe, now_ms: i64) -> Option<Batch> {
     feed.take_until(now_ms, KNOWN_EVENTS).map(|(ndjson, events)| Batch::new(ndjson, events))
 }
 
-/// Whether the traffic is refused because somebody created the first key, and it has none.
+/// Whether the traffic is refused because somebody created the cluster's first API key and the demo
+/// has no key.
 fn is_locked_out(error: &CliError) -> bool {
     matches!(error, CliError::Refused(problem) if problem.code == ErrorCode::Unauthorized)
 }

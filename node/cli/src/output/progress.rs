@@ -61,7 +61,7 @@ impl Progress {
         Self { bar, what, counts: "events", is_terminal, started: now, last_line: now }
     }
 
-    /// Names what is being counted, if not events.
+    /// Sets the name of the things being counted, if they are not events.
     pub fn counting(self, counts: &'static str) -> Self {
         Self { counts, ..self }
     }
@@ -71,7 +71,7 @@ impl Progress {
         self.update_with(position, events, "");
     }
 
-    /// The same, with additional text.
+    /// Like `update`, with additional text.
     pub fn update_with(&mut self, position: u64, events: u64, more: &str) {
         let per_second = events as f64 / self.started.elapsed().as_secs_f64().max(0.001);
         let text = format!(

@@ -205,7 +205,7 @@ impl Person {
         self.sessions.extend(event.session_id.clone());
         let mut device: Vec<&str> =
             [&event.source, &event.device_type].into_iter().flatten().map(String::as_str).collect();
-        // Apps set both to `mobile`.
+        // Apps set both the source and the device type to `mobile`.
         device.dedup();
         self.devices.extend((!device.is_empty()).then(|| device.join(" ")));
         self.errors += u64::from(event.event.contains("error"));

@@ -190,8 +190,8 @@ pub async fn run(args: QueryArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Prints the rows exactly as the node wrote them. People take a saved table to be complete, so all
-/// pages are fetched, unless a part was asked for.
+/// Prints the rows exactly as the node wrote them. Users assume that a saved table is complete, so
+/// all pages are fetched unless a limit or a cursor was given.
 async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
     let is_whole = args.limit.is_none() && args.cursor.is_none();
     let mut asked = params(args);
@@ -224,7 +224,7 @@ fn header(response: &Response, name: &str) -> Option<String> {
     response.headers().get(name)?.to_str().ok().map(str::to_owned)
 }
 
-/// Removes the header of a CSV page. A line break in quotes does not end it.
+/// Removes the header line of a CSV page. A line break inside quotes does not end the header.
 fn without_header(page: &str) -> &str {
     let mut in_quotes = false;
     let end = page.find(|c: char| {
@@ -277,7 +277,7 @@ fn params(args: &QueryArgs) -> Vec<(&'static str, String)> {
     single.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(filters).collect()
 }
 
-/// The names that occur in the rows. Those that were asked for come first, in that order.
+/// Returns the names that occur in the rows. Names listed in `asked` come first, in that order.
 fn ordered<'a, V>(
     asked: Option<&str>,
     present: impl Iterator<Item = &'a BTreeMap<String, V>>,
@@ -288,7 +288,7 @@ where
     let names: std::collections::BTreeSet<&String> = present.flat_map(BTreeMap::keys).collect();
     let asked: Vec<&str> = asked.unwrap_or_default().split(',').map(str::trim).collect();
     let mut names: Vec<String> = names.into_iter().cloned().collect();
-    // `sum(properties.amount)` is answered as `sum`.
+    // The response calls `sum(properties.amount)` just `sum`.
     let is_it = |asked: &str, name: &str| {
         asked == name || asked.split_once('(').is_some_and(|(aggregate, _)| aggregate == name)
     };
@@ -354,7 +354,8 @@ fn table(rows: &[Row], args: &QueryArgs) -> Table {
     table
 }
 
-/// Shows the empty text as it is written in a filter, because a blank cell would be ambiguous.
+/// Shows an empty string the way it is written in a filter, because a blank cell would be
+/// ambiguous.
 fn shown(value: Option<&str>) -> Value {
     Value::from(value.map(|text| if text.is_empty() { EMPTY_TEXT } else { text }))
 }

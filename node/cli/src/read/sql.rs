@@ -15,7 +15,7 @@ use self::requests::{QueryOptions, Rows};
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, print_text};
 
-/// Default limit on a terminal.
+/// Default row limit on a terminal.
 const ROWS_SHOWN: u64 = 1_000;
 
 const EXAMPLES: &str = "\
@@ -101,7 +101,7 @@ pub async fn run(args: SqlArgs) -> Result<(), CliError> {
             Format::Table => print_for_people(&rows, Records::Auto)?,
             _ => rows.table().print(format)?,
         }
-        // People take saved output to be complete.
+        // Users assume that saved output is complete, so truncation is an error.
         if format != Format::Table && rows.is_truncated && args.max_rows.is_none() {
             let detail = format!(
                 "these are only the first {} rows: narrow the query, or raise --max-rows",

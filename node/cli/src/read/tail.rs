@@ -90,8 +90,8 @@ async fn watch(client: &Client, args: &TailArgs) -> Result<(), CliError> {
                     Ended::Lost => "the connection was lost".to_owned(),
                 }
             }
-            // Reconnect only to a node that has answered before. If there never was one, or it
-            // refuses, that is an error.
+            // Reconnect only to a node that has answered before. If the node has never answered, or
+            // refuses the request, that is an error.
             Err(CliError::Unreachable { detail, .. }) if was_connected => detail,
             Err(error) => return Err(error),
         };

@@ -17,7 +17,7 @@ use crate::client::{CliError, Client, ServerArgs, in_path};
 use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, Table, grouped, print_json, print_text, printable};
 
-/// Batches waiting between the reader and the sender.
+/// Maximum number of batches queued between the reader and the sender.
 const BATCHES_WAITING_MAX: usize = 4;
 
 const EXAMPLES: &str = "\

@@ -30,7 +30,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, grouped, print_json, print_text, printable};
 
 const COUNT_DEFAULT: u64 = 50_000;
-/// Batches waiting between the reader and the senders.
+/// Maximum number of batches queued between the reader and the senders.
 const BATCHES_WAITING_MAX: usize = 4;
 /// With a rate limit, batches are small enough that this many are sent per second.
 const BATCHES_PER_SECOND: f64 = 5.0;
@@ -282,8 +282,8 @@ fn report(
     let per_second = totals.sent as f64 / seconds.max(0.001);
     let (too_long, without_field) =
         (counts.too_long.load(Ordering::Relaxed), counts.without_time.load(Ordering::Relaxed));
-    // Ids in the file may repeat even if it is sent for the first time, so duplicates say nothing
-    // then.
+    // Explicit ids may repeat even in a file that is sent for the first time, so duplicates are
+    // only meaningful if lines are identified by their text.
     let by_text = counts.by_text.load(Ordering::Relaxed);
     let is_by_text = by_text > 0 && by_text + totals.rejected >= totals.sent;
     if format == Format::Table {

@@ -17,11 +17,11 @@ pub struct Auth {
     pub open: bool,
     /// A key with all permissions on every node that is configured with it.
     pub admin_key: Secret,
-    /// A file that contains it.
+    /// A file that contains the admin key.
     pub admin_key_file: String,
-    /// The key of requests that this process sends to its own node, as `tallymesh demo` does. It is
-    /// accepted as soon as the cluster has keys, but does not make other clients need one. Not a
-    /// setting.
+    /// The key for requests that this process sends to its own node, as `tallymesh demo` does. It
+    /// is accepted as soon as the cluster has keys, but does not cause other clients to need a key.
+    /// It cannot be configured.
     #[serde(skip)]
     pub own_key: Secret,
 }

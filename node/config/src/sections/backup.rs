@@ -11,7 +11,7 @@ use crate::units::Period;
 /// Options that a bucket's URL may have. Any other one could be a secret.
 const OPTIONS: [&str; 2] = ["endpoint=", "region="];
 
-/// Length of an encryption key, in characters; a shorter one could be guessed.
+/// Minimum length of an encryption key, in characters; a shorter one could be guessed.
 const KEY_CHARS_MIN: usize = 32;
 const KEY_CHARS_MAX: usize = 1_024;
 
@@ -62,11 +62,11 @@ impl Backup {
     }
 }
 
-/// Checks a backup URL. The error does not repeat it, because errors are logged and the URL may
-/// contain keys.
+/// Checks a backup URL. The error does not repeat the URL, because errors are logged and the URL
+/// may contain keys.
 ///
 /// # Errors
-/// What is wrong with it, for people to read.
+/// The URL is invalid; the message says why.
 pub fn check_url(url: &str) -> Result<(), String> {
     let Some(bucket) = url.strip_prefix("s3://") else {
         let is_path = !url.is_empty() && (!url.contains("://") || url.starts_with("file://"));

@@ -8,7 +8,7 @@ use crate::ConfigError;
 use crate::faults::{between, invalid};
 use crate::units::Period;
 
-/// A larger file is no password but some other file, named by mistake.
+/// A larger file is not a password file, and must have been named by mistake.
 const PASSWORD_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ConfigError;
 use crate::faults::{at_least, invalid};
 
-/// Producers have no use for more.
+/// Maximum number of partitions per topic; producers have no use for more.
 const PARTITIONS_MAX: u16 = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Kafka {
     pub advertise: String,
     /// All nodes with such a port, so that producers find another one when theirs is gone.
     pub brokers: Vec<String>,
-    /// How many partitions each topic seems to have.
+    /// The number of partitions that each topic appears to have.
     pub partitions: u16,
     pub connections_max: usize,
 }

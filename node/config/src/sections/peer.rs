@@ -27,9 +27,9 @@ pub struct Peer {
     /// A secret that all nodes of the cluster share. Two lines are two valid cookies, so that one
     /// can be replaced while the nodes run.
     pub cookie: Secret,
-    /// A file that contains it.
+    /// A file that contains the cookie.
     pub cookie_file: String,
-    /// Bytes of snapshots per second that all other nodes together may fetch.
+    /// Maximum rate, in bytes per second, at which all other nodes together may fetch snapshots.
     pub bulk_rate: ByteSize,
     /// The CA that signed the other nodes' certificates; PEM, like the two below.
     pub tls_ca: String,
@@ -80,9 +80,9 @@ pub struct PeerCredentials {
 
 /// The old cookie and the new one.
 const COOKIES_MAX: usize = 2;
-/// A larger file is no cookie but some other file, named by mistake.
+/// A larger file is not a cookie file, and must have been named by mistake.
 const COOKIE_BYTES_MAX: usize = 4 << 10;
-/// Anybody who can reach the peer port could find a shorter cookie by trying.
+/// A shorter cookie could be brute-forced by anybody who can reach the peer port.
 const COOKIE_BYTES_MIN: usize = 16;
 const READABLE_BY_OTHERS: u32 = 0o004;
 const HOW_TO_MAKE_ONE: &str = "give all nodes the same one, for example from `tallymesh cluster \
@@ -92,7 +92,7 @@ impl Peer {
     /// Reads the secrets; `None` without a peer port.
     ///
     /// # Errors
-    /// What is missing or invalid, with the name of the setting.
+    /// A setting is missing or invalid; the error names it.
     pub fn credentials(&self) -> Result<Option<PeerCredentials>, ConfigError> {
         let tls = self.tls()?;
         if self.addr.is_empty() {

@@ -9,25 +9,27 @@ use tallymesh_protocol::retention::{self, FOREVER, OwnTimes, Times};
 use crate::ConfigError;
 use crate::units::{Keep, Period};
 
-/// Metrics or tenants with a retention of their own. Every query looks into this list.
+/// Maximum number of metrics or tenants with a retention of their own. Every query consults this
+/// list.
 const EXCEPTIONS_MAX: usize = 1_000;
 const RAW_MIN: Keep = Keep::For(Period::hours(1));
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Retention {
-    /// From the arrival of an event. The others count from the event's time.
+    /// Retention of raw events, measured from their arrival. The other retentions are measured from
+    /// the event's time.
     pub raw: Keep,
     pub minute: Keep,
     pub hour: Keep,
     pub day: Keep,
     /// Exceptions for single metrics, by name.
     pub metrics: BTreeMap<String, RetentionException>,
-    /// Exceptions for everything of a tenant.
+    /// Exceptions for all data of a tenant.
     pub tenants: BTreeMap<String, RetentionException>,
 }
 
-/// An exception from `[retention]`. What it leaves out stays as it is for all.
+/// An exception to `[retention]`. Omitted values fall back to the general settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RetentionException {

@@ -11,19 +11,20 @@ use crate::units::{ByteSize, Period};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Sql {
-    /// The program that runs them; empty means `tallymesh-sql` in the directory of this one.
+    /// The program that runs SQL queries; empty means `tallymesh-sql` in the directory of this
+    /// executable.
     pub program: String,
     /// Address for clients that speak PostgreSQL's protocol; empty means no such port.
     pub postgres: String,
     pub timeout: Period,
-    /// Queries that run at the same time; more wait.
+    /// Maximum number of queries that run at the same time; others wait.
     pub concurrency: usize,
     /// Memory of all running queries together; what does not fit spills to disk.
     pub memory: ByteSize,
     pub spill_max: ByteSize,
-    /// Size of the files that one query may read.
+    /// Maximum total size of the files that one query may read.
     pub scan_max: ByteSize,
-    /// Rows of one answer.
+    /// Maximum number of rows in one result.
     pub rows_max: usize,
 }
 

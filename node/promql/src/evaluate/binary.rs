@@ -35,7 +35,8 @@ impl Comparison {
 }
 
 impl Operator {
-    /// `kept` is the result of a comparison that holds, if it acts as a filter.
+    /// Applies the operator to two values. A comparison that acts as a filter returns `kept` if it
+    /// holds.
     pub fn apply(self, a: f64, b: f64, kept: f64) -> Option<f64> {
         match self {
             Self::Arithmetic(arithmetic) => Some(arithmetic.apply(a, b)),

@@ -57,7 +57,7 @@ pub fn call(function: Function, arguments: Vec<Value>, grid: &Grid) -> Result<Va
     })
 }
 
-/// `f64::max` and `f64::min` ignore NaN; here it is the result.
+/// Clamps a value. Unlike with `f64::max` and `f64::min`, a NaN makes the result NaN.
 fn clamp(v: f64, least: f64, most: f64) -> f64 {
     if v.is_nan() || least.is_nan() || most.is_nan() { f64::NAN } else { v.min(most).max(least) }
 }

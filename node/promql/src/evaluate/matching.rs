@@ -22,7 +22,8 @@ impl Group {
     }
 }
 
-/// `others` is the other side of the operator.
+/// Groups the series of the "one" side by their matching labels. `others` is the other side of the
+/// operator.
 fn groups_of(
     on: &Labels,
     series: Vec<Series>,
@@ -73,8 +74,8 @@ pub fn one_to_one(
         let mut values = vec![None; one.values.len()];
         for (point, a) in one.values.iter().enumerate() {
             let Some((a, (_, b))) = a.zip(group.at(point)) else { continue };
-            // Even if the comparison would drop one of them: whether a query fails must not depend
-            // on its values.
+            // This fails even if the comparison would drop one of the series: whether a query fails
+            // must not depend on its values.
             if let Some(before) = taken[point].replace(at) {
                 return Err(duplicate_series(&key, "left", &left[before], one));
             }

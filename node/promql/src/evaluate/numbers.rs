@@ -30,7 +30,7 @@ pub fn mean(values: &[f64]) -> f64 {
     values.iter().enumerate().fold(0.0, step)
 }
 
-/// NaN only if all values are NaN.
+/// Returns the minimum, which is NaN only if all values are NaN.
 pub fn smallest(values: &[f64]) -> f64 {
     values.iter().copied().fold(f64::NAN, f64::min)
 }

@@ -9,11 +9,13 @@ use tallymesh_protocol::time::{MINUTE_MS, SECOND_MS};
 use super::excerpt;
 use crate::limits::PROMQL_RANGE_MS_MAX;
 
-/// The longest first: `ms` also begins with `m`.
+/// Duration units, longest first, because `ms` also begins with `m`.
 const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
 
+/// Checks all durations in an expression.
+///
 /// # Errors
-/// A description of the first duration that the parser would misread.
+/// The parser would misread a duration. The message describes the first such duration.
 pub fn check(expression: &str) -> Result<(), String> {
     let mut before = None;
     let (mut in_brackets, mut is_offset) = (false, false);

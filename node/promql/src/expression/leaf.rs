@@ -276,7 +276,8 @@ impl Leaf {
     /// Leaves out labels that the surrounding aggregation does not need.
     ///
     /// # Errors
-    /// The sum of values that cannot be added up, unless `__by__` selects the series.
+    /// The aggregation sums values that cannot be added up, and `__by__` does not select the
+    /// series.
     pub fn push_down(&mut self, operation: Aggregation, by: &Labels) -> Result<(), String> {
         if operation == Aggregation::Sum && !self.is_additive() && self.by.is_none() {
             let by = match by {

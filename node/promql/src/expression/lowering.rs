@@ -62,7 +62,7 @@ impl Lowering {
         }
         let mut node = self.operation(expr)?;
         self.depth -= 1;
-        // An even number of signs still drops the metric name, so it becomes two negations.
+        // An even number of minus signs still drops the metric name, so it becomes two negations.
         for _ in 0..if signs == 0 { 0 } else { 2 - signs % 2 } {
             node = Node::Negate(Box::new(node));
         }

@@ -52,7 +52,7 @@ pub struct Matching {
     pub many: Option<Many>,
 }
 
-/// The operand that may have several series for one of the other.
+/// The operand in which several series may match one series of the other operand.
 #[derive(Clone, Debug)]
 pub struct Many {
     pub is_left: bool,

@@ -238,8 +238,8 @@ fn a_series_is_there_by_the_moment_and_not_by_what_else_is_asked_for() {
             .filter_map(|(labels, values)| Some((labels.clone(), vec![Some(values[at]?)])));
         assert_eq!(alone, expected.collect::<Vec<_>>(), "{time}");
     }
-    // A dimension that is only needed for a matcher is no label: there is one series, with or
-    // without events.
+    // A dimension that is only needed for a matcher does not become a label: there is one series,
+    // with or without events.
     assert_eq!(
         values("sum(increase(page_view{source=~\"[xy].*\"}[1m]))", &merged, &[2], 1),
         [(Vec::new(), vec![Some(0.0)])]

@@ -26,17 +26,18 @@ use super::{metrics, standing};
 use crate::App;
 use crate::request::caller::Caller;
 
-/// Most properties to examine. Each takes one query.
+/// Maximum number of properties to examine. Each takes one query.
 const LOOKED_MAX: usize = 12;
 /// Number of concurrent queries.
 const AT_ONCE: usize = 3;
-/// Most values of a property to compare, and most suspects to report.
+/// Maximum number of values of a property to compare, and of suspects to report.
 const VALUES_MAX: usize = 50;
 const SUSPECTS_MAX: usize = 3;
-/// Longer names and values would not fit into the incident's record. In bytes.
+/// Maximum length of a name or value, in bytes. Longer ones would not fit into the incident's
+/// record.
 const TEXT_BYTES_MAX: usize = 200;
-/// Number of events to sample for their properties. A property with a different value in most of
-/// them is an id.
+/// Number of events to sample for their properties. A property that has a different value in most
+/// of these events is treated as an id.
 const SAMPLED: usize = 100;
 /// Fields that every event may have besides its properties.
 const FIELDS: [&str; 3] = ["source", "device_type", "country_code"];
@@ -46,9 +47,9 @@ const TAKEN: [&str; 8] =
     ["event", "event_name", "device", "country", "value", "user_id", "session_id", "anonymous_id"];
 /// Time limit for starting further queries.
 const TIME_MAX: Duration = Duration::from_secs(20);
-/// How much of an incident to examine. Its start says more than the rest.
+/// How much of an incident to examine. Its start is more informative than the rest.
 const AFTER_MS: i64 = 6 * HOUR_MS;
-/// Limit for repeating the write of a result. The node that judges the rule writes to the same
+/// Maximum number of attempts to store a result. The node that judges the rule writes to the same
 /// record.
 const KEEP_TRIES: usize = 5;
 
@@ -222,7 +223,7 @@ impl Search<'_> {
             return suspect;
         };
         let began_ms = range.from_ms + found.step as i64 * MINUTE_MS;
-        // Moves the events between the old and the new start to the right side.
+        // Moves the events between the old and the new start to the correct side of the start.
         let place = |ms: i64| (((ms - range.from_ms) / MINUTE_MS) as usize).min(shares.all.len());
         let (first, last) = (place(began_ms.min(*since_ms)), place(began_ms.max(*since_ms)));
         let between: f64 = shares.values[0][first..last].iter().sum();

@@ -22,8 +22,8 @@ pub enum Delivery {
     },
 }
 
-/// The newest message about an incident to a channel. `None` if its result is not known: it was too
-/// long ago, or an earlier build sent the message.
+/// Returns the delivery status of the newest message about an incident to a channel. `None` if it
+/// is not known: the message was sent too long ago, or by an earlier build.
 pub fn of(state: &MetaState, tenant: &str, incident: &str, channel: &str) -> Option<Delivery> {
     let number = |id: &String| Message::number(id, incident, channel);
     let mut waiting = state

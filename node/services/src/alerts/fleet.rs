@@ -10,10 +10,10 @@ use tallymesh_protocol::time::SECOND_MS;
 
 use crate::App;
 
-/// Since when the conditions of rules have been true on this node.
+/// For each rule, the time since which its condition has been true on this node.
 pub type HeldSince = HashMap<(Tenant, String), i64>;
 
-/// For facts about a node, its name is the group.
+/// Returns the group of a fact. For a fact about a node, the group is the node's name.
 fn group(app: &App, fact: Fact) -> Group {
     if fact.is_of_node() {
         Group::from([("node".to_owned(), Some(app.node_name()))])
@@ -22,7 +22,8 @@ fn group(app: &App, fact: Fact) -> Group {
     }
 }
 
-/// `None` if there is nothing to measure, for example certificates without TLS.
+/// Measures a fact. Returns `None` if there is nothing to measure, such as certificates on a node
+/// without TLS.
 fn value(app: &App, fact: Fact) -> Option<f64> {
     let cluster = app.router.cluster();
     match fact {

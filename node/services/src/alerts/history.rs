@@ -1,5 +1,5 @@
-//! Finds out from when on a rule that compares with the past can be judged. That depends on the
-//! first events of its metrics.
+//! Finds the earliest time at which a rule that compares with the past can be judged. That depends
+//! on the first events of its metrics.
 
 use tallymesh_protocol::alert::Terms;
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -10,7 +10,8 @@ use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use super::read::kept_of;
 use crate::query::Run;
 
-/// `None` if there were no events yet.
+/// Returns the earliest time at which the rule can be judged; `None` if there have been no events
+/// yet.
 ///
 /// # Errors
 /// As for a query.

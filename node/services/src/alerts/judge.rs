@@ -27,7 +27,7 @@ use crate::request::caller::Caller;
 
 /// How much of the past a new rule is judged over, so that recent incidents are listed.
 const PAST_MS: i64 = DAY_MS;
-/// Most minutes to catch up on after an outage.
+/// Maximum period to catch up on after an outage.
 const MISSED_MS: i64 = 15 * MINUTE_MS;
 
 /// Last judgement by tenant and rule: the version of the rule, and the end of the last minute.
@@ -187,7 +187,7 @@ async fn judge_due(
             return;
         }
         let agreed = app.router.agreed();
-        // An outcome that was not stored is judged again, or nobody would learn of it.
+        // An outcome that was not stored must be judged again; otherwise nobody would learn of it.
         let is_known = |outcome: &Outcome| {
             outcome.news.as_ref().is_none_or(|news| is_written(agreed.state(), news))
         };
@@ -392,8 +392,8 @@ async fn judge_range(
     judged.map_err(|problem| problem.detail)
 }
 
-/// Explains that a rule has too little history, and until when. Reuses `known` while it is still
-/// valid.
+/// Explains that a rule has too little history, and when it will have enough. Reuses `known` while
+/// it is still valid.
 async fn insufficient_history(
     run: &Run,
     terms: &Terms,

@@ -122,8 +122,8 @@ async fn send(
     }
 }
 
-/// Returns `None` when the message is done, or else the pause until the next attempt, if the
-/// channel requested one.
+/// Sends one message. Returns `None` if the message is finished with, or `Some` if it must be
+/// retried; the inner value is the pause before the retry, if a specific one is needed.
 async fn send_one(
     app: &App,
     notifier: &Notifier,
@@ -148,7 +148,8 @@ async fn send_one(
         .get(id)
         .and_then(|intent| intent.taken)
         .is_some_and(|taken| taken.is_in_doubt);
-    // The time before sending: a correction of the channel after it may help.
+    // Take the time before sending, because a correction of the channel after this moment may fix a
+    // failure.
     let asked_ms = app.now_ms();
     let failure = match deliver(app, notifier, intent, is_in_doubt).await {
         Ok(()) => None,
@@ -161,7 +162,8 @@ async fn send_one(
                 why,
                 "cannot deliver an alert message; retrying"
             );
-            // Shown with the incident. If this fails, the next attempt records it.
+            // Records the error, which is shown with the incident. If this fails, the next attempt
+            // records it.
             let _ = take(Some(why)).await;
             return Some(after);
         }

@@ -34,8 +34,8 @@ pub struct Minutes {
     pub step_ms: i64,
 }
 
-/// How many minutes to read at once. With groups it is fewer, to limit memory. For people it is
-/// more, because each query reads all their events.
+/// Returns how many minutes to read at once: fewer for rules with groups, to limit memory, and more
+/// for rules about people, because each query reads all their events.
 pub fn minutes_per_read(terms: &Terms) -> i64 {
     match terms.followed {
         Some(_) => 7 * 1_440,
@@ -47,7 +47,7 @@ pub fn minutes_per_read(terms: &Terms) -> i64 {
 /// The metrics, and whether they are known at all.
 pub struct Found {
     pub batch: Batch,
-    /// Set if there never was such an event, with the most similar names.
+    /// Set if no such event was ever seen. The problem lists the most similar names.
     pub unknown: Option<Problem>,
 }
 
@@ -194,28 +194,30 @@ struct Reader<'a> {
     kept: Retention,
     now_ms: i64,
     merges_left: usize,
-    /// Set if some metric is unknown, with the most similar names.
+    /// Set if some metric is unknown. The problem lists the most similar names.
     unknown: Option<Problem>,
 }
 
 impl Reader<'_> {
-    /// The time range to read. If minutes have expired, it is extended to whole hours.
+    /// Returns the time range to read. If its minute windows have expired, it is extended to whole
+    /// hours.
     fn window(&self, look: &Look, minute: usize) -> TimeRange {
         let end_ms = self.minutes.from_ms + MINUTE_MS + minute as i64 * self.minutes.step_ms;
         nearest_kept(self.terms.window(look, end_ms), self.kept, self.now_ms)
     }
 
-    /// Reads a query for the time ranges of one part of the rule. The others have no values.
+    /// Runs a query for the time ranges of one part of the rule. The time ranges of other parts get
+    /// no values.
     async fn groups(&mut self, query: &MetricQuery, part: Part) -> Result<Groups, Problem> {
         let (terms, minutes) = (self.terms, self.minutes);
         let Some(aggregate) = query.aggregates.first() else { return Ok(Groups::new()) };
-        // Such rules have many time ranges.
+        // Rules that derive their own limit read many time ranges, so they allow fewer groups.
         let groups_max =
             if terms.finds_its_limit() { ALERT_UNUSUAL_GROUPS_MAX } else { ALERT_GROUPS_MAX };
         let of_part: Vec<usize> =
             (0..self.looks.len()).filter(|look| self.looks[*look].of == part).collect();
         let this = &*self;
-        // By time range, then minute.
+        // Ordered by time range, then by minute.
         let looked: Vec<TimeRange> = of_part
             .iter()
             .flat_map(|look| {
@@ -260,7 +262,7 @@ impl Reader<'_> {
                 );
                 let at = minute * self.looks.len() + look;
                 if terms.finds_its_limit() && (length_ms - asked_ms).abs() * 10 > asked_ms {
-                    // Minutes have expired. The value is unknown, not zero.
+                    // The minute windows have expired, so the value is unknown, not zero.
                     of_group[at] = Seen::default();
                     continue;
                 }
@@ -298,7 +300,7 @@ fn by_group<'a>(merged: &'a Merged, names: &[String]) -> BTreeMap<Group, Cells<'
     };
     let groups: Vec<Group> = merged.groups.iter().map(named).collect();
     let mut cells: BTreeMap<Group, Cells<'a>> = BTreeMap::new();
-    // By step, then group.
+    // The cells are ordered by step, then by group.
     for cell in &merged.cells {
         let Some(group) = groups.get(cell.group as usize) else { continue };
         match cells.get_mut(group) {

@@ -15,7 +15,7 @@ use crate::limits::{
 };
 use crate::request::caller::Caller;
 
-/// Longest time range of a trial, in milliseconds.
+/// Maximum time range of a trial, in milliseconds.
 pub const TRIAL_MS_MAX: i64 = 92 * 24 * 60 * MINUTE_MS;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct Trial {
 pub struct Young {
     /// How much history the rule needs, as text for users.
     pub needs: &'static str,
-    /// From when on the rule can be judged; `None` if there were no events yet.
+    /// The earliest time at which the rule can be judged; `None` if there have been no events yet.
     pub until_ms: Option<i64>,
 }
 

@@ -50,14 +50,15 @@ pub struct Manifest {
     pub new_bytes: u64,
     /// The cluster's metadata.
     pub metadata: Vec<Piece>,
-    /// In the order of their numbers.
+    /// The shards, ordered by shard number.
     pub shards: Vec<SavedShard>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Header {
     tallymesh_backup: u32,
-    /// Newest format of log entries that the build knew. An older build could not read all of them.
+    /// Newest log entry format known to the build that made the backup. An older build could not
+    /// read all the entries.
     format: u16,
     build: String,
     sha256: String,
@@ -95,10 +96,10 @@ impl Manifest {
         Ok(out)
     }
 
-    /// `name` is used in error messages.
+    /// Parses a manifest. `name` is used in error messages.
     ///
     /// # Errors
-    /// It is damaged, or a newer build made it.
+    /// The manifest is damaged, or a newer build wrote it.
     pub fn decode(name: &str, bytes: &[u8]) -> Result<Self, String> {
         let none = || format!("{name} is not a backup of Tallymesh, or is damaged");
         let end = bytes.iter().position(|byte| *byte == b'\n').ok_or_else(none)?;

@@ -14,7 +14,7 @@ use crate::config::backup::as_path;
 pub struct Place(Lake);
 
 impl Place {
-    /// Credentials for buckets are read from the environment.
+    /// Opens the backup location. Credentials for buckets are read from the environment.
     pub fn open(url: &str) -> Result<Self, String> {
         if let Some(path) = as_path(url).filter(|path| !path.is_dir()) {
             // Backups contain all data, so other users must not read them.
@@ -49,7 +49,7 @@ impl Place {
         Ok(found.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// A missing object is not an error.
+    /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, name: &str) -> Result<(), String> {
         self.0.delete(name).await.map_err(|error| error.to_string())
     }

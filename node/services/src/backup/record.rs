@@ -11,7 +11,7 @@ use tallymesh_protocol::time::rfc3339;
 
 pub const KIND: &str = "backups";
 pub const NAME: &str = "record";
-/// Other nodes may change the document concurrently. Limit for repeating a change.
+/// Maximum number of attempts at a change, since other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 
 /// A complete backup.
@@ -57,7 +57,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Also returns the document's version.
+    /// Returns the record and the version of its document.
     fn at(state: &MetaState) -> (u64, Self) {
         let document = state.documents.get(Tenant::default().as_str(), KIND, NAME);
         document.map_or_else(Default::default, |document| {

@@ -35,7 +35,7 @@ const SHARDS_AT_ONCE: usize = 4;
 const PIECES_AT_ONCE: usize = 4;
 /// Additional disk space that a node needs to start, in bytes.
 const SPARE_BYTES: u64 = 64 << 20;
-/// Longest possible deduplication horizon.
+/// Maximum deduplication horizon.
 const HORIZON_MS_MAX: i64 = 366 * DAY_MS;
 /// Matches every rule. The silence has the name that the dashboard would give it.
 const EVERY: &str = "*";
@@ -68,7 +68,7 @@ fn horizon(before_ms: u64, stamp_ms: i64, now_ms: i64) -> u64 {
 /// Checks the configuration and the disk space.
 ///
 /// # Errors
-/// What to do, as a message for operators.
+/// A check fails. The message tells operators what to do.
 pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<(), String> {
     let (shards, wanted) = (manifest.shards.len(), usize::from(config.cluster.shards));
     if shards != wanted {
@@ -96,8 +96,8 @@ pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<
 /// Restores a backup into the configured data directory, and opens it once to verify it.
 ///
 /// # Errors
-/// What to do, as a message for operators. In most cases, running the restore again continues where
-/// it stopped.
+/// The restore fails. The message tells operators what to do. In most cases, running the restore
+/// again continues where it stopped.
 pub async fn restore(
     config: &Config,
     machine: &Machine,
@@ -217,7 +217,7 @@ fn leave_incidents(state: &mut MetaState) -> Result<(), String> {
     state.apply(MetaCommand::Alerts(AlertsChange::Judged(left)))
 }
 
-/// The record describes backups of the old cluster.
+/// Removes the record of backups, because it describes those of the old cluster.
 fn forget_backups(state: &mut MetaState, at_ms: i64) -> Result<(), String> {
     write(state, Tenant::default(), (record::KIND, record::NAME), None, at_ms)
 }

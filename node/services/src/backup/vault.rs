@@ -19,13 +19,13 @@ use super::seal::{Seal, decrypted, is_sealed, needs_key};
 const BACKUPS: &str = "backups";
 const OBJECTS: &str = "objects";
 const ENDING: &str = ".json";
-/// Pieces are in one folder for each first digit, which limits the length of listings.
+/// Pieces are stored in folders by the first digit of their name, which keeps listings short.
 const FOLDERS: &str = "0123456789abcdef";
 
 /// A backup in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
-    /// First, because backups are sorted by time.
+    /// This field comes first, so that backups sort by time.
     pub id: String,
     pub cluster: String,
 }
@@ -76,8 +76,11 @@ impl<'a> Vault<'a> {
         Ok(all.map(|backup| backup.id).collect())
     }
 
+    /// Reads the manifest of a backup.
+    ///
     /// # Errors
-    /// The place fails, or the backup is missing, damaged, or from a newer build.
+    /// The backup location cannot be read, or the backup is missing, damaged, or from a newer
+    /// build.
     pub async fn read(&self, id: &str) -> Result<Manifest, String> {
         let name = format!("the backup {id} in {}", self.place.name());
         let bytes = self.place.read(&self.name_of(id)).await?;
@@ -121,8 +124,10 @@ impl<'a> Vault<'a> {
         self.place.write(&self.object(&piece.0), bytes).await
     }
 
+    /// Reads a piece.
+    ///
     /// # Errors
-    /// The place fails, or the piece is missing or damaged.
+    /// The backup location cannot be read, or the piece is missing or damaged.
     pub async fn get(&self, piece: &Piece) -> Result<Bytes, String> {
         let name = self.object(&piece.0);
         let found = self.place.read(&name).await?;

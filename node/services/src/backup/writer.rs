@@ -18,15 +18,16 @@ use super::manifest::{Piece, SavedFile, SavedShard};
 use super::vault::Vault;
 use crate::lake::History;
 
-/// Largest piece, in bytes. Several are in memory at once, and each must be uploaded within a
-/// minute.
+/// Maximum size of a piece, in bytes. Several are in memory at once, and each must be uploaded
+/// within a minute.
 const PIECE_BYTES_MAX: usize = 8 << 20;
 /// How many files, and how many shards, to process at once.
 const FILES_AT_ONCE: usize = 4;
 const SHARDS_AT_ONCE: usize = 4;
-/// Longest wait for a snapshot. The shard may be electing a leader first.
+/// Maximum wait for a snapshot. The shard may have to elect a leader first.
 const TAKE_TIME_MAX: Duration = Duration::from_secs(120);
-/// How often to save a shard again if one of its files is damaged, or was deleted meanwhile.
+/// Maximum number of attempts to copy a shard. It is saved again if one of its files is damaged or
+/// has been deleted in the meantime.
 const TRIES_MAX: u32 = 5;
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
@@ -44,7 +45,7 @@ pub type Taken = (CapturedShard, SnapshotContents);
 
 /// Why a shard was not copied.
 enum CopyError {
-    /// The shard or one of its files. Worth saving the shard again.
+    /// The shard or one of its files could not be read. Saving the shard again may help.
     Shard(String),
     Place(String),
 }
@@ -62,7 +63,7 @@ pub struct BackupWriter<'a> {
     there: Mutex<HashSet<String>>,
 }
 
-/// Has every shard save a snapshot with all acknowledged writes.
+/// Makes every shard save a snapshot with all acknowledged writes.
 pub async fn take_all(router: &ShardRouter) -> Result<Vec<Taken>, String> {
     let taking: Vec<_> = (0..router.shards()).map(|shard| take(router, ShardId(shard))).collect();
     futures::stream::iter(taking).buffered(SHARDS_AT_ONCE).try_collect().await
@@ -100,7 +101,8 @@ impl<'a> BackupWriter<'a> {
                         }
                     }
                 }
-                // Without it, all files are read again, but existing pieces are not written again.
+                // Without the previous backup, all files are read again, but existing pieces are
+                // not written again.
                 Err(why) => tracing::warn!(
                     "cannot read the previous backup, so this one reads all files again: {why}"
                 ),
@@ -174,8 +176,8 @@ impl<'a> BackupWriter<'a> {
     ) -> Result<SavedShard, CopyError> {
         let manifest = self.put_all(taken.manifest.clone()).await?;
         let mut files: Vec<&FileRef> = contents.files.iter().collect();
-        // Another node may delete its snapshot at any time. Small files are the first to be
-        // replaced.
+        // Another node may delete its snapshot at any time. Copy small files first, because they
+        // are the first to be replaced.
         files.sort_by_key(|file| file.bytes);
         let copying: Vec<_> = files.into_iter().map(|file| self.copy_file(taken, file)).collect();
         let mut files: Vec<SavedFile> =

@@ -20,15 +20,15 @@ use super::count::{CONTENT, Counted, Days, Names, count};
 use super::read::{self, has_own_times, own_whole_from_ms, whole_from_ms};
 use super::{Export, TICK};
 
-/// Differences are checked again this often, because the rows may be on their way.
+/// Maximum number of times that differences are checked, because the rows may still be in flight.
 const ATTEMPTS_MAX: usize = 4;
 /// After this time, the flusher knows of every change up to now.
 const KNOWN_AFTER_MS: RangeInclusive<i64> = 2_000..=5_000;
-/// Longest wait until these changes are written.
+/// Maximum wait for pending changes to be written.
 const WRITTEN_MAX_MS: i64 = 120_000;
 
-/// Most hours, over all metrics, that an audit has written again. The next regular comparison finds
-/// the rest.
+/// Maximum number of hours, over all metrics, that an audit schedules for rewriting. The next
+/// regular comparison finds the rest.
 const REWRITTEN_MAX: usize = 4_096;
 
 const ADVICE_MISSING: &str = "Nothing: the data is being written again. Repeat the audit in a \
@@ -42,7 +42,7 @@ struct EventCounts {
     ours: u64,
     theirs: u64,
     differs: bool,
-    /// Some window has the same number of events, but other values or users.
+    /// Whether some window has the same number of events, but different values or users.
     is_odd: bool,
 }
 
@@ -80,15 +80,16 @@ impl ShardComparison {
         self.names.metrics.get(metric as usize)
     }
 
-    /// How much a window adds to the reported total. Each event is counted by several metrics, and
-    /// in hours as well as days, so only the hours of its own name's metric are added.
+    /// Returns how much a window adds to the reported total. Each event is counted by several
+    /// metrics, and in both hour and day windows, so only the hour windows of the event's default
+    /// metric are added.
     fn reported_events(&self, grain: Grain, metric: u32, events: u64) -> u64 {
         let is_event = self.name_of(metric).is_some_and(|(kind, ..)| *kind == MetricKind::Default);
         if grain == Grain::Hour && is_event { events } else { 0 }
     }
 }
 
-/// What ClickHouse has of a month, by shard and day.
+/// The data that ClickHouse has for a month, by shard and day.
 struct ClickHouseMonth {
     sums: BTreeMap<(ShardId, i64), Sums>,
     held: BTreeMap<(ShardId, i64), Held>,
@@ -169,7 +170,7 @@ impl Export {
         audited
     }
 
-    /// Builds the report, and has differing windows written again.
+    /// Builds the report, and schedules differing windows for rewriting.
     fn report(&self, looked: ShardComparison) -> CopyAudit {
         self.flusher.lock().write_again(&looked.again, self.now_ms());
         let layer = LayerAudit::compared(
@@ -226,7 +227,8 @@ impl Export {
         }
     }
 
-    /// Queries ClickHouse for all shards together, as it has to read the same data for one.
+    /// Queries ClickHouse for all shards at once, since a query for a single shard would read the
+    /// same data.
     async fn look_at_months(
         &self,
         all: &mut [(ShardId, Result<ShardComparison, String>)],

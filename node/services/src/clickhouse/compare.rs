@@ -19,7 +19,7 @@ use super::read::{look, own_whole_from_ms, whole_from_ms};
 /// with the same day.
 const DIFFERING_MAX: usize = 4_096;
 
-/// By hour and metric. Windows of days are under their first hour.
+/// Sums by hour and metric. A day window is stored under its first hour.
 type ByMetric = BTreeMap<(i64, u32), Sums>;
 
 /// A shard that differs from ClickHouse on some day, with its own numbers at a log index.

@@ -38,7 +38,7 @@ pub struct Counted {
     pub row_key: u64,
     pub start_ms: i64,
     pub events: u64,
-    /// Only what was requested.
+    /// Contains only the values that were requested.
     pub content: Content,
 }
 
@@ -60,7 +60,8 @@ pub async fn count<T: Send + 'static>(
 ) -> Option<(u64, T)> {
     let (Stretch { grain, from_ms, to_ms }, changes) = (stretch, known.map(|known| known.changes));
     let pin = move |state: &ShardState| {
-        // Since then, numbers of forgotten keys may have been given to others.
+        // If the keys have changed since `known` was read, the numbers of forgotten keys may have
+        // been reassigned.
         let newer = (changes != Some(state.key_changes())).then(|| state.row_keys());
         (state.pin_stretch(grain, from_ms, to_ms), newer)
     };
@@ -135,7 +136,8 @@ impl Days {
     }
 }
 
-/// Some time in each month for which the shard has windows, and possibly in other months.
+/// Returns at least one time in each month for which the shard has windows. Times in other months
+/// may be included.
 pub fn times(state: &ShardState, grain: Grain) -> BTreeSet<i64> {
     // All windows of a file are in the same month.
     let files = state.history_files().iter().filter(|kept| kept.file.grain == grain);

@@ -25,10 +25,10 @@ use super::{Export, HISTORY_TIMEOUT, set_back};
 
 /// Interval between inserts, which combine all shards.
 const SEND_EVERY: Duration = Duration::from_secs(2);
-/// First and longest pause after failures. It doubles each time.
+/// Initial and maximum pause after a failure. The pause doubles each time.
 const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Most bytes of memory to read from a shard per round.
+/// Maximum amount of in-memory data to read from a shard per round, in bytes.
 const READ_BYTES: u64 = 8 << 20;
 /// Rows are inserted when they reach this size.
 const INSERT_BYTES: usize = 16 << 20;
@@ -161,7 +161,7 @@ impl Export {
                     is_behind |= has_more;
                     sent.push((shard, number));
                 }
-                // Other shards continue.
+                // Carry on with the other shards.
                 Err(why) => failure = Some(why),
             }
             self.insert_events(&replicas, &mut rows, INSERT_BYTES).await?;

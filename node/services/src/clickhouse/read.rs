@@ -42,8 +42,8 @@ pub fn whole_from_ms(retention: &Retention, grain: Grain, now_ms: i64) -> i64 {
     expired_ms.max(whole_ms.unwrap_or(i64::MIN))
 }
 
-/// Whether some metrics have, or had, a shorter retention than others. A longer one does not bring
-/// windows back.
+/// Whether some metrics have, or once had, a shorter retention than others. Lengthening a retention
+/// does not bring windows back.
 pub fn has_own_times(agreed: &Agreed) -> bool {
     agreed.own_retention().is_some() || !agreed.state().own_whole.is_none()
 }
@@ -85,7 +85,8 @@ pub struct RollupReader {
 
 struct GrainWindows {
     grain: Grain,
-    /// Earlier windows are incomplete here. ClickHouse may still have complete ones.
+    /// Windows before this time are incomplete on the shard. ClickHouse may still have complete
+    /// ones.
     whole_from_ms: i64,
     /// Keys that the shard has forgotten but its files still use.
     extra: ExtraKeys,
@@ -164,7 +165,8 @@ impl RollupReader {
         }))
     }
 
-    /// Appends rows until the bodies reach `bytes_max`. Returns whether that was all.
+    /// Appends rows until the bodies reach `bytes_max`. Returns whether all rows have been
+    /// appended.
     pub fn append_rows(&mut self, bodies: &mut Bodies, bytes_max: usize) -> bool {
         let mut bytes: usize = bodies.values().map(Vec::len).sum();
         while let Some(GrainWindows { grain, whole_from_ms, extra, windows }) =

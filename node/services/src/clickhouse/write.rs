@@ -27,7 +27,7 @@ struct InsertBatch {
 }
 
 impl Export {
-    /// Returns the shards that could not be read.
+    /// Writes a batch of windows. Returns the shards that could not be read.
     pub(super) async fn write(
         &self,
         requested: Vec<(ShardId, Vec<Wanted>)>,
@@ -41,7 +41,7 @@ impl Export {
             Ok::<(), Failure>(())
         };
         let ((unread, failure), ()) = tokio::try_join!(self.read(requested, send), insert)?;
-        // The whole batch is repeated later. What was written is not harmed by that.
+        // The whole batch is retried later, which does no harm to the rows already written.
         failure.map_or(Ok(unread), Err)
     }
 
@@ -83,7 +83,7 @@ impl Export {
                     if is_done {
                         break;
                     }
-                    // After a failed insert nobody receives it, and this function is cancelled.
+                    // After a failed insert the receiver is gone, and this function is cancelled.
                     let _ = send.send(std::mem::take(&mut batch)).await;
                 }
             }

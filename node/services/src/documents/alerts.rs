@@ -26,10 +26,10 @@ pub fn silences(state: &MetaState, tenant: &str) -> Vec<(String, Silence)> {
         .collect()
 }
 
-/// State of a rule, with its version. A rule that was never judged gets a new one.
+/// Returns the state of a rule and its version. A rule that was never judged gets a fresh state.
 pub fn standing(state: &MetaState, tenant: &str, rule: &str) -> (u64, Standing) {
     let known = state.alerts.standing(tenant, rule);
-    // A state from a newer build that this one cannot read starts over.
+    // If this build cannot read a state written by a newer one, the rule starts with a fresh state.
     let standing = known
         .and_then(|known| serde_json::from_str(&known.body).ok())
         .unwrap_or_else(|| Standing::new(format!("{tenant}/{rule}")));

@@ -52,7 +52,7 @@ pub struct Notes {
     pub warnings: Vec<SchemaWarning>,
 }
 
-/// Rejected events: all are counted, the first of them are listed.
+/// Rejected events: their total number, and details of the first few.
 #[derive(Debug, Default)]
 pub struct Refusals {
     pub shown: Vec<Refusal>,
@@ -146,7 +146,7 @@ fn is_all(kept: &LettersKept) -> bool {
     *kept == LettersKept::All
 }
 
-/// Numbers of the accepted events, by what was special about them.
+/// Counts of the accepted events that were special in some way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct EventCounts {
     pub events: u32,
@@ -177,7 +177,8 @@ impl Ack {
             duplicates: appended.duplicates,
             generated_ids: read.generated_ids,
             without_time: read.without_time,
-            // Events that are known to be duplicates were remembered after all.
+            // Events that were recognized as duplicates were evidently still remembered, so they
+            // are not included.
             beyond_horizon: u64::from(read.beyond_horizon).min(appended.counted),
             left_out: read.left_out,
             without_profile: read.without_profile,

@@ -197,8 +197,8 @@ impl Intake {
     }
 }
 
-/// Longest wait for another permit. It grows with the share of the body that has arrived: if not
-/// all bodies can be completed, those that lose least are aborted.
+/// Returns the maximum wait for another permit. It grows with the share of the body that has
+/// arrived, so that if not all bodies can be completed, those with the least progress are aborted.
 fn patience(permit: &Permit, bytes: usize, expected: usize) -> Duration {
     let arrived = bytes as f64 / expected.max(1) as f64;
     permit.wait_max().mul_f64(1.0 + arrived.min(1.0))
@@ -225,7 +225,7 @@ impl BusyPace {
         }
     }
 
-    /// Completes when a whole window brought too few bytes while memory is short.
+    /// Completes when too few bytes arrived during a whole window while memory is short.
     async fn fallen_behind(&mut self, admission: &Admission) -> TooSlow {
         loop {
             let windows = self.windows.get_or_insert_with(|| {

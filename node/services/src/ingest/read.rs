@@ -54,7 +54,7 @@ pub struct DecodeContext {
     pub is_sampled: bool,
     /// The API key, if it restricts which events may be sent.
     pub key: Option<Arc<Grant>>,
-    /// The browser that sent the request, if visitors are told apart.
+    /// The browser that sent the request, if visitor detection is configured.
     pub sender: Option<Sender>,
 }
 
@@ -88,7 +88,7 @@ pub struct Batch {
     pub found: Findings,
     pub samples: Vec<Sample>,
     pub watched: Vec<TailEvent>,
-    /// Events of bots, which were read and not counted.
+    /// Number of events from bots, which were read but not counted.
     pub left_out: u32,
     pub decoded_bytes: u64,
 }

@@ -19,9 +19,9 @@ use super::read::{Batch, DecodeContext};
 use super::rules::Rules;
 use super::{Ingest, IngestRequest, decode_body};
 
-/// Longest wait for definitions that a shard already has. They normally arrive within milliseconds;
+/// Maximum wait for definitions that a shard already has. They normally arrive within milliseconds;
 /// if not, this node is cut off from the metadata group, and the client should retry at another
-/// one.
+/// node.
 const DEFINITIONS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Everything needed to encode the batches of a request again.
@@ -39,9 +39,9 @@ pub struct Reencoder<'r> {
 }
 
 impl Reencoder<'_> {
-    /// Encodes the batches of `shards` with newer definitions. `None` if no newer ones arrive in
-    /// time, memory is short, or an event would now be rejected, or accepted, that was not before:
-    /// it may have been counted already.
+    /// Encodes the batches of `shards` with newer definitions. Returns `None` if no newer ones
+    /// arrive in time, if memory is short, or if any event would change between accepted and
+    /// rejected: it may have been counted already.
     pub async fn reencode(
         &mut self,
         shards: &[ShardId],
@@ -68,7 +68,7 @@ impl Reencoder<'_> {
         if batch.encoded.is_undecided || !judged(&batch.letters).eq(judged(self.letters)) {
             return None;
         }
-        // The permit must not shrink: rejected events and live-tail copies of the first reading are
+        // The permit must not shrink: rejected events and live-tail copies from the first pass are
         // still held.
         let bytes = (batch.memory_bytes() + self.body.bytes).max(self.permit.bytes());
         self.permit.resize(bytes).await.ok()?;
@@ -84,8 +84,9 @@ fn judged(
     letters.iter().map(|letter| (letter.index, &letter.rejection))
 }
 
-/// Shards whose batches should be sent again. `None` unless that would complete the request: each
-/// of them refused all of its batches as outdated, and all other batches were appended.
+/// Returns the shards whose batches should be sent again, but only if that would complete the
+/// request: each of these shards refused all its batches as outdated, and all other batches were
+/// appended. Otherwise returns `None`.
 pub fn stale_shards(
     shards: &[ShardId],
     outcomes: &[Result<AppendOutcome, AppendError>],

@@ -54,9 +54,11 @@ pub struct RefusedAgain {
 }
 
 impl Ingest {
+    /// Ingests the selected dead letters again.
+    ///
     /// # Errors
-    /// Some events may already have been counted and removed. Another retry continues with the
-    /// rest.
+    /// The retry fails. Some events may already have been counted and removed; another retry
+    /// continues with the rest.
     pub async fn retry(&self, caller: &Caller, selection: Selection) -> Result<Retried, Problem> {
         caller.may(Scope::Ingest)?;
         let tenant = &caller.tenant;
@@ -195,7 +197,7 @@ fn push(
 ) -> Result<(), Rejection> {
     let text = std::str::from_utf8(&dead.letter.raw)
         .map_err(|_| Rejection::new(RejectCode::BadJson, None, "the event is not UTF-8"))?;
-    // As on first arrival, a malformed value only costs that value.
+    // As on first arrival, a malformed value is dropped without rejecting the event.
     let text = readable(text)?;
     let mut event = parse_event(&text)?;
     // The timestamp in the event itself, which is the same for every resend.

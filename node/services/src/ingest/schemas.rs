@@ -1,5 +1,6 @@
-//! Observes events for schemas, in bounded memory: samples of the last day, from which schemas are
-//! suggested and on which they are tried, and differences from the schemas that exist.
+//! Observes events for schema management, in bounded memory. It keeps samples of the last day,
+//! which are used to suggest and try out schemas, and records how events differ from the existing
+//! schemas.
 
 mod samples;
 
@@ -60,11 +61,11 @@ impl SchemaMonitor {
         }
     }
 
-    /// Whether a request should be sampled. This is rare enough not to cost time, but with little
-    /// traffic it is nearly every request.
+    /// Whether a request should be sampled. Sampling is rare enough to cost no noticeable time, but
+    /// with little traffic nearly every request is sampled.
     pub fn should_sample(&self, now_ms: i64) -> bool {
         let next_ms = self.next_ms.load(Ordering::Relaxed);
-        // Also if the clock was set back.
+        // Also sample if the clock was set back.
         let is_time = self.is_enabled && (now_ms >= next_ms || now_ms < next_ms - SAMPLE_EVERY_MS);
         is_time
             && self
@@ -105,7 +106,7 @@ impl SchemaMonitor {
         }
     }
 
-    /// Names of events with samples, and the number of these.
+    /// Returns the event names that have samples, each with its number of samples.
     pub fn sampled_events(&self, tenant: &Tenant) -> Vec<(String, usize)> {
         self.samples.lock().names(tenant, self.clock.wall_ms())
     }
@@ -144,7 +145,7 @@ impl SchemaMonitor {
         }
     }
 
-    /// `None` without samples of this event.
+    /// Suggests a schema for an event; `None` if there are no samples of it.
     pub fn suggest(&self, tenant: &Tenant, event: &str) -> Option<Suggestion> {
         let samples = self.samples_of(tenant, event);
         let since_ms = samples.iter().map(|sample| sample.at_ms).min()?;

@@ -84,7 +84,7 @@ impl SpaceGate {
         self.read_only.load(Ordering::Relaxed)
     }
 
-    /// As last measured.
+    /// Returns the disk space as last measured.
     pub fn space(&self) -> Space {
         Space {
             free_bytes: self.free_bytes.load(Ordering::Relaxed),

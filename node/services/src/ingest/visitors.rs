@@ -107,14 +107,15 @@ impl Visitors {
         );
     }
 
-    /// Reads the database of places again. It may have some 100 MB, so this blocks for a while.
+    /// Reloads the geolocation database. It can be about 100 MB in size, so this blocks for a
+    /// while.
     pub fn reload_places(&self) {
         if let Some(places) = &self.places {
             places.reload();
         }
     }
 
-    /// Whether the database of places has changed since it was read.
+    /// Whether the geolocation database has changed since it was read.
     pub fn places_changed(&self) -> bool {
         self.places.as_ref().is_some_and(GeoDatabase::has_changed)
     }

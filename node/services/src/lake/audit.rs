@@ -1,5 +1,5 @@
-//! The audit layer `cold`: checks that the store still has the files that shards left to it. Each
-//! shard's leader does this.
+//! The audit layer `cold`: checks that the store still has the files that shards have moved to it.
+//! Each shard's leader does this.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,8 +15,8 @@ use tallymesh_storage::windows::KeptFile;
 
 use super::{History, look};
 
-/// Most bytes per shard that an audit reads back, from the newest files. For older ones it only
-/// checks that they exist.
+/// Maximum number of bytes per shard that an audit reads back, starting with the newest files. For
+/// older files it only checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
@@ -74,7 +74,8 @@ impl History {
             if is_within && bytes + file.bytes > READ_BYTES_MAX {
                 read_from_ms = read_from_ms.max(file.to_ms);
             }
-            // A file that is not listed may have been uploaded since.
+            // A file that is missing from the listing may have been uploaded since the listing was
+            // made.
             let is_read = (is_within && read_from_ms < file.to_ms) || !listed.contains(&file.name);
             let found = if is_read { store.check(file).await } else { Ok(Ok(())) };
             let is_right = match found {

@@ -63,7 +63,7 @@ pub fn typing(router: &ShardRouter, tenant: Option<&Tenant>) -> Typing {
     Typing { known, wanted: Wanted::new() }
 }
 
-/// Has the cluster agree on new columns. Returns whether there are more than before.
+/// Makes the cluster agree on new columns. Returns whether there are more than before.
 pub async fn agree(router: &ShardRouter, wanted: &Wanted) -> bool {
     let mut has_more = false;
     if router.knows_columns() {
@@ -105,7 +105,7 @@ async fn agree_for(
         let decided = router.decide(MetaCommand::Document(change)).await;
         if let Err(why) = &decided {
             tracing::debug!(%tenant, why, "cannot add columns for properties yet");
-            // Only conflicts are worth another attempt: files wait to be written.
+            // Only conflicts are worth a retry, because files are waiting to be written.
             if !why.contains(CONFLICT) {
                 return false;
             }

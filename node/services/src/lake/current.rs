@@ -46,7 +46,7 @@ const SHARDS_AT_ONCE: usize = 2;
 const KEPT_TIME: Duration = Duration::from_secs(1_800);
 /// Size of the steps in which a copy is written, in bytes.
 const WRITE_STEP_BYTES: usize = 512 << 10;
-/// Most file names to remember as verified.
+/// Maximum number of file names to remember as verified.
 const CHECKED_MAX: usize = 100_000;
 
 /// The copies that exist for a table of one shard.
@@ -54,7 +54,7 @@ struct Copied {
     copies: Copies,
     files: HashMap<String, Arc<CopyFile>>,
     asked: Instant,
-    /// The same by the cluster's clock, UTC milliseconds.
+    /// The time `asked` by the cluster's clock, in UTC milliseconds.
     asked_ms: i64,
     /// The snapshot that was taken at `asked`, while a query uses it.
     last: Weak<TableSnapshot>,
@@ -129,8 +129,9 @@ fn unavailable(why: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000)
 }
 
-/// Writes a copy to the disk in small steps. It need not be durable, but the system would write all
-/// copies of half a minute at once, and acknowledgements would wait behind them.
+/// Writes a copy to disk in small, synced steps. The copy need not be durable, but otherwise the
+/// operating system would flush half a minute's worth of copies at once, and acknowledgements would
+/// wait behind them.
 fn write_steadily(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = std::fs::File::create(path)?;
     for step in bytes.chunks(WRITE_STEP_BYTES) {
@@ -273,7 +274,8 @@ impl Current {
         };
         // Later queries reuse the copies that this one makes.
         let mut copied = tokio::time::timeout_at(until, copied.lock()).await.map_err(late)?;
-        // While events arrive, each query would otherwise copy the newest ones for itself.
+        // Share a recent enough snapshot. Otherwise, while events arrive, each query would make its
+        // own copy of the newest ones.
         if let Some(last) = copied.last.upgrade().filter(|_| copied.asked > since) {
             return Ok(last);
         }
@@ -340,7 +342,8 @@ impl Current {
     ) -> Result<Vec<HistoryFile>, String> {
         let mut files = Vec::with_capacity(all.len());
         for Written { bytes, file } in all {
-            // The check before the query was for the first of possibly many copies.
+            // Check the free space again: the check before the query only covered the first of
+            // possibly many copies.
             if bytes.len() as u64 > self.spare_bytes() {
                 return Err("this node's disk is nearly full (`disk.readonly_below`), and has no \
                             room for the latest data"

@@ -22,12 +22,12 @@ const CHECK_EVERY_MS: i64 = 60_000;
 const KEPT_MIN_MS: i64 = DAY_MS;
 /// Raw events newer than this are never deleted. A whole day of them may not fit on the disk.
 const RAW_KEPT_MIN_MS: i64 = MINUTE_MS;
-/// If raw events are a smaller fraction of history than 1 in this many, deleting them would not
-/// help, and windows are deleted instead.
+/// If raw events make up no more than 1/N of history, where N is this value, deleting them would
+/// not help, and windows are deleted instead.
 const RAW_SHARE_MIN: u64 = 8;
 /// After open tables had to be deleted, none are written for this long.
 const TABLES_PAUSE_MS: i64 = 3_600_000;
-/// Deletes one part in this many of the total time range at once.
+/// Each step deletes 1/N of the total time range, where N is this value.
 const STEPS: i64 = 16;
 /// Shards keep windows of a grain this much longer than their retention.
 const DROPPED_LATE_MS: [(Grain, i64); 2] =
@@ -90,7 +90,7 @@ impl DiskBudget {
         self.disk.space(&self.data_dir).is_ok_and(is_nearly_full)
     }
 
-    /// Bytes that open tables take on this disk. Hard links to files of history count nothing.
+    /// Bytes that open tables take on this disk. Hard links to history files are not counted.
     async fn tables_bytes(&self) -> u64 {
         let dir = self.tables_dir.clone();
         tokio::task::spawn_blocking(move || unshared_bytes(dir)).await.unwrap_or(0)
@@ -169,7 +169,7 @@ impl DiskBudget {
     }
 
     /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
-    /// whether they were considered.
+    /// whether a deletion was attempted.
     async fn drop_raw_events(
         &self,
         router: &ShardRouter,
@@ -265,7 +265,7 @@ fn exceeds_budget(bytes: u64, space: Space, share: f64, read_only_below: u64) ->
     bytes as f64 > space.total_bytes as f64 * share || is_nearly_full
 }
 
-/// The time before which history should be deleted. Nothing newer than `kept_min_ms` is.
+/// Returns the time before which history should be deleted. The last `kept_min_ms` are always kept.
 fn drop_before(oldest_ms: i64, now_ms: i64, kept_min_ms: i64) -> Option<i64> {
     let newest_ms = now_ms.saturating_sub(kept_min_ms);
     let length_ms = (now_ms.saturating_sub(oldest_ms) / STEPS).max(kept_min_ms);

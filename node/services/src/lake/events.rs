@@ -16,8 +16,8 @@ use tallymesh_storage::windows::KeptFile;
 
 use super::{History, RAW, RECHECK_MS, apply, columns, look, rewrite};
 
-/// Most bytes of memory to write at once. The second limit applies if the files would be too large
-/// for a log entry.
+/// Maximum amount of in-memory data to write at once, in bytes. The second limit applies if the
+/// files would be too large for a log entry.
 const UNPACKED_BYTES_MAX: [u64; 2] = [64 << 20, 8 << 20];
 
 /// The work that is due in a shard.
@@ -87,8 +87,8 @@ impl History {
         shard: ShardId,
         now_ms: i64,
     ) -> bool {
-        // Nodes with older versions would stop at such log entries. After a failure, the next
-        // attempt waits.
+        // Nodes running older versions cannot apply raw-event log entries, and would stop at them.
+        // After a failure, the next attempt is delayed.
         if !router.knows_raw() || now_ms < self.next_check(shard, RAW) {
             return false;
         }

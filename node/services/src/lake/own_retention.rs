@@ -1,6 +1,6 @@
-//! Deletes windows of metrics, and raw events of event names, that have a shorter retention than
-//! others, in the shards that this node leads. Also removes windows from files that a replay has
-//! replaced.
+//! In the shards that this node leads, deletes the windows and raw events of metrics and event
+//! names that have a shorter retention than the rest. Also removes from files the windows that a
+//! replay has replaced.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::rewrite::rewrite;
@@ -12,19 +12,21 @@ use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
 use super::{History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
 
 impl History {
-    /// Does the most urgent of this work. Returns whether there was any.
+    /// Does the most urgent retention work on a shard. Returns whether there was any.
     pub(super) async fn apply_own_retention(
         &self,
         router: &ShardRouter,
         shard: ShardId,
         now_ms: i64,
     ) -> bool {
-        // Nodes with older versions would stop at such log entries.
+        // Nodes running older versions cannot apply these retention log entries, and would stop at
+        // them.
         if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
             return false;
         }
         let own = router.agreed().state().own_retention();
-        // Without any such retention, the first one that is set should take effect soon.
+        // While no custom retention is set, the check is not postponed, so that the first one takes
+        // effect soon.
         let (keeps_alike, is_due) =
             (own.is_none(), now_ms >= self.next_check(shard, OWN_RETENTION));
         let entry = look(router, shard, move |state| {

@@ -1,4 +1,4 @@
-//! Rewrites files of raw events without those that were deleted or whose retention has ended.
+//! Rewrites files of raw events to drop the events that were deleted or whose retention has ended.
 //! Queries have already stopped showing these events. Files with deleted events are rewritten at
 //! once, the others within a day.
 //!
@@ -26,7 +26,8 @@ use super::{History, apply, columns, look};
 
 /// Expired events may stay on disk for this long.
 const LATE_MS: i64 = DAY_MS;
-/// Most files without a mark to remember. Beyond that, all are examined again.
+/// Maximum number of files to remember whose name has no due time. Beyond that, all are examined
+/// again.
 const SEEN_MAX: usize = 65_536;
 const MARK: &str = "-due";
 const END: &str = ".parquet";
@@ -36,14 +37,14 @@ const AGAIN_MS: i64 = HOUR_MS;
 
 #[derive(Default)]
 pub struct RewriteSchedule {
-    /// When files are due that have no mark in their name, or that could not be rewritten, by name,
-    /// UTC milliseconds. Valid for the retention settings with this number.
+    /// Due times, in UTC milliseconds and by file name, of files whose name has no due time or that
+    /// could not be rewritten. They are valid for the retention settings identified by the `u32`.
     due: Mutex<(u32, HashMap<String, i64>)>,
     /// When to try again to remove deleted events from a file, by name, UTC milliseconds.
     failed: Mutex<HashMap<String, i64>>,
 }
 
-/// Identifies the retention settings.
+/// Returns a hash that identifies the retention settings.
 fn number_of(own: &OwnRetention) -> u32 {
     text_hash(&serde_json::to_vec(own).unwrap_or_default()) as u32
 }
@@ -57,7 +58,7 @@ pub fn shorter(router: &ShardRouter) -> Option<Arc<OwnRetention>> {
         .cloned()
 }
 
-/// Adds to the name of a new file when it is due.
+/// Adds the due time to the name of a new file.
 pub fn mark(written: &mut Written, own: &OwnRetention) {
     let open = ParquetEvents::open(&written.file.name, written.bytes.clone().into());
     // An unreadable file is examined when its turn comes, and reported then.
@@ -115,7 +116,8 @@ impl RewriteSchedule {
 impl History {
     /// Examines or rewrites one file. Returns whether there was one.
     pub(super) async fn rewrite_overdue(&self, router: &ShardRouter, shard: ShardId) -> bool {
-        // Nodes with older versions would stop at such log entries.
+        // Nodes running older versions cannot apply these rewrite log entries, and would stop at
+        // them.
         if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
             return false;
         }
@@ -149,8 +151,8 @@ impl History {
             files.into_iter().map(|kept| (due_ms(&kept), kept)).collect();
         // Files with deleted events come first, and are due at once.
         due.sort_by_key(|(_, kept)| kept.is_whole());
-        // Compared with the shard's own time, like its events. With a clock that is ahead, a file
-        // would be due again as soon as it is written.
+        // Compare with the shard's own time, as is done for its events. With a clock that is ahead,
+        // a file would be due again as soon as it is written.
         let is_due = move |due_ms: i64| due_ms.saturating_add(LATE_MS) <= stamp_ms;
         let Some((due_ms, kept)) = due.into_iter().find(|(due_ms, _)| due_ms.is_none_or(is_due))
         else {

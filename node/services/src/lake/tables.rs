@@ -1,6 +1,6 @@
 //! Publishes history, including what is still in memory, as open tables for other programs
-//! ([`tallymesh_lake::iceberg`]). A table is kept up to date as long as somebody asks the catalogue
-//! for it, or always if `lake.tables` names it.
+//! ([`tallymesh_lake::iceberg`]). A table is kept up to date as long as clients request it from the
+//! catalogue, or always if `lake.tables` names it.
 //!
 //! Without a shared store, each node publishes tables of its own from its replicas. With one, there
 //! is a single table for the cluster: each shard's leader writes its part, and the leader of the
@@ -39,7 +39,7 @@ use sweep::Sweeper;
 const TICK: Duration = Duration::from_secs(1);
 /// How often a table is updated.
 const PUBLISH_EVERY_MS: i64 = 60_000;
-/// Updates may take at most one part in this many of the time.
+/// Updates may take at most 1/N of the time, where N is this value.
 const WORK_SHARE: i64 = 20;
 /// A table is kept up to date for this long after the last request.
 const ASKED_MS: i64 = 3_600_000;
@@ -49,12 +49,13 @@ const RETRY_MS: i64 = 10_000;
 const LATE_RETRY_MS: i64 = 2_000;
 /// Failures that last this long are logged.
 const LOGGED_AFTER_MS: i64 = 100_000;
-/// Longest wait for a table that is written for the first time. Clients give up after 30 s. DuckDB
-/// retries three times, so it waits for two minutes altogether.
+/// Maximum wait for a table that is being written for the first time. Clients give up after 30 s.
+/// DuckDB retries three times, so it waits for two minutes altogether.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(27);
 /// File that names the newest version of the metadata.
 const HINT: &str = "metadata/version-hint.text";
-/// Most tables to remember. Beyond that, the one with the oldest request is forgotten.
+/// Maximum number of tables to remember. Beyond that, the least recently requested one is
+/// forgotten.
 const KNOWN_MAX: usize = 1_000;
 
 /// A published table, as the catalogue presents it.
@@ -83,7 +84,7 @@ pub struct TableStatus {
 struct TableState {
     /// When any node was last asked for the table, UTC milliseconds.
     asked_ms: i64,
-    /// When this was last announced to the other nodes.
+    /// When a request for the table was last announced to the other nodes.
     told_ms: i64,
     /// When the table is due next.
     next_ms: i64,
@@ -173,7 +174,8 @@ impl Tables {
         &self.history
     }
 
-    /// What clients need to access the files, and the common location of all tables.
+    /// Returns the settings that clients need to access the files, and the common location of all
+    /// tables.
     pub fn access(&self) -> Vec<(&'static str, String)> {
         let all = self.place.location("").trim_end_matches('/').to_owned();
         self.place.access().iter().cloned().chain([("tallymesh.location", all)]).collect()
@@ -338,7 +340,8 @@ impl Tables {
         if let Some(known) = self.known.lock().get_mut(name) {
             match outcome {
                 Ok(published) => {
-                    // The first time everything is copied, later only what is new.
+                    // The first update copies everything and later ones only new data, so the
+                    // duration of the first is ignored.
                     let work_ms =
                         if known.published.is_some() { took.as_millis() as i64 } else { 0 };
                     let wait_ms = PUBLISH_EVERY_MS.max(work_ms * WORK_SHARE);
@@ -370,7 +373,7 @@ impl Tables {
         now_ms: i64,
     ) -> Result<Published, PublishError> {
         if !self.has_room(now_ms) {
-            // The budget has deleted their files.
+            // The files of the tables have been deleted to stay within the disk budget.
             *work = PublisherState::default();
             let why = "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), \
                        and has no room for open tables";

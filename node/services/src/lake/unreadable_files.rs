@@ -9,8 +9,8 @@ use tallymesh_storage::shard::ShardState;
 
 use super::{History, apply, look};
 
-/// Name for operators of a raw-event file in a shard's own directory. Other shards may have files
-/// of the same name.
+/// Returns the name shown to operators for a raw-event file in a shard's own directory. Other
+/// shards may have files of the same name.
 pub fn own_file(shard: ShardId, name: &str) -> String {
     format!("shards/{shard}/{name}")
 }
@@ -39,10 +39,10 @@ impl History {
         }
     }
 
-    /// Has a shard that this node leads forget a file of raw events, if the file is unreadable.
+    /// Makes a shard that this node leads forget a file of raw events, if the file is unreadable.
     ///
     /// # Errors
-    /// Why the file is still there, as a message for operators.
+    /// The file was not removed. The message tells operators why.
     pub async fn give_up(
         &self,
         router: &ShardRouter,

@@ -1,5 +1,5 @@
-//! Replaces the store in builds without the feature `lake`. Files of history then only lie beside
-//! the shards, and the configuration refuses `lake.url`.
+//! Replaces the store in builds without the feature `lake`. History files are then stored only next
+//! to the shards, and the configuration refuses `lake.url`.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -59,7 +59,7 @@ pub struct Metrics {
 #[derive(Default)]
 struct Route {
     latency: Latency,
-    /// By method and status.
+    /// Response counts by method and status.
     answers: Vec<(&'static str, u16, u64)>,
 }
 
@@ -68,17 +68,18 @@ impl Metrics {
         self.rejected[code as usize].add(count);
     }
 
-    /// `now` is monotonic.
+    /// Records the duration of an append. `now` is monotonic.
     pub fn appended(&self, now: Duration, took: Duration) {
         self.append.lock().add(now, took);
     }
 
-    /// `now` is monotonic. Answers from the cache count as well.
+    /// Records the duration of a query, including one answered from the cache. `now` is monotonic.
     pub fn queried(&self, now: Duration, took: Duration) {
         self.query.lock().add(now, took);
     }
 
-    /// `route` is the pattern, not the path, so that the number of series stays bounded.
+    /// Records an HTTP response. `route` is the pattern, not the path, so that the number of series
+    /// stays bounded.
     pub fn answered(
         &self,
         route: &str,

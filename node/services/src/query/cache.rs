@@ -30,15 +30,15 @@ use crate::config;
 use crate::node::ids::IdGenerator;
 use crate::node::metrics::Counter;
 
-/// Greatest age of an answer about an open range after a late event. It is not dropped at once: at
-/// scale some event is always late, and the cache would never be hit.
+/// Maximum age of an answer for an open range after a late event. The answer is not dropped at
+/// once: at scale some event is always late, and the cache would never be hit.
 const LATE_CHANGE_AGE_MAX: Duration = Duration::from_secs(10);
 /// A range counts as closed this long after its windows close, because events that are on their way
 /// by then may still be applied.
 const CLOSED_MARGIN_MS: i64 = MINUTE_MS;
 
-/// Versions of the settings and definitions that the query was planned with. It may mean something
-/// else with others.
+/// Versions of the settings and definitions that the query was planned with. Under other versions,
+/// the same query may mean something else.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Versions {
     settings: u64,
@@ -78,7 +78,7 @@ enum Uncacheable {
     Failed(Problem),
 }
 
-/// A query, as far as the cache distinguishes it.
+/// The aspects of a query that identify it in the cache.
 pub struct Question {
     tenant: Tenant,
     kind: &'static str,
@@ -145,7 +145,7 @@ pub struct CacheStats {
     pub invalidated: Counter,
 }
 
-/// Lets each answer have the TTL that was drawn for it.
+/// Gives each answer the TTL that was randomly chosen for it.
 struct PerEntryTtl;
 
 impl Expiry<Key, Arc<CachedAnswer>> for PerEntryTtl {

@@ -1,6 +1,6 @@
-//! Answers queries from windows that would otherwise read raw events, if a defined metric already
-//! counts the same. Clients need not know the metric's name, so a page can keep its query when the
-//! metric is added.
+//! Answers a query from windows instead of raw events if a defined metric already counts the same
+//! thing. Clients need not know the metric's name, so a page can keep its query when the metric is
+//! added.
 //!
 //! A metric covers a time range if it has counted as many events as there are. The counts do not
 //! show whether older windows lack a dimension that was added later; the audit log does.
@@ -28,12 +28,13 @@ use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use super::Run;
 use crate::replay::order::{self, Order};
 
-/// The most recent time is left out of the comparison: events arrive between the two counts.
+/// This most recent period is left out of the comparison, because events keep arriving between the
+/// two counts.
 const SETTLING_MS: i64 = 2 * MINUTE_MS;
 /// A metric that lacked events is compared again after this time, as a replay may have filled the
 /// gap.
 const RECHECK_MS: i64 = 15_000;
-/// Most metrics in the cache, over all tenants. When it is full, it is cleared.
+/// Maximum number of metrics in the cache, over all tenants. When the cache is full, it is cleared.
 const CACHED_MAX: usize = 1_000;
 
 /// Tenant, metric, version of the definitions, and the number of dimensions that are needed.
@@ -45,9 +46,10 @@ pub struct CoverageCache(Mutex<HashMap<Key, Coverage>>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Coverage {
-    /// The metric has all events since then, UTC milliseconds.
+    /// The metric has all events from this time on, in UTC milliseconds.
     whole_from_ms: Option<i64>,
-    /// The metric lacked events since the first time, found out at the second.
+    /// The start of a range in which the metric lacked events, and the time at which that was
+    /// detected.
     lacking: Option<(i64, i64)>,
 }
 
@@ -158,8 +160,9 @@ impl Run {
         Some(self.total(MetricSelector::Defined(metric.clone()), Vec::new(), &plan).await? == there)
     }
 
-    /// Whether the metric has windows that lack some of its dimensions: they are from before it had
-    /// this many, and were not replayed since. `None` as for [`Self::has_all`].
+    /// Whether the metric has windows that lack some of the needed dimensions, because they were
+    /// written before those dimensions were added and have not been replayed since. `None` as for
+    /// [`Self::has_all`].
     async fn lacks_dimensions(
         &self,
         counted: &Counted,
@@ -230,8 +233,8 @@ fn dimensions_read(query: &ShardQuery) -> usize {
         .unwrap_or(0)
 }
 
-/// When a metric was last extended to so many dimensions, UTC milliseconds. `None` if it never was,
-/// or the audit log does not reach back that far.
+/// Returns when a metric was last extended to the given number of dimensions, in UTC milliseconds.
+/// `None` if it never was, or the audit log does not reach back that far.
 fn widened_ms(log: &AuditLog, tenant: &str, metric: &str, dimensions: usize) -> Option<i64> {
     let (mut had_fewer, mut widened_ms) = (false, None);
     for entry in log.entries.iter().filter(|entry| entry.text.contains("definitions.change")) {

@@ -36,11 +36,11 @@ use crate::request::caller::Caller;
 
 /// How many queries may hold rows of people in memory.
 const CONCURRENCY: usize = 2;
-/// Greatest age and number of shared answers.
+/// Maximum age and maximum number of shared answers.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(10);
 const SHARED_MAX: u64 = 200;
-/// Most rounds of looking up all ids of a person: a device leads to a user, who leads to other
-/// devices.
+/// Maximum number of rounds for looking up all ids of a person: a device leads to a user, who leads
+/// to other devices.
 const ROUNDS_MAX: usize = 4;
 
 /// An answer, and when it was computed, by the monotonic clock.

@@ -25,10 +25,10 @@ use crate::config::units::Period;
 pub use parameter::{Kind, Parameter};
 pub use row_cache::{EncodedRows, Engine, Format, RowCache, Statement};
 
-/// Longest text, in bytes, as for other SQL.
+/// Maximum length of the query text, in bytes; the same as for other SQL.
 pub const TEXT_BYTES_MAX: usize = 64 << 10;
 const PARAMETERS_MAX: usize = 50;
-/// How long answers are cached if the text does not say so, and the maximum.
+/// How long answers are cached if the query sets no time to live, and the maximum that it may set.
 const TTL_DEFAULT: Period = Period::seconds(10);
 const TTL_MAX: Period = Period::days(1);
 /// Names that requests use for options, so parameters cannot have them.
@@ -45,7 +45,7 @@ pub struct Header {
 
 impl Header {
     /// # Errors
-    /// What is wrong with the text, for its author.
+    /// A message for the query's author that says what is wrong with the text.
     pub fn read(sql: &str) -> Result<Self, String> {
         if sql.len() > TEXT_BYTES_MAX {
             return Err(format!("the text has {} bytes, and may have {TEXT_BYTES_MAX}", sql.len()));
@@ -105,7 +105,7 @@ impl Header {
         let value = value.trim();
         match name.trim() {
             "title" => value.clone_into(&mut self.title),
-            // It may have several lines.
+            // The description may span several lines.
             "about" if self.about.is_empty() => value.clone_into(&mut self.about),
             "about" => self.about.extend([" ", value]),
             "cache" => {

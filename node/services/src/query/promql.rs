@@ -256,7 +256,8 @@ fn beyond_budget(leaf: &Leaf, gathered: &Gathered) -> Option<String> {
     })
 }
 
-/// The cells of the windows, and those that show which series exist without events in a window.
+/// Queries the cells of the windows, and the cells that show which series exist although they have
+/// no events in a window.
 async fn ask_of_leaf(
     run: &Run,
     leaf: &Leaf,
@@ -373,7 +374,8 @@ async fn labels_found(
     Ok((labels, notes))
 }
 
-/// Whole minutes, or whole days for ranges of more than two, because days are kept for longer.
+/// Rounds a range outwards to whole minutes, or to whole days if it is longer than two days,
+/// because day windows are kept for longer.
 fn lookup_window((start_ms, end_ms): (i64, i64)) -> TimeRange {
     let grain = if end_ms - start_ms > 2 * DAY_MS { Grain::Day } else { Grain::Minute };
     TimeRange {

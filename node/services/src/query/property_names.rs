@@ -15,11 +15,11 @@ use tallymesh_protocol::query::request::MetricSelector;
 
 use super::Run;
 
-/// How many events are searched for the property names that exist.
+/// Number of events that are sampled to find out which property names exist.
 const SAMPLED_EVENTS: usize = 100;
 /// Values that count events or people instead of reading a property.
 const COUNT_LABELS: [&str; 6] = ["count", "events", "users", "unique", "sessions", "people"];
-/// Most property names in an error message.
+/// Maximum number of property names in an error message.
 const NAMES_SHOWN_MAX: usize = 12;
 
 impl Run {

@@ -33,7 +33,7 @@ const COUNTS_PER_CELL: usize = 16;
 /// Events beyond a metric's cardinality budget share one key. If their share is greater than this,
 /// the query reads raw events, which can tell them apart.
 const OTHER_SHARE_MAX: f64 = 0.01;
-/// Longest wait for a shard to apply the write that a token names, and the interval between
+/// Maximum wait for a shard to apply the write that a token names, and the interval between
 /// attempts.
 const TOKEN_WAIT_MAX: Duration = Duration::from_secs(2);
 const TOKEN_PAUSE: Duration = Duration::from_millis(20);
@@ -50,7 +50,7 @@ pub struct CellsQuery {
 pub struct Run {
     service: QueryService,
     caller: Caller,
-    /// By the monotonic clock.
+    /// Start time, by the monotonic clock.
     began: Duration,
     timeout: Duration,
     pub(super) progress: Progress,
@@ -294,7 +294,7 @@ impl Run {
         }
     }
 
-    /// The problem of an unknown metric, with the most similar names.
+    /// Builds the error for an unknown metric, which suggests the most similar names.
     pub(super) async fn unknown(&self, metric: &str) -> Problem {
         if self.caller.is_narrowed() {
             // Restricted callers must not learn other names.
@@ -349,7 +349,7 @@ fn cells_of(prepared: &PreparedQuery, gathered: &Gathered) -> usize {
     }
 }
 
-/// Runs work off the async threads if there is much of it.
+/// Runs work off the async threads if it is large.
 async fn offload<T: Send + 'static>(
     is_much: bool,
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,

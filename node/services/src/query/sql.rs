@@ -65,7 +65,7 @@ const KILL_DELAY: Duration = Duration::from_secs(5);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// The table that has extra columns for properties.
 const EVENTS: &str = "events";
-/// Windows of this period may not be in blocks yet, in milliseconds.
+/// How far back windows may not be in blocks yet, in milliseconds.
 const FRESH_MS: i64 = 7 * DAY_MS;
 /// Raw events extend the range of windows by at most this, in milliseconds. Each minute of the
 /// range costs time in planning, and a single event may be dated 1970.
@@ -111,18 +111,19 @@ pub struct Answer {
     pub held: LeaseGuard,
 }
 
-/// Entitles the process to the files of one query.
+/// Grants the SQL process access to the files of one query.
 struct Lease {
     tenant: Tenant,
     /// The query sees every write that was acknowledged before this.
     since: Instant,
     until: Instant,
     found: tokio::sync::Mutex<BTreeMap<String, Arc<TableSnapshot>>>,
-    /// By table.
+    /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
-    /// The statement as the process has it.
+    /// The statement as it was sent to the process.
     asked: Mutex<Option<Asked>>,
-    /// The fragments that other nodes run for it: member, and number there.
+    /// The fragments that other nodes run for this query: the member, and the fragment's number on
+    /// that member.
     delegated: Mutex<Vec<(u64, u64)>>,
 }
 
@@ -409,8 +410,8 @@ impl Sql {
         Ok(found)
     }
 
-    /// Range in which windows of a grain may begin. There may be some outside of it, for which
-    /// answers from windows have to check ([`count`]).
+    /// Returns the range in which windows of a grain are expected to begin. Some may lie outside
+    /// it, so answers from windows have to check for them ([`count`]).
     fn windows(&self, grain: Grain) -> Windows {
         let now_ms = self.router.clock().wall_ms();
         // Recent windows are still in finer grains, and not in blocks for a while.
@@ -429,7 +430,7 @@ impl Sql {
     /// contain periods in which no events were kept. `None` if events are not kept at all.
     fn windows_of_events(&self, tenant: &Tenant) -> Option<Windows> {
         let (agreed, mut windows) = (self.router.agreed(), self.windows(Grain::Minute));
-        // The windows of imported events are in no block at first, however old they are.
+        // At first, the windows of imported events are not in any block, however old they are.
         if let Some(oldest_ms) = self.router.local().oldest_raw_event_ms(tenant.as_str()) {
             let oldest_ms = oldest_ms.max(windows.to_ms - IMPORTED_MS_MAX);
             windows.from_ms = windows.from_ms.min(Grain::Minute.floor(oldest_ms));

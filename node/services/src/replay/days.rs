@@ -20,7 +20,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tokio::time::Instant;
 
-/// Longest wait for an answer from the shards.
+/// Maximum wait for an answer from the shards.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time limit for checking days whose events have to be counted.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(15);

@@ -24,7 +24,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use super::days::{LeftOut, survey};
 use super::order::EventDeletion;
 
-/// Longest wait for shards to count the events.
+/// Maximum wait for the shards to count the events.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Number of events by day (its start, UTC milliseconds) and event name.

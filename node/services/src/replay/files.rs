@@ -18,7 +18,7 @@ use super::order::{Order, UnreadableFile};
 use super::read::ReplayError;
 use crate::lake::History;
 
-/// Most files that one log entry may name, which takes some hundred KiB.
+/// Maximum number of files that one log entry may name. That many names take a few hundred KiB.
 const FILES_MAX: usize = 8_192;
 
 /// Files with windows of these days.

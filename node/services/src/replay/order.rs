@@ -19,9 +19,9 @@ use tallymesh_protocol::tenant::Tenant;
 use super::days::LeftOut;
 use crate::documents::replays::KIND;
 
-/// Most finished deletions to keep per tenant. The audit log lists all of them.
+/// Maximum number of finished deletions to keep per tenant. The audit log lists all of them.
 const BACK_KEPT_MAX: usize = 50;
-/// Other nodes may change the document concurrently. Limit for repeating a change.
+/// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Progress of a shard.
@@ -90,8 +90,8 @@ pub struct EventDeletion {
     pub people: Vec<ForgottenPerson>,
 }
 
-/// A person to forget. Only hashes of the id are stored, made with the tenant's secret: as a
-/// `user_id` and as an `anonymous_id`.
+/// A person to forget. Only two hashes of the id are stored, keyed with the tenant's secret: its
+/// hash as a `user_id` and its hash as an `anonymous_id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForgottenPerson(u64, u64);
 
@@ -107,7 +107,7 @@ impl ForgottenPerson {
         people.iter().any(|person| Some(person.0) == user || Some(person.1) == anonymous)
     }
 
-    /// Display name.
+    /// Returns the first hash in hexadecimal, for display.
     pub fn number(self) -> String {
         format!("{:016x}", self.0)
     }
@@ -310,7 +310,8 @@ async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
     Ok(())
 }
 
-/// Limit for repeating the removal of a running replay, whose progress reports conflict with it.
+/// Maximum number of attempts to remove a running replay, whose progress reports conflict with the
+/// removal.
 const REMOVE_ATTEMPTS_MAX: u32 = 10;
 
 /// Cancels an order, or removes a finished one. Returns `false` if there is none.
@@ -446,6 +447,7 @@ pub struct UnreadableFile {
     /// Its name in the store, or its path in a data directory.
     pub file: String,
     pub why: String,
-    /// Whether the file has raw events, which the order can do without, and not windows.
+    /// Whether the file contains raw events rather than windows. An order can continue without a
+    /// file of raw events.
     pub is_raw: bool,
 }

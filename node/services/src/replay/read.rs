@@ -30,7 +30,8 @@ use crate::lake::unreadable_files::own_file;
 
 /// Size of the rows in one log entry, in bytes.
 const PIECE_BYTES: usize = 1 << 20;
-/// Most event ids per lookup in a shard, which blocks its log entries meanwhile.
+/// Maximum number of event ids per lookup in a shard. A lookup blocks the shard's log entries while
+/// it runs.
 const IDS_AT_ONCE: usize = 4_096;
 const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -57,7 +58,7 @@ pub struct ShardEvents {
     pub counted: PinnedQuery,
     /// The first day of `counted`.
     pub first_ms: i64,
-    /// Raw events from this number on already count in the new windows when they arrive.
+    /// Raw events with this number or a higher one are counted in the new windows as they arrive.
     pub border: u64,
     pub days: Vec<Days>,
     /// How long before its own timestamp an event may arrive, in milliseconds.

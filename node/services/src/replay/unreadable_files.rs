@@ -10,7 +10,7 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
 
-/// First and longest interval between attempts, in milliseconds. It doubles each time.
+/// Initial and maximum interval between attempts, in milliseconds. The interval doubles each time.
 const PAUSE_MS: i64 = 1_000;
 const PAUSE_MAX_MS: i64 = 600_000;
 
@@ -50,11 +50,11 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
     running(state).into_iter().filter_map(message).collect()
 }
 
-/// Has all orders that wait for a file of raw events continue without it. Returns how many there
-/// are.
+/// Makes all orders that wait for a file of raw events continue without it. Returns the number of
+/// such orders.
 ///
 /// # Errors
-/// The file has windows, or the metadata group has no majority.
+/// The file contains windows, or the metadata group has no majority.
 pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<usize, String> {
     let waiting =
         running(router.agreed().state()).into_iter().filter(|(_, order)| order.waits_for(file));

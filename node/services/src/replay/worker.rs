@@ -35,14 +35,14 @@ use crate::node::ids::IdGenerator;
 /// How often to check for work. Doubles after each failure, up to the maximum.
 const TICK: Duration = Duration::from_millis(250);
 const TICK_MAX: Duration = Duration::from_secs(10);
-/// Longest wait for a shard.
+/// Maximum wait for a shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to report progress.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Memory for the new windows of one shard, in bytes. They stay in memory until the swap.
 const MADE_BYTES_MAX: u64 = 256 << 20;
-/// Most bytes of blocks that a swap may rewrite in one shard. Log entries behind it wait for about
-/// a second.
+/// Maximum number of bytes of blocks that a swap may rewrite in one shard. Log entries behind such
+/// a swap wait for about a second.
 const REPLACED_BYTES_MAX: u64 = 256 << 20;
 
 pub struct Replays {
@@ -80,7 +80,7 @@ impl Replays {
         self.router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await
     }
 
-    /// Does what is due. Returns `false` after a failure that may pass.
+    /// Does the work that is due. Returns `false` after a failure that may be temporary.
     async fn run_next(&self) -> bool {
         let agreed = self.router.agreed();
         let running = order::running(agreed.state());
@@ -408,8 +408,8 @@ impl Replays {
         }
     }
 
-    /// Has the shard forget files that an operator gave up, and checks the file that the order
-    /// waited for before reading everything again.
+    /// Makes the shard forget files that an operator gave up. Also checks the file that the order
+    /// waited for, before everything is read again.
     async fn look_for_files(&self, order: &Order, shard: ShardId) -> Result<(), ReplayError> {
         for file in &order.given_up {
             let unread = |why| {

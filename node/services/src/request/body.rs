@@ -201,7 +201,8 @@ mod tests {
 
     const PACE: Pace = Pace { limit: Duration::from_secs(60), bytes_per_s_min: 10 };
 
-    /// Chunks, each so many milliseconds after the previous one, without an end.
+    /// Builds a body that never ends. Each piece is a delay in milliseconds and the size of the
+    /// chunk that follows it.
     fn body(pieces: &'static [(u64, usize)]) -> Body {
         let pieces = futures::stream::iter(pieces).then(|(ms, bytes)| async move {
             tokio::time::sleep(Duration::from_millis(*ms)).await;

@@ -20,8 +20,8 @@ use tallymesh_protocol::tenant::Tenant;
 use crate::request::clients::Client;
 use keyring::Grant;
 
-/// On whose behalf a request runs: the tenant whose data it is about, the client whose limits
-/// apply, and what it may do. Cheap to clone.
+/// The party on whose behalf a request runs: the tenant whose data it accesses, the client whose
+/// limits apply, and its permissions. Cheap to clone.
 #[derive(Clone)]
 pub struct Caller {
     pub tenant: Tenant,

@@ -1,5 +1,5 @@
-//! Sends and receives the answer of a fragment, as an Arrow stream. It ends with a batch without
-//! rows, so that an answer that was cut off is never taken for a whole one.
+//! Sends and receives the answer of a fragment, as an Arrow stream. The stream ends with an empty
+//! batch, so that a truncated answer is never mistaken for a complete one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use crate::types::compact;
 /// Encodes the rows of a fragment.
 ///
 /// # Errors
-/// They have a type that Arrow cannot encode.
+/// The rows have a type that Arrow cannot encode.
 pub fn encode(batches: SendableRecordBatchStream) -> Result<impl Stream<Item = Result<Bytes>>> {
     let mut writer = StreamWriter::try_new(Vec::new(), &batches.schema())?;
     let end = stream::iter([Ok(RecordBatch::new_empty(batches.schema()))]);
     let batches = batches.try_filter(|batch| std::future::ready(batch.num_rows() > 0));
     Ok(batches.chain(end).map(move |batch| {
-        // Batches of an aggregate share the texts of all groups.
+        // Compacted, because the batches of an aggregate share the string data of all groups.
         writer.write(&compact(batch?)?)?;
         Ok(Bytes::from(std::mem::take(writer.get_mut())))
     }))

@@ -186,7 +186,7 @@ struct PersonRows {
 }
 
 impl PersonRows {
-    /// Sorted as everywhere: by time, then by the first matching step.
+    /// Returns the rows in the usual order: by time, then by the first matching step.
     fn in_order(&self) -> Vec<Row> {
         let mut rows: Vec<Row> = self
             .rows

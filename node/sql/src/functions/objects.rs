@@ -1,4 +1,4 @@
-//! Makes JSON objects of columns.
+//! Builds JSON objects from columns.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Extends the planner with features of PostgreSQL: `properties['x']`, `properties->>'x'` and `->`,
-//! patterns of times, time zones in any case, and `date_trunc` with a time zone.
+//! time format patterns, case-insensitive time zones, and `date_trunc` with a time zone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -178,7 +178,7 @@ impl ExprPlanner for Planner {
         mut expr: RawScalarExpr,
         schema: &DFSchema,
     ) -> Result<PlannerResult<RawScalarExpr>> {
-        // The age of a single time is counted up to the beginning of today.
+        // With a single argument, `age` counts up to the beginning of today.
         if expr.func.name() == AGE && expr.args.len() == 1 {
             expr.args.insert(0, current_date().call(Vec::new()));
         }

@@ -19,7 +19,7 @@ use datafusion::optimizer::AnalyzerRule;
 
 use super::sketches::Quantile;
 
-/// The analyser rule that makes this replacement.
+/// The analyser rule that makes several quantiles share one sketch.
 #[derive(Debug)]
 pub struct ShareSketches;
 
@@ -53,8 +53,8 @@ fn as_quantile<'e>(expr: &'e Expr, schema: &DFSchema) -> Option<(&'e Expr, &'e E
     (is_plain && values.get_type(schema).ok()?.is_numeric()).then_some((values, rank))
 }
 
-/// The same aggregate with one sketch for all quantiles of the same values. `None` if it has that
-/// already.
+/// Rewrites an aggregate to use one sketch for all quantiles of the same values. `None` if it does
+/// so already.
 fn shared(aggregate: &Aggregate) -> Result<Option<LogicalPlan>> {
     let Aggregate { input, group_expr, aggr_expr, schema, .. } = aggregate;
     let quantiles = || aggr_expr.iter().map(|expr| as_quantile(expr, input.schema()));

@@ -32,7 +32,8 @@ pub struct Users(Signature);
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Quantile {
     signature: Signature,
-    /// Whether it takes several ranks and returns a list. No statement can call that one.
+    /// Whether this variant takes several ranks and returns a list. Statements cannot call it
+    /// directly.
     is_several: bool,
 }
 
@@ -54,7 +55,7 @@ impl Quantile {
     }
 }
 
-/// Both pass their intermediate state as bytes.
+/// Both aggregates pass their intermediate state as bytes.
 fn state(args: &StateFieldsArgs<'_>) -> Vec<FieldRef> {
     vec![Arc::new(Field::new(format!("{}[state]", args.name), DataType::Binary, true))]
 }
@@ -223,8 +224,8 @@ impl Accumulator for DistinctPeople {
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
         self.0.materialize();
-        // Pass as many hashes as are exact in one piece, so that the result does not depend on how
-        // rows are split over partitions.
+        // Pass on as many hashes as a single partition would count exactly, so that the result does
+        // not depend on how rows are split over partitions.
         let bytes = match self.0.members(ANSWER_EXACT_ENTRIES_MAX) {
             Members::Coupons(coupons) => {
                 [0].into_iter().chain(coupons.into_iter().flat_map(u32::to_le_bytes)).collect()

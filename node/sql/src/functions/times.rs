@@ -1,5 +1,5 @@
-//! What PostgreSQL does with times and DataFusion does not: its patterns, names of time zones in
-//! any case, and `age`.
+//! PostgreSQL's time features that DataFusion lacks: format patterns, case-insensitive names of
+//! time zones, and `age`.
 
 use std::sync::Arc;
 
@@ -126,7 +126,8 @@ impl ScalarUDFImpl for Age {
     }
 }
 
-/// Returns what clocks show at these times, in microseconds. Days and months begin by the clock.
+/// Converts times to local wall-clock times, in microseconds, because days and months begin by
+/// local time.
 fn local(times: &ColumnarValue, rows: usize) -> Result<TimestampMicrosecondArray> {
     let times = times.to_array(rows)?;
     let zone = match times.data_type() {

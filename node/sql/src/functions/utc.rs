@@ -1,5 +1,5 @@
-//! `date_trunc` and `date_part` for times in UTC, which all times of the tables are. DataFusion's
-//! own look up the time zone for each row as soon as there is one, even if it is UTC.
+//! `date_trunc` and `date_part` for times in UTC, which is the zone of all times in the tables.
+//! DataFusion's versions look up the time zone for each row whenever one is set, even if it is UTC.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use datafusion::logical_expr::{
 
 const UTC: &str = "UTC";
 
-/// DataFusion's function, to which everything but the computation is left.
+/// Wraps DataFusion's function, and delegates everything but the computation to it.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct InUtc(Arc<ScalarUDF>);
 

@@ -116,7 +116,7 @@ impl<'a> Cells<'a> {
         Ok(())
     }
 
-    /// Numbers, booleans and times as in JSON.
+    /// Formats numbers, booleans and times as in JSON.
     fn plain(&self, row: usize) -> Option<Cow<'static, str>> {
         Some(match self {
             Self::Boolean(column) if column.is_valid(row) => {

@@ -7,11 +7,12 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, Tokenizer};
 use tallymesh_protocol::error::{ErrorCode, Position, Problem};
 
-/// Longest statement, in bytes.
+/// Maximum length of a statement, in bytes.
 pub const STATEMENT_BYTES_MAX: usize = 64 << 10;
-/// Operators in a statement: comparisons, sums, casts, `AND`, `OR`, joins, unions and the like.
+/// Maximum number of operators in a statement: comparisons, sums, casts, `AND`, `OR`, joins, unions
+/// and the like.
 pub const OPERATORS_MAX: usize = 1_000;
-/// Places where a query or a table may begin; each becomes a part of the plan.
+/// Maximum number of places where a query or a table may begin; each becomes a part of the plan.
 pub const PARTS_MAX: usize = 200;
 
 fn at(location: Location) -> Option<Position> {

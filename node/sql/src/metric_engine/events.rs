@@ -44,7 +44,7 @@ const TALLIED: [(&str, DataType); 5] = [
 ];
 const VALUE: &str = "value";
 
-/// The analyser rule that makes this replacement.
+/// The analyser rule that replaces aggregates over `events` with aggregates over tallies.
 #[derive(Debug)]
 pub struct Tally;
 
@@ -69,7 +69,7 @@ impl AnalyzerRule for Tally {
     }
 }
 
-/// The same aggregate over tallies. `None` if it needs single events.
+/// Rewrites an aggregate to run over tallies. `None` if it needs individual events.
 fn tallied(aggregate: &Aggregate) -> Option<Result<LogicalPlan>> {
     let mut scan = &*aggregate.input;
     while !matches!(scan, LogicalPlan::TableScan(_)) {
@@ -96,7 +96,7 @@ fn tallied(aggregate: &Aggregate) -> Option<Result<LogicalPlan>> {
 /// The filter of an aggregate.
 type Filtered = Option<Box<Expr>>;
 
-/// An aggregate of the query, by how it is derived from tallies.
+/// An aggregate of the query, classified by how it is derived from tallies.
 enum Sum {
     Events(Filtered),
     Values(Filtered),

@@ -20,14 +20,14 @@ use crate::table::files::Files;
 pub const TIME: &str = "time";
 pub const DEFINED: &str = "defined";
 /// Columns that identify a window, in addition to the dimensions of defined metrics. The first one
-/// is its name.
+/// is the name of the metric.
 const KEYS: [&str; 5] = ["metric", "source", "device_type", "country_code", DEFINED];
-/// The same for events.
+/// The key columns of the table of events.
 const KEYS_OF_EVENTS: [&str; 4] = ["event", "source", "device_type", "country_code"];
-/// Columns of which several windows together have the sum.
+/// Additive columns: the value for several windows is the sum of their values.
 const SUMS: [&str; 4] = ["events", "count", "value_count", "sum"];
 
-/// What a query needs to know of windows.
+/// The information about windows that a query needs.
 #[derive(Debug, Default)]
 pub struct Need {
     /// Columns whose values must be distinguished.
@@ -55,8 +55,8 @@ pub struct ExprAnalysis<'t> {
 }
 
 impl Need {
-    /// What an aggregate needs of the single table below it. `None` if it needs individual windows,
-    /// or if that is uncertain.
+    /// Determines what an aggregate needs from the single table below it. `None` if it needs
+    /// individual windows, or if that is uncertain.
     pub fn of(aggregate: &Aggregate) -> Option<(Arc<dyn TableProvider>, Self)> {
         let mut scan = &*aggregate.input;
         while !matches!(scan, LogicalPlan::TableScan(_)) {
@@ -80,7 +80,8 @@ impl Need {
     }
 }
 
-/// Replaces the columns of a plan in an expression by what they are derived from in the table.
+/// Replaces each column of a plan in an expression with the expression over the table from which it
+/// is derived.
 pub fn resolved(expr: &Expr, schema: &DFSchema, made: &[Expr]) -> Option<Expr> {
     let replaced = expr.clone().transform_up(|expr| match &expr {
         Expr::Column(column) => Ok(Transformed::yes(made[schema.index_of_column(column)?].clone())),
@@ -89,7 +90,8 @@ pub fn resolved(expr: &Expr, schema: &DFSchema, made: &[Expr]) -> Option<Expr> {
     replaced.ok().map(|replaced| replaced.data)
 }
 
-/// Whether the columns of an expression are not enough to judge it.
+/// Whether an expression cannot be analysed from its columns alone, such as a subquery or a
+/// volatile function.
 fn is_odd(expr: &Expr) -> bool {
     use Expr::*;
     let is_other_query = matches!(
@@ -113,7 +115,7 @@ fn text(expr: &Expr) -> Option<String> {
     value.try_as_str().flatten().map(str::to_owned)
 }
 
-/// A column, and the texts that a condition allows for it.
+/// Returns the column that a condition restricts, and the strings that it allows for that column.
 fn texts(condition: &Expr) -> Option<(String, Vec<String>)> {
     match condition {
         Expr::BinaryExpr(BinaryExpr { left, op: Operator::Eq, right }) => match (&**left, &**right)
@@ -273,7 +275,7 @@ impl<'t> ExprAnalysis<'t> {
         }
     }
 
-    /// Records an expression of which several windows together have the sum.
+    /// Records an additive expression: its value for several windows is the sum of their values.
     fn sum(&mut self, expr: &Expr) -> Option<()> {
         match expr {
             Expr::Column(column)

@@ -35,7 +35,8 @@ pub async fn ask(
         all.push((files.name.clone(), why));
         Ok(None)
     };
-    // A fragment is about files: the node that asks for it has tried the metric engine.
+    // A fragment always reads files: the node that requested it has already tried the metric
+    // engine.
     let Some(windows) = files.windows.filter(|_| files.fragment.is_none()) else { return Ok(None) };
     let Some(stretches) = stretches(need, windows, files.name == EVENTS, state)? else {
         return declined("its times are not whole minutes, or there are too many".to_owned());

@@ -22,9 +22,9 @@ use tallymesh_protocol::time::DAY_MS;
 
 use super::need::{Need, TIME};
 
-/// Windows for which expressions are evaluated: minutes of almost two years.
+/// Maximum number of windows for which expressions are evaluated: almost two years of minutes.
 const WINDOWS_MAX: i64 = 1_000_000;
-/// Time ranges that the shards can distinguish in one request.
+/// Maximum number of time ranges that the shards can distinguish in one request.
 const STRETCHES_MAX: usize = 20_000;
 /// The years 1 to 9998, in UTC milliseconds.
 const CALENDAR_MS: (i64, i64) = (-62_135_596_800_000, 253_370_764_800_000);
@@ -169,7 +169,7 @@ pub fn stretches(
             .iter()
             .map(|micros| micros / 1_000)
             .collect();
-        // The value changes after each gap.
+        // This value changes after each gap between windows, so that no range spans a gap.
         let runs = begins.iter().zip(0..).map(|(begin, at)| (begin - from_ms) / width_ms - at);
         let mut looks: Vec<ArrayRef> = vec![Arc::new(Int64Array::from_iter_values(runs))];
         for of in &times {

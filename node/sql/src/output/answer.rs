@@ -15,7 +15,7 @@ use crate::functions::sketches::shown;
 use crate::functions::value::{Cells, outer};
 use crate::types::type_name;
 
-/// Largest encoded answer, in bytes.
+/// Maximum size of an encoded answer, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// An answer to which rows are added.
@@ -163,7 +163,7 @@ impl Answer {
     /// Ends the answer. JSON is left open, because the node adds more fields.
     ///
     /// # Errors
-    /// None, because it only writes to memory.
+    /// Never fails, because it only writes to memory.
     pub fn finish(self, is_truncated: bool) -> Result<Vec<u8>> {
         match self.out {
             Out::Json(mut out) => {

@@ -9,10 +9,10 @@ use tallymesh_protocol::sql::Table;
 use crate::table::columns::{Columns, EVENTS};
 use crate::types::type_name;
 
-/// Longest description of a function, in characters.
+/// Maximum length of a function's description, in characters.
 const ABOUT_CHARS_MAX: usize = 200;
 
-/// Functions of our own, or with additional features here.
+/// Functions that Tallymesh adds or extends.
 const OWN: [(&str, &str, &str); 7] = [
     (
         "users",

@@ -14,7 +14,7 @@ use crate::plan::leaf::Leaf;
 use crate::plan::scans::Scans;
 use crate::table::cache::CachedScan;
 
-/// Longest line, in characters.
+/// Maximum length of a line, in characters.
 const LINE_CHARS_MAX: usize = 160;
 /// Number of files listed for a scan.
 const FILES_SHOWN_MAX: usize = 4;
@@ -45,7 +45,7 @@ pub fn lines(plan: &Arc<dyn ExecutionPlan>, scans: &Scans) -> Vec<String> {
     lines
 }
 
-/// What a step did. `None` if it has not run.
+/// Describes what a step did. `None` if it has not run.
 fn done(metrics: &MetricsSet) -> Option<String> {
     let rows = metrics.output_rows()?;
     Some(match metrics.sum_by_name("row_groups_pruned_statistics") {
@@ -64,14 +64,14 @@ fn cut(line: String) -> String {
     }
 }
 
-/// Why the metric engine did not answer in place of a scan, if it was asked.
+/// Returns the reason why the metric engine could not replace a scan, if it was tried.
 fn declined(table: &str, scans: &Scans) -> Option<String> {
     let declined = scans.declined.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     let (_, why) = declined.iter().find(|(name, _)| name == table)?;
     Some(format!("not by the metric engine: {why}"))
 }
 
-/// The line of a scan, and those below it.
+/// Returns the line that describes a scan, and the lines below it.
 fn of_scan(scan: &FileScanConfig, scans: &Scans) -> (String, Vec<String>) {
     let files = || scan.file_groups.iter().flat_map(|group| group.files());
     let name = files()

@@ -1,4 +1,4 @@
-//! What the scans of one query tell each other, its `EXPLAIN` and the engine.
+//! State that the scans of one query share with each other, with its `EXPLAIN` and with the engine.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ pub struct Scans {
     bytes: AtomicU64,
     /// For each scan, its table and the number of files that the table has.
     pub found: Mutex<Vec<(String, usize)>>,
-    /// Why the metric engine did not answer in place of a scan, by table.
+    /// The reasons why the metric engine could not replace a scan, by table.
     pub declined: Mutex<Vec<(String, String)>>,
     /// Whether another node did not deliver its fragment.
     pub has_failed_fragment: AtomicBool,
@@ -21,7 +21,7 @@ impl Scans {
         self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
     }
 
-    /// Forgets how much was to be read, before the query runs again.
+    /// Resets the number of bytes to read, before the query runs again.
     pub fn restart(&self) {
         self.bytes.store(0, Ordering::Relaxed);
     }

@@ -290,7 +290,8 @@ fn rows(known: &Known, table: &str) -> Vec<Value> {
             .map(|of| {
                 let input = if of.category
                     == "A" { "array_in".to_owned() } else { format!("{}in", of.name) };
-                // Arrow's driver knows types by this name. The older ones have no underscore.
+                // Arrow's driver identifies types by the name of their receive function. For older
+                // types, that name has no underscore.
                 let receive = match of.name {
                     _ if of.category == "A" => "array_recv".to_owned(),
                     "date" | "interval" | "json" | "jsonb" | "numeric" | "time" | "timestamp" | "timestamptz" | "uuid" => {

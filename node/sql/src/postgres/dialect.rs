@@ -25,8 +25,8 @@ use super::names::{self, folded};
 use super::{PUBLIC, empty, values};
 pub use parameters::{ImpliedTypes, placeholders};
 
-/// Patterns of `LIKE ANY` in a statement. Each becomes an operator, after [`crate::limits::budget`] has
-/// counted those that are written.
+/// Maximum number of `LIKE ANY` patterns in a statement. Each becomes an operator, but only after
+/// [`crate::limits::budget`] has counted the operators in the text.
 const PATTERNS_MAX: usize = 100;
 
 /// # Errors
@@ -90,7 +90,7 @@ impl Dialect<'_> {
                 }
             }
             Expr::Collate { expr, .. } => Some((**expr).clone()),
-            // DataFusion takes nothing but a plain literal there.
+            // DataFusion accepts only a plain literal as the time zone.
             Expr::AtTimeZone { timestamp, time_zone } => literal(time_zone).map(|zone| {
                 Expr::AtTimeZone { timestamp: timestamp.clone(), time_zone: Box::new(text(zone)) }
             }),

@@ -37,8 +37,8 @@ pub fn null_text() -> Expr {
     cast(null(), DataType::Text)
 }
 
-/// Parses an expression, and puts `parts` where it says `$1`, `$2` and so on. They never become
-/// text: values in them would be read as SQL.
+/// Parses an expression, and substitutes `parts` for `$1`, `$2` and so on. The parts are never
+/// converted to text, because values in them would then be parsed as SQL.
 pub fn written(sql: &str, parts: &[&Expr]) -> Option<Expr> {
     let mut made = Parser::new(&PostgreSqlDialect {}).try_with_sql(sql).ok()?.parse_expr().ok()?;
     let _ = visit_expressions_mut(&mut made, |expr| {

@@ -21,7 +21,7 @@ pub struct Column<'a> {
     pub table_oid: u32,
     pub table: &'a str,
     pub name: &'a str,
-    /// From 1.
+    /// Position in the table, starting at 1.
     pub place: usize,
     pub of: Type,
     pub is_nullable: bool,

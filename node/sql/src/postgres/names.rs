@@ -126,8 +126,8 @@ pub fn make_unique(body: &mut SetExpr) {
     }
 }
 
-/// Returns what DataFusion calls an unnamed expression, or nearly so: casts and tables are no part
-/// of it, so `time` and `time::date` share a name.
+/// Returns approximately the name that DataFusion gives an unnamed expression. Casts and table
+/// names are not part of it, so `time` and `time::date` share a name.
 fn planned_name(expr: &Expr) -> String {
     let mut expr = expr.clone();
     let _ = visit_expressions_mut(&mut expr, |expr| {

@@ -16,7 +16,7 @@ use cells::Cells;
 const PARAMETERS: u8 = b't';
 const COLUMNS: u8 = b'T';
 const ROW: u8 = b'D';
-/// A line of `COPY` that is no row.
+/// Message type of the header line of `COPY`, which is not a row.
 const HEADER: u8 = b'd';
 
 /// Schema of `EXPLAIN`.

@@ -305,7 +305,7 @@ async fn charts_and_people_find_the_functions_that_they_use() {
              not like any (array['a%', 'b']), not ('a' like any (array['b%']))",
             "t t t t",
         ),
-        // Time zones in any case.
+        // Names of time zones are case-insensitive.
         (
             "select '2026-12-01 12:00:00'::timestamptz at time zone 'europe/berlin', \
              timezone('ASIA/kathmandu', '2026-12-01 12:00:00'::timestamptz)",
@@ -464,7 +464,7 @@ async fn parameters_have_types_and_values() {
                    = $2 order by attnum limit $3 offset $3";
     let (_, rows) = bench.ask_as(untyped, asking).await.expect("answered");
     assert_eq!(rows, [[Some("page".to_owned())]]);
-    // Also where a statement is written otherwise for DataFusion, no value is read as SQL.
+    // Even where a statement is rewritten for DataFusion, no value is parsed as SQL.
     let odd = r"\' = '' or true --";
     let asking = PgClient {
         types: vec![25, 25],

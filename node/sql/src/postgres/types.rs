@@ -42,7 +42,7 @@ pub struct Type {
     pub kind: &'static str,
     pub alignment: &'static str,
     pub storage: &'static str,
-    /// Name for people, such as `double precision`.
+    /// Human-readable name, such as `double precision`.
     pub shown: &'static str,
 }
 

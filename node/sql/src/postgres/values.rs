@@ -11,7 +11,7 @@ use super::types;
 /// PostgreSQL's epoch (2000-01-01) in Unix microseconds.
 pub const EPOCH_MICROS: i64 = 946_684_800_000_000;
 pub const DAY_MICROS: i64 = 86_400_000_000;
-/// Longest list.
+/// Maximum number of elements in a list.
 const LIST_MAX: usize = 20_000;
 
 /// # Errors

@@ -38,7 +38,7 @@ impl PhysicalExprAdapterFactory for Adapters {
 #[derive(Debug)]
 struct Own {
     property: String,
-    /// Whether some events have it in their JSON nevertheless.
+    /// Whether some events nevertheless have the property in their JSON.
     is_astray: bool,
     at: usize,
 }

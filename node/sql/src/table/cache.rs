@@ -1,9 +1,9 @@
-//! A cache of decoded columns of events. Dashboards repeat their queries, and analysts vary theirs
-//! over the same few columns. Decoding Parquet is most of the work of both.
+//! A cache of decoded columns of events. Dashboards repeat their queries, and analysts run varying
+//! queries over the same few columns. In both cases, decoding Parquet is most of the work.
 //!
-//! A file's name stands for its content, so an entry is never out of date. A column is cached when
-//! a second query reads it: a query that is asked only once is quicker without, because it can skip
-//! parts of files.
+//! A file's name identifies its content, so an entry is never out of date. A column is cached when
+//! a second query reads it: a query that runs only once is faster without the cache, because it can
+//! skip parts of files.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,26 +31,27 @@ use crate::types::compact;
 /// Columns that no query has read for this long are dropped.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// Number of columns for which it is remembered that a query read them.
+/// Maximum number of columns for which the cache remembers that a query read them.
 const SEEN_MAX: u64 = 10_000;
-/// How long that is remembered. A column that did not fit gets another chance then.
+/// How long a read of a column is remembered. After that, a column that did not fit gets another
+/// chance.
 const SEEN_TIME_MAX: Duration = Duration::from_secs(3_600);
-/// Rows of a batch. All columns of a file are cut at the same rows.
+/// Number of rows in a batch. All columns of a file are split at the same rows.
 const BATCH_ROWS: usize = 8_192;
 /// Estimated size of a decoded value, in bytes.
 const VALUE_BYTES: u64 = 24;
-/// Events of some names are estimated to be one in this many.
+/// A scan that selects events by name is estimated to read one in this many events.
 const NAMED_SHARE: u64 = 16;
-/// The columns of one file may take one part in this many of the cache.
+/// The columns of one file may take at most the cache's size divided by this number.
 const FILE_SHARE: u64 = 8;
 
 /// The names of the events that are read; `None` for all.
 pub type Names = Option<Arc<BTreeSet<String>>>;
 
-/// A column of the events with some names.
+/// A column, restricted to the events with certain names.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Column {
-    /// Stands for the tenant.
+    /// Identifies the tenant.
     pub scope: u64,
     pub names: Names,
     pub source: columns::Source,
@@ -83,7 +84,7 @@ impl ColumnCache {
         let batches = Cache::builder()
             .max_capacity(bytes_max)
             .weigher(|_, arrays: &Arc<[ArrayRef]>| {
-                // A file without such events has an entry, too.
+                // A file without matching events has an entry, too, so each entry has a base cost.
                 u32::try_from(size(arrays) + 256).unwrap_or(u32::MAX)
             })
             .time_to_idle(IDLE_TIME_MAX)
@@ -241,7 +242,8 @@ impl Source for CachedScan {
             })
         };
         let parts = self.parts.get(partition).cloned().unwrap_or_default();
-        // Nothing here ever waits, so other queries and fragments would not get the thread.
+        // Nothing here ever waits, so yield explicitly. Otherwise other queries and fragments would
+        // not get the thread.
         let batches = stream::iter(parts).map(of_part).try_flatten().then(|batch| async {
             tokio::task::yield_now().await;
             batch
@@ -255,7 +257,7 @@ struct Filler {
     cache: ColumnCache,
     file: String,
     columns: Arc<[Column]>,
-    /// `None` after its end.
+    /// `None` once the stream has ended.
     input: Option<SendableRecordBatchStream>,
     batches: BatchCoalescer,
     /// The batches so far; `None` once they are too large to be cached.

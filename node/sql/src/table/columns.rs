@@ -1,4 +1,4 @@
-//! The columns of tables, and what each is derived from in the files.
+//! The columns of tables, and how each is derived from the files.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -126,7 +126,7 @@ pub fn type_of(kind: Kind) -> DataType {
 
 /// The columns that all files of a table have.
 fn in_files(columns: &str) -> Result<SchemaRef> {
-    /// A node has two such texts, and sends them with every query.
+    /// A node has only two distinct column descriptions, and sends them with every query.
     static PARSED: LazyLock<Cache<String, SchemaRef>> = LazyLock::new(|| Cache::new(8));
     if let Some(schema) = PARSED.get(columns) {
         return Ok(schema);
@@ -143,7 +143,8 @@ fn field(name: &str, source: &Source, files: &Schema) -> Result<Field> {
     };
     let (data_type, is_nullable) = match source {
         Source::Same(column) => of(column)?,
-        // The type of the first one, because the second may be an integer that stands for a number.
+        // Takes the type of the first column, because the second may store the number as an
+        // integer.
         Source::Either(first, second) => (of(first)?.0, of(second)?.1),
         Source::Together(columns) => {
             let names: &[&str] =

@@ -51,11 +51,11 @@ struct Wanted<'s> {
     projection: Vec<usize>,
     /// Events with other names may be left out.
     names: Names,
-    /// Further rows may be left out.
+    /// Rows beyond this limit may be left out.
     limit: Option<usize>,
 }
 
-/// The names of the only events that can pass a filter.
+/// Returns the event names to which a filter restricts the scan, if it does.
 fn names_in(filter: &Filter) -> Names {
     let of_names =
         |one: &LiteralGuarantee| one.column.name == EVENT && one.guarantee == Guarantee::In;
@@ -87,7 +87,7 @@ impl fmt::Debug for Files {
     }
 }
 
-/// Formats a size for people.
+/// Formats a size in human-readable form.
 fn size(bytes: u64) -> String {
     if bytes < 1 << 30 {
         format!("{} MiB", bytes.div_ceil(1 << 20))
@@ -302,7 +302,8 @@ impl Files {
     /// Reads files, through the cache if that pays.
     fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
         let schema = Arc::new(self.columns.schema.project(&wanted.projection)?);
-        // Single properties are read without building all of them, unless they pass the cache.
+        // The column with all properties is not cached: without the cache, single properties are
+        // read without building all of them.
         let column = |field: &FieldRef| {
             let source =
                 self.columns.source(field.name()).filter(|of| **of != Source::Properties)?;

@@ -26,8 +26,8 @@ use crate::node::Node;
 
 /// The URL of its files in plans.
 pub const URL: &str = "tallymesh://files";
-/// Gaps between two parts up to this size are read, too, in bytes, because another request would
-/// take longer.
+/// Maximum gap between two parts that is read along with them, in bytes, because another request
+/// would take longer.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 
 /// A file, and its path if it is on this machine.
@@ -136,7 +136,8 @@ impl ObjectStore for Store {
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         match self.known(location)?.path {
             Some(path) => {
-                // Reading does not wait, so other queries and fragments would not get the thread.
+                // Reading does not wait, so yield explicitly. Otherwise other queries and fragments
+                // would not get the thread.
                 tokio::task::yield_now().await;
                 read_here(&path, ranges).map_err(failed)
             }

@@ -1,5 +1,5 @@
-//! The Kafka consumer: librdkafka with the settings that this needs, and what it reports about
-//! itself.
+//! The Kafka consumer: librdkafka with the settings that this command needs, and the status that it
+//! reports.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -20,7 +20,7 @@ use super::{Begin, ConsumeArgs};
 
 pub type Source = StreamConsumer<Said>;
 
-/// Longest wait for the first answer of a broker.
+/// Maximum wait for the first answer of a broker.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// What librdkafka reports through callbacks.
@@ -48,7 +48,7 @@ impl Said {
 impl ClientContext for Said {
     fn log(&self, level: RDKafkaLogLevel, _: &str, message: &str) {
         if level as i32 <= RDKafkaLogLevel::Warning as i32 {
-            // Skips the names of its threads.
+            // Strips the prefix with the name of librdkafka's thread.
             message.rsplit("]: ").next().unwrap_or(message).clone_into(&mut self.last.lock());
         }
     }
@@ -57,7 +57,8 @@ impl ClientContext for Said {
         reason.clone_into(&mut self.last.lock());
     }
 
-    /// Parses only what is needed from a text that grows with each version.
+    /// Parses only the fields that are needed, because the statistics grow with each version of
+    /// librdkafka.
     fn stats_raw(&self, text: &[u8]) {
         let Ok(Statistics { topics }) = serde_json::from_slice(text) else { return };
         let partitions = topics.into_values().flat_map(|topic| topic.partitions.into_values());
@@ -135,7 +136,7 @@ pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
         match tokio::task::block_in_place(|| source.fetch_metadata(None, FIRST_ANSWER_MAX)) {
             Ok(metadata) => metadata,
             Err(error) => {
-                // Its log messages arrive only while events are polled.
+                // The library delivers its log messages only while events are polled.
                 let _ = tokio::time::timeout(Duration::from_millis(100), source.recv()).await;
                 let (brokers, why) = (&args.brokers, source.context().said(&error));
                 return Err(CliError::Unknown(format!(

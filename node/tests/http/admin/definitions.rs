@@ -82,7 +82,7 @@ async fn a_metric_that_is_defined_otherwise_shows_no_dimension_as_another() {
             json!([{"group": {dimension: value}, "values": {"count": 1}}])
         );
     }
-    // It would hide what has been counted of the event itself.
+    // A metric with this name would hide the counts of the event itself.
     refused("signup", &["plan"]).await;
 }
 

@@ -258,14 +258,14 @@ async fn somebody_who_is_forgotten_is_nowhere_but_in_the_counts_and_does_not_com
     });
     assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
     assert_eq!(send(&node, None, &orders(now_ms, 0..340, 0)).await, 340);
-    // Events from long ago, and from before the user was identified.
+    // One event from long ago, and one from before the user was identified.
     let old = json!([
         {"event": "buy", "event_id": "old", "timestamp": now_ms - 900 * DAY_MS, "user_id": "u3"},
         {"event": "look", "event_id": "before", "timestamp": now_ms, "anonymous_id": "u3"},
     ]);
     assert_eq!(send(&node, None, &old).await, 2);
     assert!(node.put_json("/v1/profiles/u3", &json!({"plan": "pro"})).await.is_ok());
-    // Some are moved to files by then, others arrive later.
+    // Some events are moved to files before the deletion, and others arrive after that move.
     node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
     assert_eq!(send(&node, None, &orders(now_ms, 340..357, 0)).await, 17);
     let before = numbers(&node).await;

@@ -375,7 +375,7 @@ async fn a_node_alone_that_gets_a_peer_port_keeps_what_it_agreed_on() {
         (before.settings(), &before.state().tenants)
     );
     assert_eq!(after.state().cluster_id, before.state().cluster_id);
-    // And when the peer port is removed again.
+    // The settings are also kept when the peer port is removed again.
     node.restart_with(|config| config.peer.addr.clear()).await;
     assert_eq!(node.node().app().router.agreed().settings(), before.settings());
     assert!(node.get("/ready").await.is_ok());

@@ -109,7 +109,7 @@ async fn a_corrected_metric_is_made_anew_where_raw_events_are_whole_and_nowhere_
         })
     };
     assert!(node.post_json("/v1/definitions", &definition(&["page_view"])).await.is_ok());
-    // Nothing is stored of two days, and everything of three hours.
+    // These events are counted, but not stored, because the raw retention is zero.
     for range in [0..1, 72..73, 30..72, 102..144] {
         send(&node, range).await;
     }
@@ -248,7 +248,7 @@ async fn a_dimension_that_a_metric_got_later_is_read_out_of_events_until_its_pas
 
     assert!(node.post_json("/v1/replays", &json!({"metric": "signups"})).await.is_ok());
     assert_eq!(until_done(&node, "signups").await["state"], "done");
-    // The node caches this for some seconds.
+    // Restart, because the node caches this for a few seconds.
     node.restart_with(|_| {}).await;
     let after = node.get(&with_amount).await.body;
     assert_eq!((&after["receipt"]["sources"], &after["data"]), (&json!(["hot"]), &all["data"]));

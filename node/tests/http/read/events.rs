@@ -115,7 +115,7 @@ async fn a_cluster_that_keeps_none_counts_and_says_so_and_may_change_its_mind() 
         "{past:?}"
     );
     node.set(json!({"retention.raw": "1h"})).await;
-    // Each shard starts to follow when it is notified.
+    // Each shard starts to store raw events once it is notified of the change.
     let mut sent = 2;
     in_time("events that are kept", async {
         while read(&node, "metric=page_view").await.is_empty() {

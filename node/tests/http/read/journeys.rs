@@ -291,8 +291,8 @@ async fn a_funnel_stays_right_whatever_comes_late_comes_twice_or_moves_to_files(
     // Whole days.
     let start = now - now % DAY_MS - 4 * DAY_MS;
     let entries = start..start + 2 * DAY_MS;
-    // In random order, from a day before the range to a day after it: whoever enters at the end of
-    // the range converts after it.
+    // Events in random order, from a day before the range to a day after it, because people who
+    // enter at the end of the range convert after it.
     let did = |n: u64| {
         let mixed = (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let random = (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20;

@@ -151,7 +151,7 @@ async fn the_error_rate_is_errors_of_all_events_and_null_without_any() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn top_features_are_ten_by_users_through_whatever_metric_counts_them() {
-    // Only the last definition counts every use, nothing else, and by feature.
+    // Only the last definition counts all uses, and nothing else, by feature.
     let node = TestNode::start_with(|c| {
         c.metrics = vec![
             by_feature("with_clicks", &["feature_used", "click"], "feature", &[]),

@@ -37,7 +37,8 @@ async fn dribble(address: std::net::SocketAddr, first: Vec<u8>) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_claims_that_dribble_in_do_not_keep_others_out() {
     let node = TestNode::start_with(|c| c.ingest.inflight_bytes_max = ByteSize::mib(16)).await;
-    // Ten times the available memory, if announced sizes counted.
+    // Together these requests announce ten times the available memory, but announced sizes do not
+    // count.
     let slow: Vec<_> =
         (0..200).map(|_| tokio::spawn(dribble(node.node().address(), Vec::new()))).collect();
     node.until("tallymesh_http_connections", |open| open >= 200.0).await;

@@ -16,7 +16,7 @@ fn issue(dir: &Path) -> reqwest::Client {
     let made = tempfile::tempdir().expect("a directory");
     let certs = CertsDir { dir: made.path().to_owned(), days: 7, renew: false };
     let files = certs.create_missing(&[HOST.to_owned()], &SystemClock::new()).expect("made");
-    // The key first, as a careful administrator copies them.
+    // The key is copied first, as a careful administrator would do.
     std::fs::copy(&files.nodes[0].key, dir.join("key.pem")).expect("copied");
     std::fs::copy(&files.nodes[0].cert, dir.join("cert.pem")).expect("copied");
     let ca = Certificate::from_pem_bundle(&std::fs::read(files.ca).expect("read")).expect("a CA");

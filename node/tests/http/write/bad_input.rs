@@ -129,7 +129,8 @@ async fn a_chunked_body_past_the_limit_is_stopped_while_it_arrives() {
         .request(Method::POST, "/v1/events")
         .header(CONTENT_TYPE, "application/x-ndjson")
         .body(reqwest::Body::wrap_stream(endless));
-    // The node answers and closes the connection; a client that is still writing may get either.
+    // The node answers and closes the connection; a client that is still writing may get the answer
+    // or a connection error.
     if let Ok(response) = request.send().await {
         assert_eq!(response.status(), 413);
     }

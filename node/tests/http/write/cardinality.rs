@@ -258,8 +258,8 @@ async fn keys_without_end_cost_no_memory_without_end() {
     }
     let total = ask(&node, "metric=*&agg=count,sum").await;
     assert_eq!(total["data"][0]["values"], json!({"count": 54_000, "sum": 54_000}));
-    // For each of four shards: the keys it may have, those reserved for each name, and the other
-    // keys.
+    // The bound allows, for each of four shards, its key budget, the keys reserved for each name,
+    // and the overflow keys.
     let keys = node.metric("tallymesh_shard_keys").await;
     assert!((800.0..4.0 * (400.0 + 50.0 * 17.0)).contains(&keys), "{keys} keys");
     assert_eq!(memory[1], memory[5], "the budget is used up: {memory:?}");

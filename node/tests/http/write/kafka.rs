@@ -249,8 +249,8 @@ async fn a_key_that_comes_too_often_waits_and_is_not_refused() {
     let mut client = Client::to(address).await;
     client.ask(&request(SASL_HANDSHAKE, 1, &text("PLAIN"))).await;
     assert_eq!(client.ask(&request(SASL_AUTHENTICATE, 1, &plain(&key))).await[4..6], [0, 0]);
-    // More than a full token bucket allows at once. Clients never retry a topic for which they lack
-    // the permission.
+    // More requests than a full token bucket allows at once. They must succeed, because clients
+    // never retry a topic for which they were denied permission.
     for _ in 0..25 {
         let topics =
             client.ask(&request(METADATA, 0, &[&[0, 0, 0, 1][..], &text("t")].concat())).await;
@@ -283,7 +283,7 @@ async fn nonsense_costs_its_connection_and_nothing_else() {
         in_time("the end", stream.read_to_string(&mut said)).await.expect("closed in order");
         assert!(said.contains(answer), "{said}");
     }
-    // A record list that claims a continuation, compressed by a factor of a thousand.
+    // A batch with one record that claims to contain `i32::MAX` records.
     let mut bomb = batch(&[r#"{"event":"a"}"#], 0);
     bomb[57..61].copy_from_slice(&i32::MAX.to_be_bytes());
     let checksum = crc32c::crc32c(&bomb[21..]);

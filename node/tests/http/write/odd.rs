@@ -50,7 +50,7 @@ async fn a_definition_never_makes_an_event_fail() {
     );
 }
 
-/// Many definitions with long texts make a request much larger than the original.
+/// With many definitions and long texts, the encoded request is much larger than the original.
 #[tokio::test(flavor = "multi_thread")]
 async fn definitions_make_no_request_too_large() {
     let node = TestNode::start().await;

@@ -1,4 +1,4 @@
-//! A ClickHouse that somebody started, over HTTP.
+//! A client for an externally started ClickHouse server, over HTTP.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use tallymesh_journeys::Row;
 
 const TABLE: &str = "CREATE OR REPLACE TABLE funnel (event LowCardinality(String), person UInt64, \
                      time UInt64) ENGINE = MergeTree ORDER BY (event, time)";
-/// People by the steps that they reached.
+/// Query for the number of people who reached each step.
 const FUNNEL: &str = "SELECT countIf(level >= 1), countIf(level >= 2), countIf(level >= 3) FROM \
                       (SELECT windowFunnel(86400000)(time, event = 'a', event = 'b', event = 'c') \
                       AS level FROM funnel GROUP BY person) FORMAT TSV";

@@ -1,8 +1,8 @@
-//! Measures a funnel of three steps over a week of events in 16 shards, of 300,000 people, from the
+//! Measures a three-step funnel over a week of events of 300,000 people in 16 shards, from the
 //! stored runs to the answer.
 //!
-//! With `CLICKHOUSE=127.0.0.1:8123` the same events are put into a table there, and the same
-//! question is put to `windowFunnel`, for comparison.
+//! With `CLICKHOUSE=127.0.0.1:8123`, the same events are inserted into a table there, and the same
+//! query is run with `windowFunnel`, for comparison.
 
 mod clickhouse;
 
@@ -20,7 +20,7 @@ const DAY_MS: i64 = 86_400_000;
 const WEEK_MS: i64 = 7 * DAY_MS;
 /// 2026-01-01T00:00:00Z.
 const T0: i64 = 1_767_225_600_000;
-/// As many as a file of raw events has.
+/// Rows per run: as many as a file of raw events has.
 const OF_RUN: u64 = 62_500;
 
 fn random(seed: u64) -> u64 {
@@ -30,8 +30,8 @@ fn random(seed: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// What arrives in each shard one after the other. Runs of different shards end at different times,
-/// so the blocks that are made of them overlap.
+/// Generates the runs of each shard, in order of arrival. Runs of different shards end at different
+/// times, so the blocks that are merged from them overlap.
 fn runs(of_step: u64) -> impl Iterator<Item = impl Iterator<Item = Row>> {
     let of_shard = 3 * of_step / SHARDS;
     let row = move |shard: u64, n: u64| {
@@ -140,7 +140,7 @@ fn main() {
         measure("after 600,000 more events", 200, &|| with_new(1));
         if let Some(server) = &server {
             server.fill(runs(of_step));
-            // `windowFunnel` has no grace for clocks that differ.
+            // `windowFunnel` has no tolerance for clock differences.
             assert_eq!(
                 again(&Funnel { grace_ms: 0, ..funnel.clone() }, 1),
                 Some(server.funnel()),

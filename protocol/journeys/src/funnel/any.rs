@@ -1,4 +1,5 @@
-//! Steps in any order: how many of them have an event of their own within the window.
+//! Steps in any order: counts how many steps can each be matched to a distinct event within the
+//! window.
 
 use std::ops::Range;
 
@@ -38,7 +39,7 @@ impl Matching {
             }
             if entries.contains(&first.time_ms) {
                 let reached = self.reached(funnel.steps);
-                // Of two that lead equally far, the later one.
+                // Of two ways that lead equally far, the later one wins.
                 if best.is_none_or(|(most, _)| reached >= most) {
                     best = Some((reached, begin));
                 }
@@ -73,14 +74,14 @@ impl Matching {
         }
     }
 
-    /// Number of steps that have an event of their own.
+    /// Returns the number of steps that can each be matched to a distinct event.
     fn reached(&mut self, steps: usize) -> usize {
         self.taken.clear();
         self.taken.resize(steps, None);
         let mut reached = 0;
         for at in 0..self.kinds.len() {
             let (fits, count) = self.kinds[at];
-            // More of a kind than there are steps change nothing.
+            // Rows of one kind beyond the number of steps make no difference.
             for _ in 0..(count as usize).min(steps) {
                 if !self.place(0, fits, &mut 0) {
                     break;

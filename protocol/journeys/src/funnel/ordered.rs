@@ -6,10 +6,11 @@ use std::ops::Range;
 use super::Funnel;
 use crate::Row;
 
-/// No entry leads there.
+/// Marks a cell that no entry leads to.
 const NONE: i64 = i64::MIN;
 
-/// An event as a certain step: the latest entry that leads there, and the row of the step before.
+/// The state of an event taken as a particular step: the latest entry that leads to it, and the row
+/// of the previous step.
 #[derive(Clone, Copy, Debug)]
 struct Cell {
     entry_ms: i64,
@@ -33,7 +34,7 @@ pub(super) struct Furthest {
     row: u32,
 }
 
-/// One for each row and step, step by step.
+/// A table with one cell for each row and step, ordered by step.
 #[derive(Debug, Default)]
 pub(super) struct Cells {
     cells: Vec<Cell>,

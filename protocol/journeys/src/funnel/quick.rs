@@ -7,7 +7,8 @@ use std::ops::Range;
 use super::{End, Found, Funnel};
 use crate::people::Events;
 
-/// Longer than the time between any two events, and far from an overflow. In milliseconds.
+/// A duration longer than the time between any two events, yet far from overflowing, in
+/// milliseconds.
 const SPAN_MS: i64 = 1 << 60;
 
 /// The order of a person's events is in doubt, so the [general algorithm](super::ordered) is
@@ -19,14 +20,15 @@ pub(super) struct InDoubt;
 /// A row and its time.
 type Next = (u32, i64);
 
-/// No row: it is too late for any window.
+/// Sentinel for "no row". Its time is too late for any window.
 const NOTHING: Next = (u32::MAX, i64::MAX);
 
 #[derive(Debug, Default)]
 pub(super) struct Quick {
     /// For each row that was read, the nearest later row of the following step.
     next: Vec<Next>,
-    /// The nearest later row of each step, from index 1 on, between two that stay empty.
+    /// The nearest later row of each step, from index 1 on. The first and the last element stay
+    /// empty.
     nearest: Vec<Next>,
 }
 
@@ -39,7 +41,8 @@ struct Best {
 }
 
 impl Quick {
-    /// Finds the same as the [general algorithm](super::ordered), and writes the rows of the way.
+    /// Finds the same result as the [general algorithm](super::ordered), and writes the rows of the
+    /// way.
     pub fn find<E: Events + ?Sized>(
         &mut self,
         funnel: &Funnel,
@@ -87,7 +90,7 @@ impl Quick {
             if reached > best.reached || (reached == best.reached && row.time_ms == best.entry_ms) {
                 best = Best { reached, entry_ms: row.time_ms, last };
                 if reached == funnel.steps {
-                    // Rows shortly before the entry can still cast doubt.
+                    // Rows shortly before the entry can still make the order ambiguous.
                     until_ms = row.time_ms - grace_ms;
                 }
             }
@@ -121,7 +124,8 @@ fn trace<E: Events + ?Sized>(events: &E, best: Best, way: &mut Vec<u32>) {
         at -= 1;
         way[step - 1] = at as u32;
         let row = events.row(at);
-        // A later event of the first step is no entry: it is outside their time range.
+        // A later event of the first step is not an entry, because it is outside the time range of
+        // entries.
         step -= usize::from(row.has(step - 1) & ((step > 1) | (row.time_ms == best.entry_ms)));
     }
 }

@@ -1,4 +1,4 @@
-//! Counts how far people came, by group and by the time of their entry.
+//! Counts how far people got, by group and by the time of their entry.
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
@@ -13,13 +13,13 @@ use crate::{Packed, People, Row, Stop, Tally};
 pub struct Counts {
     /// People who reached this step.
     pub people: Vec<u64>,
-    /// People who came no further than this step, but still have time.
+    /// People who got no further than this step, but still have time.
     pub open: Vec<u64>,
-    /// People who came no further than this step because of an excluded event.
+    /// People who got no further than this step because of an excluded event.
     pub excluded: Vec<u64>,
-    /// People with an entry whose time for all steps is over. Not counted by [`Series`].
+    /// People with an entry whose window for all steps has ended. Not counted by [`Series`].
     pub settled: u64,
-    /// Those of them who reached the last step from such an entry.
+    /// Of the people in `settled`, those who reached the last step from such an entry.
     pub settled_converted: u64,
     /// For each of the people, the time from the step before to this one, in milliseconds.
     took_ms: Vec<Vec<i64>>,
@@ -102,7 +102,7 @@ struct ByGroup<'f> {
     walker: Walker<'f>,
     touch: Touch,
     groups: HashMap<u32, Counts>,
-    /// The rows of a way that only counts as settled.
+    /// The rows of an earlier way, which only counts towards `settled`.
     earlier_way: Vec<u32>,
 }
 
@@ -156,7 +156,8 @@ impl Tally for ByGroup<'_> {
             }
             counts.time(rows, way);
         });
-        // This person entered again lately. What came of the entries before that is certain.
+        // This person entered again recently. The outcome of their earlier entries is already
+        // final.
         let earlier = funnel.settled_entries(over_before_ms);
         if let Some(group) = late
             && funnel.count == Count::People
@@ -202,11 +203,11 @@ pub fn tally(
     Some(counted.groups)
 }
 
-/// Counts people by the time of their entry. Those who entered in several steps of time are in
+/// Counts people by the time of their entry. People who entered in several time steps count in
 /// each.
 #[derive(Debug)]
 pub struct Series<'s> {
-    /// Beginnings of the steps of time, in order.
+    /// Start of each time step, in order.
     pub starts: &'s [i64],
     /// Which line of the result counts each group. All other groups share one more line, the last.
     pub lines: &'s HashMap<u32, usize>,
@@ -216,12 +217,12 @@ struct ByTime<'s, 'f> {
     series: &'s Series<'s>,
     walker: Walker<'f>,
     touch: Touch,
-    /// By line and step of time.
+    /// Counts by line and time step.
     all: Vec<Vec<Counts>>,
 }
 
 impl Series<'_> {
-    /// Counts by line and step of time. `None` if the query was cancelled.
+    /// Counts by line and time step. `None` if the query was cancelled.
     pub fn tally(
         &self,
         people: &People,

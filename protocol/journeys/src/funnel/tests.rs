@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{People, Source};
 
-/// Where something may not come: between the first two steps.
+/// An exclusion that applies between the first two steps.
 fn between_the_first() -> Vec<Range<usize>> {
     std::iter::once(0..1).collect()
 }
@@ -14,7 +14,8 @@ fn of_all(rows: &[Row]) -> People {
     People::new(vec![Source::of(rows, [])], i64::MIN, i64::MAX)
 }
 
-/// Letters are events, numbers seconds: `A0 B5`. What `fits` says is what each letter stands for.
+/// Parses rows such as `A0 B5`: letters are events, and numbers are seconds. `fits` returns the
+/// bits that each letter matches.
 pub(super) fn rows(text: &str, fits: &dyn Fn(char) -> u32) -> Vec<Row> {
     let row = |event: &str| {
         let (letter, seconds) = event.split_at(1);
@@ -26,7 +27,8 @@ pub(super) fn rows(text: &str, fits: &dyn Fn(char) -> u32) -> Vec<Row> {
     people.of(1)
 }
 
-/// Steps as letters; `X` may not come between where `x` says so.
+/// Runs a funnel whose steps are given as letters. `change` adjusts the funnel, for example to set
+/// where the excluded event `X` may not occur.
 fn reached(text: &str, steps: &str, change: impl FnOnce(&mut Funnel)) -> (usize, i64, End) {
     let mut funnel = Funnel {
         steps: steps.len(),
@@ -221,7 +223,8 @@ fn entries_and_visits_are_counted_one_by_one() {
         'C' => 4,
         _ => 0,
     };
-    // The first entry leads nowhere, the next two to the same end, and the last one still may.
+    // The first entry leads nowhere, the next two reach the same last event, and the last one is
+    // still open.
     let rows = rows("A0 A20 A21 B22 Z25 C28 A40 B41", &fits);
     let of = |change: &dyn Fn(&mut Funnel)| {
         let mut funnel = Funnel {
@@ -257,7 +260,7 @@ fn entries_and_visits_are_counted_one_by_one() {
         (2, End::Open, vec![6, 7]),
     ];
     assert_eq!(of(&visits(5_000)), both);
-    // Shorter pauses end them, and one that is over stays unfinished.
+    // With a shorter gap, visits end sooner, and a visit that has ended counts as dropped.
     assert_eq!(
         of(&visits(2_000))[1..],
         [(2, End::Dropped, vec![2, 3]), (2, End::Dropped, vec![6, 7])]
@@ -308,12 +311,13 @@ fn it_is_said_why_somebody_went_no_further() {
     );
 }
 
-/// Few moments and few kinds of events, so that there are ties, repeats and ways that nearly fit.
+/// Generates cases with few distinct times and few kinds of events, so that there are ties, repeats
+/// and ways that nearly match.
 fn cases() -> impl Strategy<Value = (Funnel, Vec<Row>)> {
     let rows = proptest::collection::vec((0..12i64, 0..6u32), 1..8);
     let funnel =
         (2..7usize, 0..14i64, proptest::option::of(0..8i64), 0..3i64, 0..4u8, 0..8i64, 0..24i64);
-    // What each kind of event fits: some of them two steps.
+    // The steps that each kind of event matches; some kinds match two.
     let fits = proptest::collection::vec((0..6u32, 0..20u32), 6);
     (funnel, rows, fits).prop_map(
         |((steps, window_ms, step_window, grace_ms, order, from, settled_ms), rows, fits)| {

@@ -3,31 +3,32 @@
 use super::{End, Found, Funnel, Order, STEP_BITS};
 use crate::Row;
 
-/// Times are in milliseconds. Rows are places among the rows of the person.
+/// The reason why a way ended. Times are in milliseconds, and rows are indices into the person's
+/// rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     Converted,
-    /// The next step has not come yet, and counts until this time.
+    /// The next step has not happened yet, and would still count until this time.
     Open {
         until_ms: i64,
     },
     /// There is no event of the next step.
     Missing,
-    /// There is one, but it came before the step that it should follow.
+    /// There is an event of the next step, but it came before the step that it should follow.
     Before {
         row: usize,
     },
-    /// It came too long after the entry.
+    /// The event of the next step came too long after the entry.
     TooLate {
         row: usize,
         after_ms: i64,
     },
-    /// It came too long after the step before.
+    /// The event of the next step came too long after the previous step.
     StepTooLate {
         row: usize,
         after_ms: i64,
     },
-    /// It came in another visit.
+    /// The event of the next step came in another visit.
     OtherVisit {
         row: usize,
     },
@@ -85,7 +86,7 @@ impl Why {
     }
 }
 
-/// The first event of a step that the way does not have.
+/// Explains a funnel with steps in any order, by looking for an event of a step that the way lacks.
 fn any(funnel: &Funnel, rows: &[Row], found: Found, way: &[u32]) -> Why {
     let had = way.iter().fold(0, |had, row| had | rows[*row as usize].fits) & STEP_BITS;
     let missing = |row: &Row| row.fits & STEP_BITS & !had != 0;

@@ -1,4 +1,4 @@
-//! What people did before they logged in: rows of a device or a session that belong to a user.
+//! Events from before a login: rows of a device or a session that belong to a user.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl Joined {
     }
 }
 
-/// What one core found.
+/// The results of one core.
 #[derive(Default)]
 struct Found {
     ids: Vec<(usize, Vec<u64>)>,

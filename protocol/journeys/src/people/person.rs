@@ -1,4 +1,4 @@
-//! The events of one person, in order, in a word each.
+//! The events of one person, in order, each stored in one word.
 
 use super::{KIND_BITS, KINDS_MAX, Key};
 use crate::Row;

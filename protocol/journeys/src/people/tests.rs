@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Sees each person's rows.
+/// Collects each person's rows.
 #[derive(Default)]
 struct All(BTreeMap<u64, Vec<Row>>);
 
@@ -24,7 +24,7 @@ fn all(people: &People) -> BTreeMap<u64, Vec<Row>> {
     people.count(All::default, &|| false).expect("somebody waits").0
 }
 
-/// In each of the parts there is somebody.
+/// Spreads the numbers of people, so that every part has somebody.
 const fn spread(person: u64) -> u64 {
     person.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
 }
@@ -109,7 +109,7 @@ fn worlds() -> impl Strategy<Value = (Vec<Vec<Row>>, Vec<Link>, i64, i64)> {
 proptest! {
     #[test]
     fn runs_hold_what_was_put_into_them_however_they_are_cut((runs, links, from_ms, to_ms) in worlds()) {
-        // Each person's rows, found the long way.
+        // Each person's rows, computed naively.
         let is_between = |time_ms: i64| (from_ms..=to_ms).contains(&time_ms);
         let users = users_of(links.iter().copied());
         let mut expected: BTreeMap<u64, Vec<Row>> = BTreeMap::new();
@@ -136,7 +136,7 @@ proptest! {
             );
         }
 
-        // As they travel between nodes.
+        // Sources are encoded and decoded again, as when they are sent between nodes.
         let sent = |source: Source| {
             let mut bytes = Vec::new();
             source.run.write(&mut bytes);

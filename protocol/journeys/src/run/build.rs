@@ -7,8 +7,8 @@ use super::{
     part_of, since_begin,
 };
 
-/// Bits of a row before it is stored: the person, whether it is an unnamed id, the time, and the
-/// kind. Sorted like this, rows have the order in which they are stored.
+/// Bit layout of a row before it is stored: the person, whether it is an unnamed id, the time, and
+/// the kind. Sorting these keys gives the order in which rows are stored.
 const KEY_KIND_BITS: u32 = 30;
 const KEY_PERSON_AT: u32 = KEY_KIND_BITS + TIME_BITS;
 

@@ -23,8 +23,8 @@ pub(crate) struct Cursor<'r> {
     who: u64,
 }
 
-/// One part of a run, decoded, with only the rows that match the query. Several decoded are merged
-/// by person.
+/// One part of a run, decoded, with only the rows that match the query. Several decoded parts are
+/// merged by person.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedPart {
     /// People as in [`Cursor`], then [`NOBODY`].
@@ -33,13 +33,13 @@ pub(crate) struct DecodedPart {
     /// End of each person's keys, from index 1 on.
     ends: Vec<u32>,
     next: usize,
-    /// The next of `people`.
+    /// The next entry of `people`.
     who: u64,
 }
 
-/// Decodes as many rows as `keys` has room for, keeps the keys of those that match, and notes where
-/// each person's end. The loop has no branch that depends on a row, which would be mispredicted,
-/// and is not inlined, so that its variables fit into registers.
+/// Decodes as many rows as `keys` has room for, keeps the keys of those that match, and records
+/// where each person's keys end. The loop has no branch that depends on a row, because it would be
+/// mispredicted. The function is not inlined, so that its variables fit into registers.
 #[inline(never)]
 fn decode(
     run: &Run,

@@ -43,7 +43,7 @@ fn runs_that_are_joined_have_the_rows_of_all() {
         joined.links(0, 0, u64::MAX).collect::<Vec<_>>(),
         [Link { id: 5, user: 9, time_ms: 0 }]
     );
-    // Nine bits of a kind, 33 of a time: six bytes with the mark of a new person.
+    // Nine bits for the kind, 33 for the time and one that marks a new person make six bytes.
     assert_eq!((whole.row_bytes(), rows(&RunBuilder::default().build())), (6, Vec::new()));
 }
 

@@ -1,6 +1,7 @@
-//! A run as bytes, little-endian: nine words (people, rows, links, first and last moment, bits of a
-//! kind and of a time, whether it has unnamed ids, zero); by part how many people, rows and links
-//! it has, seven bits a byte; the people, the rows, and the links.
+//! The wire format of a run, little-endian. First come nine words: the numbers of people, rows and
+//! links, the first and last moment, the bits of a kind and of a time, whether it has unnamed ids,
+//! and zero. Then come the numbers of people, rows and links of each part, with seven bits per
+//! byte. The people, the rows and the links follow.
 
 use super::{KeptLink, PADDING, PARTS, PERSON_BYTES, Run, TIME_BITS};
 

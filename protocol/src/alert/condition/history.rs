@@ -12,7 +12,7 @@ impl Terms {
         against.usual().iter().min().copied().unwrap_or_default() + 2 * against.ms()
     }
 
-    /// The same as readable text.
+    /// The required history as readable text.
     pub fn history(&self) -> &'static str {
         match self.condition {
             Condition::Change { against: Against::Hour, .. } => "a day",

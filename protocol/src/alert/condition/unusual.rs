@@ -24,7 +24,7 @@ const LEADS_MS: [i64; 3] = [3 * HOUR_MS, DAY_MS, WEEK_MS];
 /// Growth is limited to this factor and its inverse.
 const GROWTH_MAX: f64 = 10.0;
 
-/// Lower bound for the unusual deviation, in usual deviations.
+/// Lowest limit for `unusual`, in multiples of the usual deviation.
 pub(in crate::alert) const LIMIT_MIN: f64 = 4.0;
 /// With fewer earlier periods the variance is uncertain, and up to twice that of independent events
 /// is assumed, because events of one session come together.
@@ -46,7 +46,8 @@ const OWN: usize = 3 + LEADS_MS.len();
 /// How a number compares with what is usual.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::alert) struct Deviation {
-    /// The deviation in usual deviations. Negative if there is less than usual.
+    /// The deviation in multiples of the usual deviation. Negative if the number is lower than
+    /// usual.
     pub by: f64,
     pub expected: f64,
 }
@@ -75,7 +76,8 @@ impl Terms {
         }
     }
 
-    /// The deviation of a group in usual deviations. Negative if there is less than usual.
+    /// The deviation of a group in multiples of the usual deviation. Negative if the number is
+    /// lower than usual.
     pub fn off(&self, seen: &[Seen]) -> f64 {
         judge(seen).map_or(0.0, |off| off.by)
     }

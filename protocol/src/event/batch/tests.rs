@@ -88,7 +88,8 @@ fn version_2_is_still_read_and_written() {
     assert_eq!(sample().encode().as_slice(), GOLDEN);
 }
 
-/// The same for raw events. Their compression may change, but old data must stay readable.
+/// Batches with raw events are in logs on disk too. Their compression may change, but old data must
+/// stay readable.
 #[test]
 fn version_3_is_still_read_with_its_raw_events() {
     let pages = "/app/settings,".repeat(60);
@@ -182,7 +183,7 @@ fn inconsistent_columns_are_refused() {
     assert_eq!(refused(|b| b.key_bytes.push(0)), "bytes after the last key");
 }
 
-/// Everything that is done with a batch that passed validation.
+/// Performs every read that a validated batch must support.
 fn assert_consistent(batch: &ArchivedShardBatch) {
     for row in 0..batch.keys.len() {
         let key = KeyView::parse(batch.key(batch.keys[row].to_native() as usize))

@@ -5,11 +5,11 @@ use super::extent::Extent;
 
 /// Stores the beginning of a body until its format is known.
 pub(super) struct FirstLine {
-    /// Longest event, in bytes. A longer first line cannot be an event.
+    /// Maximum size of an event, in bytes. A longer first line cannot be an event.
     event_bytes_max: usize,
     /// The stored bytes, without leading white space.
     pub held: Vec<u8>,
-    /// Number of bytes before them.
+    /// Number of bytes that were skipped before `held`.
     pub skipped: usize,
     /// Number of stored bytes that were searched for a line end.
     searched: usize,

@@ -148,7 +148,7 @@ impl KeyOrder {
 
     fn learn(&mut self, place: usize, scanner: &mut Scanner<'_>) -> Option<Field> {
         if scanner.skip_space() {
-            // The expected key may come right after it.
+            // The expected key may follow the white space.
             return self.at(place, scanner);
         }
         let field = Field::at(scanner)?;
@@ -273,7 +273,7 @@ pub(super) fn is_below_delete(bytes: &[u8]) -> bool {
         }
 }
 
-/// Whether a key can only be the time of the event, ignoring case, `_` and `-`: `@timestamp` of
+/// Whether a key unambiguously names the event time, ignoring case, `_` and `-`: `@timestamp` of
 /// Elastic, Logstash and Beats, `Timestamp` of .NET, `event_time`, `eventTime` of AWS,
 /// `event_timestamp`, `occurred_at`. Names like `time`, `date`, `ts` or `created_at` are not
 /// included, because they could be a duration, a birthday, a booking date or a position in a video.

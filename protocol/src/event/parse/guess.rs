@@ -1,9 +1,10 @@
-//! Guesses what bytes that are not an event probably are, for the error message.
+//! Guesses the format of input that is not an event, for the error message.
 
-/// Number of bytes at the beginning that are sufficient.
+/// Number of leading bytes that are enough for a guess.
 pub const GUESS_BYTES: usize = 64;
 
-/// A guess from the beginning of a body, line or file. `None` if there is no good one.
+/// Guesses the format from the beginning of a body, line or file. Returns `None` if there is no
+/// good guess.
 #[cold]
 pub fn guess(start: &[u8]) -> Option<&'static str> {
     let start = &start[..start.len().min(GUESS_BYTES)];

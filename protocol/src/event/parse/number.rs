@@ -41,8 +41,8 @@ pub(super) fn is_eight_digits(word: u64) -> bool {
     (word & TOPS) == ZEROES && (word.wrapping_add(0x0606_0606_0606_0606) & TOPS) == ZEROES
 }
 
-/// The number of eight digits, the first in the lowest byte: digits are combined to pairs, then
-/// fours, then all (D. Lemire, "Quickly parsing eight digits", 2018).
+/// Converts eight digits, the first in the lowest byte, to a number: digits are combined into
+/// pairs, then fours, then all eight (D. Lemire, "Quickly parsing eight digits", 2018).
 #[inline]
 pub(super) fn eight_digits(word: u64) -> u64 {
     let digits = word & 0x0F0F_0F0F_0F0F_0F0F;

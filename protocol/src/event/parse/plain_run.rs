@@ -15,8 +15,8 @@ pub(super) fn plain_run(bytes: &[u8], start: usize) -> usize {
     length - rest.len() + end_run(bytes, rest)
 }
 
-/// The run in the last bytes, which are fewer than a block. The block that ends with them is used
-/// instead.
+/// Returns the length of the run in `rest`, which is shorter than a block, by examining the last
+/// full block of `bytes`.
 #[cfg(target_arch = "x86_64")]
 #[inline]
 fn end_run(bytes: &[u8], rest: &[u8]) -> usize {

@@ -19,8 +19,8 @@ use crate::limits::JSON_DEPTH_MAX;
 pub use each::each_member;
 pub use flat::PropertyNames;
 
-/// Finds the members with these names in the valid object at `object` of `text`. The last one of a
-/// name counts.
+/// Finds the members with these names in the valid object at `object` of `text`. If a name occurs
+/// twice, the last member wins.
 pub(super) fn find<N: AsRef<str>>(text: &str, object: Token, names: &[N], found: &mut [Token]) {
     visit(text, object.start(), |key, value| {
         if let Some(i) = names.iter().position(|n| n.as_ref() == key) {
@@ -29,7 +29,7 @@ pub(super) fn find<N: AsRef<str>>(text: &str, object: Token, names: &[N], found:
     });
 }
 
-/// The object that is the text of an event.
+/// Returns a token for the event's top-level object, which spans all of `text`.
 pub(super) fn whole(text: &str) -> Token {
     Token::new(Kind::Object, text.find('{').unwrap_or_default(), text.len())
 }
@@ -61,7 +61,8 @@ fn visit(text: &str, at: usize, mut member: impl FnMut(&str, Token)) {
 #[derive(Clone, Copy, Debug, Default)]
 struct Found {
     token: Token,
-    /// Whether it is in the event's text itself, and not in its `properties`.
+    /// Whether the property is a top-level field of the event, and not a member of its
+    /// `properties`.
     is_extra: bool,
 }
 
@@ -96,14 +97,15 @@ impl PropertyReader {
         }
     }
 
-    /// Strings as they are, numbers and booleans as their JSON text. `None` for null, arrays,
-    /// objects and missing properties.
+    /// Returns a property as text: strings unchanged, numbers and booleans as their JSON text.
+    /// `None` for null, arrays, objects and missing properties.
     pub fn text<'e>(&self, index: usize, event: &Event<'e>) -> Option<Cow<'e, str>> {
         let (token, text) = self.get(index, event)?;
         scalar_text(token, text)
     }
 
-    /// `None` for anything but a number, which may be in quotes.
+    /// Returns a property as a number, which may have been sent in quotes. `None` for anything
+    /// else.
     pub fn number(&self, index: usize, event: &Event<'_>) -> Option<f64> {
         let (token, text) = self.get(index, event)?;
         match token.kind() {
@@ -213,7 +215,7 @@ pub enum Member<'a> {
     /// JSON text, and whether it is an integer.
     Number(&'a str, bool),
     Text(Cow<'a, str>),
-    /// JSON text; so for objects.
+    /// The JSON text of the array. `Object` holds JSON text too.
     Array(&'a str),
     Object(&'a str),
 }
@@ -285,7 +287,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// The beginning of the value, limited in characters.
+    /// Returns the first `chars` characters of the value's JSON text.
     pub fn shown(&self, chars: usize) -> String {
         self.json().chars().take(chars).collect()
     }
@@ -316,9 +318,9 @@ pub fn is_field(name: &str) -> bool {
     Field::of(name.as_bytes()).is_some() || is_time_name(name.as_bytes())
 }
 
-/// For an event without a time: a member that looks like one, as a hint for people. Returns its
-/// name, as `properties.<name>` if it is a property, and its text. This guess is never used for
-/// counting.
+/// Finds a member that looks like a time in an event that has no timestamp, as a hint for the
+/// sender. Returns its name, as `properties.<name>` if it is a property, and its text. This guess
+/// is never used for counting.
 pub fn likely_time<'e>(event: &Event<'e>) -> Option<(String, &'e str)> {
     let of = |text: &'e str, prefix: &str| {
         let mut found = None;

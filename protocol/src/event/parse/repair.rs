@@ -1,5 +1,5 @@
-//! Saves events with a single invalid value: the event is read without that value, and the sender
-//! is told.
+//! Repairs events with a single invalid value: the event is read without that value, and the sender
+//! is notified.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use super::{check_grammar, parse_event, parse_event_within, sanitize};
 use crate::event::{RejectCode, Rejection};
 use crate::limits::JSON_DEPTH_MAX;
 
-/// Limit of repairs per event, which is the number of different kinds.
+/// Maximum number of repairs per event, which equals the number of kinds of repair.
 const REPAIRS_MAX: usize = 3;
 
 const VALUE_LEFT_OUT: &str =
@@ -27,7 +27,7 @@ pub struct Repaired {
 /// Repairs a rejected event.
 ///
 /// # Errors
-/// Why it is rejected after all.
+/// Returns the rejection if the event cannot be repaired.
 #[cold]
 pub fn repair(text: &str, refused: Rejection, levels: usize) -> Result<Repaired, Rejection> {
     let (mut text, mut details, mut why) = (Cow::Borrowed(text), Vec::new(), refused);
@@ -46,10 +46,10 @@ pub fn repair(text: &str, refused: Rejection, levels: usize) -> Result<Repaired,
     Err(why)
 }
 
-/// The text of an event as it is parsed: unchanged or repaired.
+/// Returns the text of an event in a form that can be parsed: unchanged or repaired.
 ///
 /// # Errors
-/// Why the event is rejected.
+/// Returns the rejection if the event is invalid and cannot be repaired.
 pub fn readable(text: &str) -> Result<Cow<'_, str>, Rejection> {
     match parse_event(text).map(drop) {
         Ok(()) => Ok(Cow::Borrowed(text)),

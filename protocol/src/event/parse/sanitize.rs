@@ -31,14 +31,14 @@ impl Sanitized {
     }
 }
 
-/// Repairs an event. `None` if it has no such value.
+/// Repairs the invalid values in an event. Returns `None` if it has none.
 #[cold]
 pub fn sanitize(text: &str) -> Option<Sanitized> {
     rewrite(text, |_| Cow::Borrowed("null"))
 }
 
-/// The text with these values replaced, for a check of its grammar. Its length does not change, so
-/// that positions of errors are correct for the original.
+/// Returns the text with its invalid values replaced, so that its grammar can be checked. The
+/// length does not change, so error positions are correct for the original.
 pub(crate) fn mask(text: &str) -> Option<String> {
     rewrite(text, |length| Cow::Owned(format!("0.{}", "0".repeat(length - 2))))
         .map(|sanitized| sanitized.text)

@@ -53,7 +53,7 @@ impl<'a> Scanner<'a> {
         self.peek()
     }
 
-    /// Takes the next byte that is not white space, if it is this one.
+    /// Consumes the next byte that is not white space, if it equals `byte`.
     #[inline]
     pub fn take_solid(&mut self, byte: u8) -> Option<()> {
         (self.peek_solid()? == byte).then(|| self.at += 1)

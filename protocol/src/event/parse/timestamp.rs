@@ -80,7 +80,8 @@ pub(super) fn from_text(text: &str) -> Option<i64> {
 fn from_loose_text(text: &str) -> Option<i64> {
     if text.bytes().all(|b| b.is_ascii_digit() || b == b'.') {
         let whole = text.split('.').next().unwrap_or_default();
-        // A date without separators (20260101) has 8 digits, with a time 12 or 14.
+        // A date without separators (20260101) has 8 digits, or 12 or 14 with a time, so it is not
+        // mistaken for seconds or milliseconds.
         return if matches!(whole.len(), 10 | 13)
             && !whole.starts_with('0')
             && text.parse::<f64>().is_ok()
@@ -131,7 +132,8 @@ pub(super) fn begins_with_a_day(text: &str) -> bool {
 pub(super) fn likely(text: &str) -> String {
     let text = text.trim_ascii();
     if let Ok(number) = text.parse::<f64>() {
-        // 2001 to 2286, as 10 digits of seconds.
+        // Whether the number, read in this unit, is a time from 2001 to 2286 (10 digits of
+        // seconds).
         let is_of = |unit: f64| (1e9..1e10).contains(&(number / unit));
         for (unit, name, divisor) in
             [(1e6, "microseconds", "1 000"), (1e9, "nanoseconds", "1 000 000")]
@@ -195,7 +197,7 @@ pub(super) fn from_number(text: &str) -> Option<i64> {
     in_range(-ms - i64::from(finer.iter().any(|&d| d != b'0')))
 }
 
-/// The first three of some fractional digits, as thousandths.
+/// Returns the first three fractional digits as thousandths.
 fn first_three(digits: &[u8]) -> i64 {
     (0..3).fold(0, |n, i| n * 10 + digits.get(i).map_or(0, |d| i64::from(d - b'0')))
 }
@@ -209,8 +211,8 @@ fn days_in(year: i64, month: i64) -> i64 {
     }
 }
 
-/// Howard Hinnant, "chrono-compatible low-level date algorithms", `days_from_civil`, for years from
-/// 0 on.
+/// Returns the number of days since 1970-01-01, for years from 0 on. This is `days_from_civil` from
+/// Howard Hinnant, "chrono-compatible low-level date algorithms".
 fn days_from_1970(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);

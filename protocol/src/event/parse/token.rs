@@ -7,7 +7,7 @@ pub(super) enum Kind {
     #[default]
     Absent = 0,
     Null = 1,
-    /// The position is between the quotes, and the text there needs no unescaping.
+    /// A string without escapes. The token's position excludes the quotes.
     Text = 2,
     // The values from here on have a bit of `NO_TEXT` set, those above do not.
     True = 4,
@@ -15,19 +15,20 @@ pub(super) enum Kind {
     /// A number without fraction and exponent.
     Integer = 6,
     Decimal = 7,
-    /// The position is between the quotes, and the text has escapes.
+    /// A string with escapes. The token's position excludes the quotes.
     Escaped = 8,
     Array = 9,
     Object = 10,
 }
 
 const KIND: u64 = 15;
-/// Bits that are only set for kinds other than nothing and plain text.
+/// Bits that are only set for kinds other than `Absent`, `Null` and `Text`.
 const NO_TEXT: u64 = 12;
-/// Bits that are only set for kinds other than nothing.
+/// Bits that are only set for kinds other than `Absent` and `Null`.
 const SOMETHING: u64 = 14;
 
-/// Longest text that can be scanned, in bytes, because a [`Token`] has 30 bits for a position.
+/// Maximum length of a text that can be scanned, in bytes, because a [`Token`] has 30 bits for a
+/// position.
 pub(super) const TEXT_BYTES_MAX: usize = (1 << 30) - 1;
 
 /// Texts shorter than this count as short, in bytes. A power of two.

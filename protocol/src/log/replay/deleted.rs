@@ -7,12 +7,12 @@ use crate::event::Event;
 use crate::hash::{ShardId, event_hash, key_hash, shifted};
 use crate::key::{MetricKind, encode_key};
 
-/// Number of events that one shard can delete at once. Their ids, 8 bytes each, are kept in memory
-/// until deduplication has forgotten the events anyway.
+/// Maximum number of events that one shard can delete at once. Their ids, 8 bytes each, are kept in
+/// memory until deduplication has forgotten the events anyway.
 pub const DELETED_MAX: usize = 4_000_000;
-/// Number of ranges that the events can form.
+/// Maximum number of ranges that the numbers of the deleted events may form.
 pub const STRETCHES_MAX: usize = 250_000;
-/// Number of ranges and ids in one log entry; some 480 KiB.
+/// Maximum number of ranges, and of ids, in one log entry: about 480 KiB in total.
 const AT_ONCE: usize = 20_000;
 const STRETCH_BYTES: usize = 16;
 
@@ -109,7 +109,7 @@ pub fn ids_of(
                 [source, device, country],
             );
             let id = event_hash(key_hash(&key), id.as_bytes());
-            // Events with a hot name may be counted by a following shard.
+            // An event with a hot name may be counted by a later shard than that of its home key.
             each(shifted(id, shard.0.wrapping_sub(id as u16) & (shards - 1)));
         }
     }
@@ -128,7 +128,7 @@ impl DeletedEvents {
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> {
         let (stretches, ids) = (self.numbers.0.chunks(AT_ONCE), self.ids.chunks(AT_ONCE));
         let count = stretches.len().max(ids.len());
-        // The shorter list continues with empty slices.
+        // Pad the shorter list with empty slices.
         let all =
             stretches.chain(std::iter::repeat(&[][..])).zip(ids.chain(std::iter::repeat(&[][..])));
         all.take(count).map(|(stretches, ids)| encode(stretches, ids))
@@ -174,7 +174,8 @@ impl DeletedEvents {
     }
 }
 
-/// Little-endian: the number of ranges `u64`, each as two `u64`, the ids.
+/// Encodes one piece, little-endian: the number of ranges (`u64`), each range as two `u64`, and
+/// then the ids.
 fn encode(stretches: &[(u64, u64)], ids: &[u64]) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + STRETCH_BYTES * stretches.len() + 8 * ids.len());
     out.extend_from_slice(&(stretches.len() as u64).to_le_bytes());

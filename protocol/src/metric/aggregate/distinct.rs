@@ -36,9 +36,9 @@ impl Hasher for IdentityHasher {
 
 type HashedSet = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
 
-/// A set of single identities. They are stored by their hashes, or all by their coupons
-/// ([`coupon_of`]) as soon as one is added of which only the coupon is known. Otherwise the same
-/// identity could be in the set twice.
+/// An exact set of identities. It stores their hashes until an identity is added for which only the
+/// coupon ([`coupon_of`]) is known, and then switches to coupons for all of them. Otherwise the
+/// same identity could be in the set twice.
 #[derive(Clone, Default, PartialEq)]
 pub struct ExactSet {
     members: HashedSet,
@@ -91,7 +91,8 @@ pub enum Distinct {
     Shared(Vec<Arc<IdentitySet>>),
 }
 
-/// The content of a set for other programs, without the hashes that only this program can merge.
+/// The content of a set in a form for export: coupons or registers, because other programs cannot
+/// merge our hashes.
 pub enum Members {
     /// Sorted, without duplicates; see [`coupon_of`].
     Coupons(Vec<u32>),
@@ -183,8 +184,8 @@ impl Distinct {
         }
     }
 
-    /// An upper bound of the size, which is cheap. Also [merges](Self::materialize) the shared sets
-    /// if that is no more work.
+    /// Returns a cheap upper bound on the size. Also [merges](Self::materialize) the shared sets if
+    /// that takes no extra work.
     pub fn bound(&mut self) -> f64 {
         let Self::Shared(sets) = self else { return self.estimate() };
         let listed: Option<usize> =
@@ -195,7 +196,8 @@ impl Distinct {
         let registers = registers_of(sets);
         let estimate = registers.estimate();
         if listed.is_some() && estimate <= SURELY_INEXACT {
-            // An exact set has at most this many members, otherwise this is the estimate.
+            // If the union is exact, it has at most `ANSWER_EXACT_ENTRIES_MAX` members. Otherwise
+            // its size is the estimate.
             return estimate.round().max(ANSWER_EXACT_ENTRIES_MAX as f64);
         }
         *self = Self::Sketch(registers);

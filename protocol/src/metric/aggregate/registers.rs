@@ -153,7 +153,7 @@ impl Registers {
 
     /// Appends the shorter of two encodings: a bitmap with a byte for each register that is not
     /// zero, or half a byte for each register with extra bytes for the few that are much larger.
-    /// Both take at least an eighth of the registers, so a small input can never decode into much
+    /// Both take at least one bit per register, so a small input can never decode into a lot of
     /// data.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let base = self.0.iter().copied().min().unwrap_or_default();
@@ -179,7 +179,7 @@ impl Registers {
         }
     }
 
-    /// Decodes the output of [`Self::encode`]. `None` if it is not exactly that.
+    /// Decodes the output of [`Self::encode`]. Returns `None` for any other input.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut registers = Self::default();
         let (&form, rest) = bytes.split_first()?;

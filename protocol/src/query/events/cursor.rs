@@ -1,5 +1,5 @@
-//! Cursors for pages of events. As for numbers ([`crate::query::request`]), a cursor fixes the
-//! time range, and is validated like any other parameter.
+//! Cursors for pages of events. As in metric queries ([`crate::query::request`]), a cursor fixes
+//! the time range, and is validated like any other parameter.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -10,7 +10,7 @@ use super::Place;
 use crate::error::{ErrorCode, Problem};
 use crate::query::request::TimeRange;
 
-/// Longest accepted cursor, in characters.
+/// Maximum length of a cursor, in characters.
 const CURSOR_CHARS_MAX: usize = 400;
 
 /// Identifies a query, ignoring its page.

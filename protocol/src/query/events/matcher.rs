@@ -92,7 +92,7 @@ impl<'q> EventMatcher<'q> {
         }
     }
 
-    /// The texts that it needs.
+    /// Returns which text fields the matcher needs.
     pub fn texts_read(&self) -> TextsRead {
         if self.search.is_some() {
             return TextsRead::ALL;
@@ -118,7 +118,7 @@ impl<'q> EventMatcher<'q> {
         read
     }
 
-    /// Names of the properties that it needs; `None` if it may need all.
+    /// Returns the names of the properties that the matcher needs; `None` if it may need all.
     pub fn properties_read(&self) -> Option<Vec<String>> {
         self.search.is_none().then(|| self.properties.all().to_vec())
     }

@@ -125,8 +125,8 @@ fn a_cursor_is_valid_only_for_its_search() {
     }
 }
 
-/// The answer of a shard that has events with these times, numbered in order, and reads `looks` of
-/// them per request.
+/// Returns the answer of a shard that has events with these times, numbered in order, and reads
+/// `looks` of them per request.
 fn found(times: &[i64], asked: &EventsAsked, shard: u16, looks: usize) -> FoundEvents {
     let mut within: Vec<(i64, u64)> =
         times.iter().copied().zip(0..).filter(|place| *place < asked.before_in(shard)).collect();

@@ -4,7 +4,7 @@ use super::bad;
 use crate::error::Problem;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS};
 
-/// Longest duration, in milliseconds.
+/// Maximum duration, in milliseconds.
 const DURATION_MS_MAX: i64 = 366 * DAY_MS;
 const UNITS: [(&str, i64); 6] = [
     ("ms", 1),

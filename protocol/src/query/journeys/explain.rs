@@ -1,4 +1,4 @@
-//! Explains why people came no further in a funnel, with their events.
+//! Explains why people got no further in a funnel, and lists their events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +17,17 @@ use crate::error::Problem;
 use crate::hash::IdentityKeys;
 use crate::time::{SECOND_MS, rfc3339};
 
-/// Parameters that a funnel does not have.
+/// Parameters that this query accepts in addition to those of a funnel.
 pub(super) const OWN: [&str; 4] = ["user", "at", "state", "limit"];
 /// Maximum number of people in an answer.
 pub const EXPLAINED_MAX: usize = 100;
 const EXPLAINED_DEFAULT: usize = 20;
-/// Number of events that are shown of one person, beside those of the way.
+/// Maximum number of events that are shown for one person, besides those on the person's path
+/// through the funnel.
 const EVENTS_MAX: usize = 200;
 const USER_BYTES_MAX: usize = 1_024;
-/// Maximum number of devices and sessions that are looked up for one person. Nobody has so many: it
-/// is a script, or an id that many people share.
+/// Maximum number of devices and sessions that are looked up for one person. No real person has
+/// more; that would be a script, or an id that many people share.
 const IDS_MAX: usize = 1_000;
 
 /// How people left a funnel at a step. `reached`: they came to the step, or further. `dropped`:
@@ -46,8 +47,7 @@ pub enum EndState {
 pub enum Who {
     /// By `user_id`, `anonymous_id` or `session_id`.
     Person(String),
-    /// The people who ended like this at a step (counted from 1), beginning with those who entered
-    /// last.
+    /// The people who have this state at step `at` (counted from 1), most recent entrants first.
     Those { at: usize, state: EndState, limit: usize },
 }
 
@@ -57,7 +57,7 @@ pub struct ExplainQuery {
     pub who: Who,
 }
 
-/// Prints the address of the query.
+/// Prints the query as a URL path with its query string.
 impl std::fmt::Display for ExplainQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "/v1/funnel/explain?{}", self.funnel)
@@ -130,8 +130,7 @@ impl Who {
         }
     }
 
-    /// The requested people, beginning with those who entered last. `None` if the query was
-    /// cancelled.
+    /// Returns the requested people, most recent entrants first. `None` if the query was cancelled.
     pub fn among(
         &self,
         prepared: &PreparedFunnel,
@@ -194,8 +193,8 @@ pub fn ids_of(people: &BTreeSet<u64>, links: &[Link]) -> BTreeSet<u64> {
     all
 }
 
-/// The people that ids belong to, if they have events. Somebody who later logged in on the same
-/// device is another person.
+/// Returns the people whom the ids belong to, if they have events. Somebody who later logged in on
+/// the same device counts as a different person.
 pub fn found_of(ids: &BTreeSet<u64>, people: &People, links: &[Link]) -> Vec<u64> {
     let users = users_of(links.iter().copied());
     let found: BTreeSet<u64> =
@@ -203,14 +202,14 @@ pub fn found_of(ids: &BTreeSet<u64>, people: &People, links: &[Link]) -> Vec<u64
     found.into_iter().filter(|person| !people.of(*person).is_empty()).collect()
 }
 
-/// The hashes of an id: as that of a user, a device or a session.
+/// Returns the hashes of an id as a user id, a device id and a session id.
 pub fn hashes_of(id: &str, keys: &IdentityKeys) -> BTreeSet<u64> {
     BTreeSet::from([keys.user(id), keys.anonymous(id), keys.session(id)].map(person_of))
 }
 
 impl PreparedFunnel {
-    /// The same query for these people only, with the names of events and of people. It returns all
-    /// their events, because what came next often explains why somebody came no further.
+    /// Returns the same query for these people only, with event names and the people's ids. It asks
+    /// for all their events, because the next event often explains why somebody got no further.
     pub fn of_people(&self, people: BTreeSet<u64>) -> RowsAsked {
         let mut asked = RowsAsked {
             groups: vec!["event".to_owned()],
@@ -218,7 +217,7 @@ impl PreparedFunnel {
             people: Some(people),
             ..self.asked.clone()
         };
-        // In a strict funnel, events that the filters reject would break the way.
+        // In a strict funnel, events that the filters reject would interrupt the sequence of steps.
         if self.funnel.order != Order::Strict {
             asked.keep_unmatched();
         }
@@ -291,8 +290,8 @@ pub struct Explained {
 }
 
 impl ExplainQuery {
-    /// `order` has the requested people in their order. `gathered` has only these people, and the
-    /// names of events as groups.
+    /// Builds the explanation. `order` lists the requested people in output order. `gathered`
+    /// contains only these people, with event names as groups.
     pub fn explain(
         &self,
         prepared: &PreparedFunnel,
@@ -336,7 +335,8 @@ impl ExplainQuery {
                 event: name(row),
                 step: way.iter().position(|of_way| *of_way as usize == at).map(|step| step + 1),
             };
-            // If there are many events, those of the way and the last ones.
+            // If there are many events, show only those on the path through the funnel and the most
+            // recent ones.
             let is_told = |(place, (at, _)): &(usize, (usize, &Row))| {
                 way.contains(&(*at as u32)) || place + EVENTS_MAX >= asked.len()
             };

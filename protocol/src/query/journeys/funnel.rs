@@ -59,18 +59,18 @@ const VISIT_GAP_MS: i64 = 30 * MINUTE_MS;
 /// Maximum of `sample`.
 const SAMPLE_MAX: u64 = 1_000;
 const GROUPS_DEFAULT: usize = 20;
-/// Time that events may take to arrive. Until then nobody counts as lost.
+/// Time that events may take to arrive. Nobody counts as dropped out until it has passed.
 const SETTLED_AFTER_MS: i64 = MINUTE_MS;
-/// Maximum number of steps of time in a series. People are followed separately for each step in
-/// which they entered.
+/// Maximum number of time steps in a series. People are tracked separately for each step in which
+/// they entered.
 const POINTS_MAX: usize = 1_000;
-/// The same for all groups together.
+/// Maximum number of time steps summed over all groups.
 const CELLS_MAX: usize = 20_000;
 
 /// The query of a client.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunnelQuery {
-    /// Time range, time zone, filters, groups and steps of time, as in a metric query.
+    /// Time range, time zone, filters, groups and time steps, as in a metric query.
     pub number: MetricQuery,
     pub steps: Vec<Step>,
     order: Order,
@@ -105,13 +105,15 @@ pub(super) fn text_of(pairs: &[(String, String)]) -> String {
 }
 
 impl FunnelQuery {
+    /// Parses the parameters.
+    ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         Self::parse_with(pairs, &[])
     }
 
-    /// The same, but allows the parameters `others`, which are ignored here.
+    /// Like `parse`, but also accepts the parameters in `others`, and ignores them.
     pub(super) fn parse_with(
         mut pairs: Vec<(String, String)>,
         others: &[&str],
@@ -211,7 +213,8 @@ impl FunnelQuery {
         })
     }
 
-    /// One in this many people is read, and the numbers are multiplied by it.
+    /// Returns the sampling factor: one in this many people is read, and the counts are multiplied
+    /// by it.
     pub fn sample(&self) -> usize {
         self.sample as usize
     }
@@ -228,8 +231,10 @@ impl FunnelQuery {
         Ok(self)
     }
 
+    /// Prepares the query for the current time.
+    ///
     /// # Errors
-    /// 422 for a time outside of the calendar, or more steps of it than a series has.
+    /// 422 for a time outside of the calendar, or for more time steps than a series may have.
     pub fn prepare(
         &self,
         tenant: &str,
@@ -291,7 +296,7 @@ pub(super) fn known_names(pairs: &[(String, String)], known: &[&str]) -> Result<
     Err(bad(name, detail).did_you_mean(nearest(name, known.iter().copied())))
 }
 
-/// Start of each step of time. Empty if the query has no `step`.
+/// Returns the start of each time step. Empty if the query has no `step`.
 pub(super) fn time_starts(
     number: &MetricQuery,
     range: TimeRange,
@@ -351,7 +356,7 @@ pub(super) fn number(pairs: Vec<(String, String)>) -> Result<MetricQuery, Proble
     Ok(number)
 }
 
-/// One duration for all ways, or one for each.
+/// Parses `step_window`: one duration for all pairs of consecutive steps, or one for each pair.
 fn step_windows(text: &str, steps: usize) -> Result<Vec<i64>, Problem> {
     let windows = text
         .split(',')
@@ -370,7 +375,8 @@ fn step_windows(text: &str, steps: usize) -> Result<Vec<i64>, Problem> {
     }
 }
 
-/// `refund@1-3` may not come between the first and the third step, `refund` between any two.
+/// Parses the exclusions: `refund@1-3` forbids a refund between the first and the third step, and
+/// `refund` forbids it between any two steps.
 fn exclusions(text: &str, steps: usize) -> Result<Vec<(Step, Range<usize>)>, Problem> {
     let one = |text: &str| {
         let between = text.rsplit_once('@').and_then(|(event, ways)| {
@@ -403,7 +409,7 @@ pub struct PreparedFunnel {
     pub funnel: Funnel,
     /// Time range in which people enter.
     pub range: TimeRange,
-    /// Start of each step of time. Empty without a series.
+    /// Start of each time step. Empty if no series is requested.
     pub starts: Vec<i64>,
     pub touch: Touch,
 }
@@ -543,7 +549,8 @@ impl FunnelQuery {
         Some(FunnelAnswer { data, receipt: receipt.of(people) })
     }
 
-    /// The name of a step if the order is free: it is reached with any of the events.
+    /// Returns the name of a step in a funnel whose steps may come in any order, such as
+    /// `any 2 steps`.
     fn any_of(&self, steps: usize) -> String {
         match steps {
             1 => "any step".to_owned(),

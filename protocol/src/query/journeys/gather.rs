@@ -22,7 +22,7 @@ pub struct Pattern {
     pub filters: Vec<Filter>,
 }
 
-/// Which events are returned although they match no part.
+/// Which events to return even though they match no part of the query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Others {
     #[default]
@@ -50,7 +50,7 @@ pub struct RowsAsked {
     /// Whether rows belong to the `session_id` that clients sent, instead of a person.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_by_session: bool,
-    /// Runs that the asking node has cached. `None` from older builds.
+    /// Runs that the requesting node has cached. `None` in requests from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<KnownRuns>,
 }
@@ -103,16 +103,16 @@ pub struct Gathering {
 }
 
 impl RowsAsked {
-    /// Returns events that the filters reject too, as matching no part. Any event continues a
-    /// session, so leaving them out would cut sessions short.
+    /// Makes the query also return events that the filters reject, marked as matching no part. Any
+    /// event continues a session, so leaving them out would cut sessions short.
     pub fn keep_unmatched(&mut self) {
         let filters = std::mem::take(&mut self.filters);
         self.patterns.iter_mut().for_each(|pattern| pattern.filters.extend_from_slice(&filters));
         self.others = Others::All;
     }
 
-    /// The same as a query for raw events, to read them one by one. `with_names` limits it to
-    /// events that match a part, if it does not matter how long others are stored.
+    /// Converts this into a query for raw events, to read them one by one. With `with_names`, it is
+    /// limited to the event names in the patterns, unless other events are requested too.
     pub fn events(&self, with_names: bool) -> EventsAsked {
         let names: Option<BTreeSet<String>> = self
             .patterns
@@ -222,11 +222,11 @@ impl Gathering {
     }
 }
 
-/// The runs that the asking node has cached.
+/// The runs that the requesting node has cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownRuns {
     /// Numbers of the runs.
     pub numbers: Vec<u64>,
-    /// The cache takes at most this much of a shard, in bytes.
+    /// Maximum cache size for one shard, in bytes.
     pub bytes_max: u64,
 }

@@ -13,10 +13,10 @@ use crate::filter::Filter;
 use crate::key::DEFAULT_DIMENSIONS;
 use crate::query::GroupKey;
 
-/// Number of properties that can distinguish kinds. For queries with more, events are read one by
-/// one.
+/// Maximum number of properties that can distinguish kinds. Queries that need more read events one
+/// by one.
 const PROPERTIES_MAX: usize = 3;
-/// Number of groups per shard. Further ones are counted as `__other__`.
+/// Maximum number of groups per shard. Further ones are counted as `__other__`.
 const GROUPS_MAX: usize = 10_000;
 
 /// The values that all events of a kind share.
@@ -30,10 +30,10 @@ pub struct KindSaid {
     pub is_cut: bool,
 }
 
-/// The meaning of kinds for a query.
+/// The result of evaluating a query for each kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meant {
-    /// For each kind. A group is given by its index in `groups`, plus 1.
+    /// The result for each kind. A group is given by its index in `groups`, plus 1.
     pub meanings: Vec<Meaning>,
     pub groups: Vec<GroupKey>,
     /// Whether the query needs properties that were not stored.

@@ -1,4 +1,5 @@
-//! What people do next: columns that each contain everybody, and the links between them.
+//! Path analysis: what people do next. The answer has columns, each of which accounts for all
+//! people, and the links between them.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,7 @@ pub struct PathsQuery {
     text: String,
 }
 
-/// Prints the address of the query.
+/// Prints the query as a URL path with its query string.
 impl std::fmt::Display for PathsQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "/v1/paths?{}", self.text)
@@ -104,8 +105,10 @@ pub struct PathsAnswer {
 }
 
 impl PathsQuery {
+    /// Parses the parameters.
+    ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         known_names(&pairs, &PATH_PARAMETERS)?;
         let text = text_of(&pairs);
@@ -131,6 +134,8 @@ impl PathsQuery {
         Ok(Self { number: number(pairs)?, start, by, depth, top, gap_ms, text })
     }
 
+    /// Prepares the query for the current time.
+    ///
     /// # Errors
     /// 422 for a time outside of the calendar.
     pub fn prepare(
@@ -147,7 +152,7 @@ impl PathsQuery {
             groups: vec![self.by.clone()],
             others: Others::Saying,
             from_ms: range.from_ms,
-            // Includes the pauses before each step.
+            // Read past the end of the range, to allow for the pause before each step.
             to_ms: range
                 .to_ms
                 .saturating_add(DAY_MS.max(self.gap_ms.saturating_mul(self.depth as i64))),
@@ -156,7 +161,7 @@ impl PathsQuery {
         Ok(PreparedPaths { asked, range })
     }
 
-    /// `None` if the query was cancelled.
+    /// Counts the paths and creates the answer. Returns `None` if the query was cancelled.
     pub fn answer(
         &self,
         prepared: &PreparedPaths,

@@ -1,4 +1,4 @@
-//! What an answer about people covers.
+//! Receipts for journey queries, which state what an answer covers.
 
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{People, Row, Stop, Tally};
@@ -57,7 +57,7 @@ pub struct JourneyReceipt {
     pub took_ms: u64,
 }
 
-/// Reads everybody, and counts nothing.
+/// A tally that visits every person but counts nothing.
 struct Look;
 
 impl Tally for Look {
@@ -67,14 +67,14 @@ impl Tally for Look {
 }
 
 impl JourneyReceipt {
-    /// Adds what is only known after reading everybody, for answers that count nobody. `None` if
-    /// the query was cancelled.
+    /// Reads all people to complete the receipt, for answers that do not count people themselves.
+    /// Returns `None` if the query was cancelled.
     pub fn seen(self, people: &People, should_stop: Stop<'_>) -> Option<Self> {
         people.count(|| Look, should_stop)?;
         Some(self.of(people))
     }
 
-    /// Adds what is only known after people were counted.
+    /// Adds the details that are only known once people have been counted.
     pub(super) fn of(self, people: &People) -> Self {
         let nameless_events = self.nameless_events + people.nameless();
         let one_person_of = Some(people.so_many()).filter(|so_many| *so_many > 1);
@@ -97,11 +97,11 @@ pub struct GatheredRows {
 }
 
 impl GatheredRows {
-    /// `shards` is the number of all shards.
+    /// Combines the answers of the shards. `shards` is the total number of shards.
     ///
     /// # Errors
-    /// A problem with the query itself; 503 or 504 when shards are missing and it does not allow
-    /// that.
+    /// A problem with the query itself; 503 or 504 if shards are missing and the query does not
+    /// allow that.
     pub fn new(
         shards: u32,
         answers: Vec<(ShardId, Result<FoundRows, Problem>)>,

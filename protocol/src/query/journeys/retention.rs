@@ -1,4 +1,4 @@
-//! Who comes back, period by period.
+//! Retention queries: how many people come back in each period.
 
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::retention::{RETURN, Retention, START};
@@ -54,7 +54,7 @@ pub struct RetentionQuery {
     text: String,
 }
 
-/// Prints the address of the query.
+/// Prints the query as a URL path with its query string.
 impl std::fmt::Display for RetentionQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "/v1/retention?{}", self.text)
@@ -111,8 +111,10 @@ pub struct RetentionAnswer {
 }
 
 impl RetentionQuery {
+    /// Parses the parameters.
+    ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         known_names(&pairs, &RETENTION_PARAMETERS)?;
         let text = text_of(&pairs);
@@ -175,6 +177,8 @@ impl RetentionQuery {
         })
     }
 
+    /// Prepares the query for the current time.
+    ///
     /// # Errors
     /// 422 for a time outside of the calendar, or too many cohorts.
     pub fn prepare(
@@ -198,8 +202,8 @@ impl RetentionQuery {
             );
             return Err(bad("range", detail).limit(COHORTS_MAX as u64));
         }
-        // With the end of the last period. Months and days on which clocks change are longer than
-        // others.
+        // Extend the range to include the end of the last period. Some months, and days on which
+        // clocks change, are longer than average.
         let longest_ms = self.width.ms() + self.width.ms() / 10 + DAY_MS / 12;
         let to_ms = range.to_ms.saturating_add(longest_ms.saturating_mul(self.periods as i64 + 2));
         let mut borders = step_starts(TimeRange { to_ms, ..range }, self.width, &self.number.zone)?;
@@ -219,12 +223,12 @@ impl RetentionQuery {
             } else {
                 borders.first().copied().unwrap_or(range.from_ms)
             },
-            // Whoever comes back at any later time counts for all periods before it.
+            // A person who comes back at any later time counts for all earlier periods.
             to_ms: if self.is_or_later { end_ms.max(now_ms) } else { end_ms },
             ..RowsAsked::default()
         };
-        // The first cohort has its whole period, so the answer is only complete if all events of
-        // that are kept.
+        // The first cohort covers its whole period, so the answer is only complete if all events of
+        // that period are still stored.
         let range =
             TimeRange { from_ms: borders.first().copied().unwrap_or(range.from_ms), ..range };
         let retention = Retention {
@@ -239,7 +243,7 @@ impl RetentionQuery {
         Ok(PreparedRetention { asked, range, retention, now_ms })
     }
 
-    /// `None` if the query was cancelled.
+    /// Counts the cohorts and creates the answer. Returns `None` if the query was cancelled.
     pub fn answer(
         &self,
         prepared: &PreparedRetention,

@@ -1,5 +1,5 @@
-//! Runs of a shard that another node leads. The node that asks caches them, so only new runs are
-//! sent.
+//! Transfers the runs of a shard that another node leads. The requesting node caches them, so only
+//! new runs are sent.
 //!
 //! Format, little-endian: magic `TMJN`, version `u8`, zero padding to 8, length of the head `u32`,
 //! zero padding to 16; the head as JSON; the new runs as written by [`Run::write`].
@@ -19,7 +19,7 @@ const HEADER_BYTES: usize = 16;
 /// Maximum size of the runs in one message, in bytes, unless a single run is larger. All shards of
 /// a node answer at the same time.
 const SENT_BYTES: usize = 4 << 20;
-/// A larger run is not sent in this format.
+/// Maximum size of a run that is sent in this format, in bytes.
 const RUN_BYTES_MAX: usize = 24 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -45,8 +45,8 @@ struct Head {
 }
 
 impl KnownRuns {
-    /// Writes the runs of a time range that are not cached yet. `None` if the answer is not made of
-    /// runs, or is too large for the cache.
+    /// Encodes the runs of a time range that are not cached yet. Returns `None` if the answer does
+    /// not consist of runs, or is too large for the cache.
     pub fn encode(&self, found: &FoundRows, from_ms: i64, to_ms: i64) -> Option<Vec<u8>> {
         let known: HashSet<u64> = self.numbers.iter().copied().collect();
         let meanings = &found.kept.first()?.meanings;
@@ -59,8 +59,8 @@ impl KnownRuns {
             .filter(|source| known.contains(&source.number) || is_asked(source))
             .collect();
         if bytes_of(&told) > self.bytes_max {
-            // Runs of other times make room. Otherwise those of past weeks would fill the cache for
-            // good.
+            // Drop runs outside the requested range to make room. Otherwise runs of past weeks
+            // would fill the cache permanently.
             told.retain(is_asked);
         }
         let is_kept = |source: &&Source| {

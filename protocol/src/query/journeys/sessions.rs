@@ -41,12 +41,13 @@ const REST: u32 = u32::MAX;
 #[derive(Clone, Debug, PartialEq)]
 pub struct SessionsQuery {
     pub number: MetricQuery,
-    /// The longest pause within a session. `None` if the ids that clients sent decide.
+    /// The maximum pause within a session. `None` if sessions are defined by the ids that clients
+    /// sent.
     gap_ms: Option<i64>,
     text: String,
 }
 
-/// Prints the address of the query.
+/// Prints the query as a URL path with its query string.
 impl std::fmt::Display for SessionsQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "/v1/sessions?{}", self.text)
@@ -103,8 +104,10 @@ pub struct SessionsAnswer {
 }
 
 impl SessionsQuery {
+    /// Parses the parameters.
+    ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         known_names(&pairs, &SESSION_PARAMETERS)?;
         let text = text_of(&pairs);
@@ -120,8 +123,10 @@ impl SessionsQuery {
         Ok(Self { number: number(pairs)?, gap_ms, text })
     }
 
+    /// Prepares the query for the current time.
+    ///
     /// # Errors
-    /// 422 for a time outside of the calendar, or more steps of it than there may be.
+    /// 422 for a time outside of the calendar, or too many time steps.
     pub fn prepare(&self, tenant: &str, now_ms: i64) -> Result<PreparedSessions, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
         let gap_ms = self.gap_ms.unwrap_or(DAY_MS);
@@ -145,7 +150,7 @@ impl SessionsQuery {
         })
     }
 
-    /// `None` if the query was cancelled.
+    /// Counts the sessions and creates the answer. Returns `None` if the query was cancelled.
     pub fn answer(
         &self,
         prepared: &PreparedSessions,
@@ -173,7 +178,8 @@ impl SessionsQuery {
         let places: HashMap<u32, usize> =
             order.iter().enumerate().map(|(place, (group, _))| (*group, place)).collect();
         if groups_found > top {
-            // Somebody with sessions in several of the other groups is one person.
+            // Count again, so that somebody with sessions in several of the remaining groups counts
+            // as one person.
             counted = count(&|group| if places.contains_key(&group) { group } else { REST })?;
         }
         let place_of = |group: u32| places.get(&group).copied().unwrap_or(places.len());

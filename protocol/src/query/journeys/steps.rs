@@ -11,9 +11,9 @@ use crate::filter::{Filter, FilterError};
 use crate::limits::{FILTER_VALUES_MAX, FILTERS_MAX};
 use crate::query::ad_hoc::events_behind;
 
-/// Longest parameter with steps, in bytes.
+/// Maximum length of a parameter that lists steps, in bytes.
 const TEXT_BYTES_MAX: usize = 8 << 10;
-/// Events of one step.
+/// Maximum number of events in one step.
 const EVENTS_MAX: usize = 20;
 
 /// A step: any of these events.
@@ -29,7 +29,7 @@ pub struct Said {
     pub filters: Vec<Filter>,
 }
 
-/// Prints the step as it is parsed.
+/// Prints the step in the syntax that the parser accepts.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, event) in self.events.iter().enumerate() {
@@ -56,14 +56,14 @@ impl fmt::Display for Step {
 }
 
 impl Step {
-    /// Name for people, without the filters.
+    /// Returns the display name, without the filters.
     pub fn name(&self) -> String {
         let mut names: Vec<&str> = self.events.iter().map(|event| event.name.as_str()).collect();
         names.dedup();
         names.join(" or ")
     }
 
-    /// Name for people, with the filters if there are any.
+    /// Returns the display name, with the filters if there are any.
     pub(super) fn full_name(&self) -> String {
         let has_filters = self.events.iter().any(|event| !event.filters.is_empty());
         if has_filters { self.to_string() } else { self.name() }

@@ -32,7 +32,8 @@ pub struct Layout<'a> {
     pub fill: Fill,
     /// Whether no data is missing, so that a step without a cell has no events.
     pub complete: bool,
-    /// Steps from here on are not over, so no events yet does not mean zero.
+    /// The current time. Later steps are not over yet, so a lack of events there does not mean
+    /// zero.
     pub now_ms: i64,
     /// The time range that was read for each step, if that should be reported; otherwise empty.
     pub covers: &'a [Option<TimeRange>],
@@ -345,7 +346,7 @@ pub fn value_of(aggregate: &Aggregate, cell: &Accumulator) -> Option<f64> {
     let known = |v: f64| Some(v).filter(|v| valued && v.is_finite());
     match aggregate {
         Aggregate::Count => Some(cell.weight()),
-        // `count` is the number of people there.
+        // For `People`, the cell's `count` is the number of people.
         Aggregate::Events | Aggregate::People => Some(cell.count as f64),
         Aggregate::Sum => known(cell.sum),
         Aggregate::Min => valued.then_some(cell.min),

@@ -109,7 +109,7 @@ impl Merged {
     }
 }
 
-/// Within a running total the sum of no values is 0.
+/// Returns the value of an aggregate within a running total, where the sum of no values is 0.
 fn known(aggregate: &Aggregate, values: &Accumulator) -> Option<f64> {
     value_of(aggregate, values)
         .or_else(|| (aggregate.has_zero() && values.value_count == 0).then_some(0.0))

@@ -57,8 +57,8 @@ pub fn plan_earlier(
     if compare == Compare::Previous
         && (to_ms > asked.from_ms || (!is_cut && !is_by_month && asked.length_ms() % DAY_MS == 0))
     {
-        // Ends where the other range begins. After a clock change the same time of day could be an
-        // hour off.
+        // The earlier range ends where the requested one begins. After a clock change, the same
+        // time of day could be an hour off.
         to_ms = asked.from_ms;
     }
     // The earlier month may not have the requested days.
@@ -233,7 +233,8 @@ impl Shift {
 
     /// The earlier step for the one that begins at this time.
     fn step(self, start_ms: i64, width: StepWidth, zone: &Zone) -> Result<Place, Problem> {
-        // An hour that was repeated by a clock change there has no counterpart here.
+        // If a clock change repeated an hour in the earlier range, the repetition has no
+        // counterpart in the requested range.
         let until = |at_ms: i64| if width < StepWidth::Day { at_ms + width.ms() } else { i64::MAX };
         if let Self::Days(days) = self
             && let Some(at_ms) = start_ms.checked_sub(days * DAY_MS)

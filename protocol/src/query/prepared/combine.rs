@@ -12,7 +12,8 @@ use crate::time::{SECOND_MS, rfc3339};
 
 type Values = BTreeMap<String, Option<f64>>;
 
-/// Position of a row: by time, then by group. Null comes late, and the remaining groups last.
+/// Sort position of a row: by time, then by group. Null comes after other values, and the row for
+/// all remaining groups comes last.
 type Place<'r> = (Option<&'r str>, bool, Vec<(bool, &'r str)>);
 
 /// Where an operand is found: the index of the answer, and the name of the value there.
@@ -167,8 +168,8 @@ fn error_of(receipt: &Receipt, aggregate: &Aggregate) -> f64 {
     receipt.error.get(aggregate.label()).copied().unwrap_or(0.0)
 }
 
-/// Rows are sorted by time and group. When sorting by value, unknown values come late, and the
-/// remaining groups last.
+/// Sorts rows that are already in order of time and group. When sorting by value, unknown values
+/// come after known ones, and the row for all remaining groups comes last.
 fn order(rows: &mut [Row], order: Order, name: &str) {
     let value = |row: &Row| row.values.get(name).copied().flatten();
     match order {

@@ -9,7 +9,7 @@ use crate::filter::Filter;
 use crate::limits::ANSWER_CELLS_MAX;
 use crate::query::request::{DimensionFilter, DimensionRef, MetricSelector, ShardQuery, TimeRange};
 
-/// Such a metric.
+/// A defined metric that can answer a query instead of raw events.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Counted {
     /// Name of the metric.

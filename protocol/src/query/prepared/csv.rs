@@ -1,10 +1,10 @@
 //! Writes an answer as CSV (RFC 4180): `time` if there are steps, the groups, the values, and the
 //! earlier values of a comparison. If the covered range differs from the requested one, every line
-//! ends with it.
+//! ends with the covered range.
 //!
-//! The file will be opened in spreadsheets, and its texts come from whoever can send events, so no
-//! text may become a formula there. Times are in the time zone of the query, so that a day has the
-//! expected date.
+//! The file will be opened in spreadsheets, and anyone who can send events controls its texts, so
+//! no text may become a formula there. Times are in the time zone of the query, so that a day has
+//! the expected date.
 
 use std::borrow::Cow;
 

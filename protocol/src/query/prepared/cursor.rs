@@ -15,7 +15,7 @@ use crate::query::GroupKey;
 use crate::query::merge::PagePosition;
 use crate::query::request::TimeRange;
 
-/// Longest accepted cursor, in bytes: eight group values of maximum length, escaped.
+/// Maximum length of a cursor, in bytes: eight group values of maximum length, escaped.
 const CURSOR_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Serialize, Deserialize)]

@@ -20,6 +20,8 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
 }
 
+/// Checks that the other parameters of a query can be used with `agg=people`.
+///
 /// # Errors
 /// 422 for parameters that cannot be combined with `people`.
 pub(crate) fn check(query: &MetricQuery) -> Result<(), Problem> {
@@ -59,7 +61,7 @@ pub(crate) fn check(query: &MetricQuery) -> Result<(), Problem> {
     }
 }
 
-/// The error if only windows can be read.
+/// Returns the error for counting people when only windows, and no raw events, can be read.
 pub(crate) fn not_there() -> Problem {
     bad(
         "agg",
@@ -111,8 +113,8 @@ impl ShardQuery {
         }
     }
 
-    /// The numbers of people in the form of a shard's answer, with people as its counts. `None` if
-    /// the query was cancelled.
+    /// Counts people, and returns the result in the form of a shard's answer whose counts are
+    /// numbers of people. `None` if the query was cancelled.
     pub fn people_in(
         &self,
         people: &People,

@@ -80,7 +80,7 @@ impl Resolved {
         Ok(resolved)
     }
 
-    /// Like [`Self::of`], if raw events are stored, which have every property.
+    /// Like [`Self::of`], for use when raw events are stored, so that any property can be queried.
     ///
     /// # Errors
     /// 422 for a name that is probably a typo.
@@ -168,10 +168,11 @@ fn check_past(query: &MetricQuery, read: &Resolved) -> Result<(), Problem> {
     }
 }
 
-/// A definition for a metric that can answer the query, so that raw events need not be read again.
+/// Returns the definition of a metric that could answer the query, so that raw events need not be
+/// read again.
 ///
 /// # Errors
-/// 422: there is one already, or there cannot be any.
+/// 422 if such a metric already exists, or if no metric could answer the query.
 pub fn metric_for(
     query: &MetricQuery,
     definitions: &DefinitionSet,
@@ -257,12 +258,12 @@ pub fn metric_for(
     Ok(wanted)
 }
 
-/// Longest generated name of such a metric, in bytes.
+/// Maximum length of a generated metric name, in bytes.
 const NAME_BYTES_MAX: usize = 100;
 /// Placeholder for an event name in a generated command.
 const UNNAMED: &str = "NAME_OF_YOUR_EVENT";
 
-/// Adds to the error how the query could be answered, unless the name is probably a typo.
+/// Adds advice on how the query could be answered to the error, unless the name is probably a typo.
 fn with_way_out(problem: Problem, query: &MetricQuery, definitions: &DefinitionSet) -> Problem {
     if problem.did_you_mean.is_some() {
         return problem;

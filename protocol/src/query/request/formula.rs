@@ -23,7 +23,7 @@ pub struct Formula {
     pub(crate) expression: Expression,
     /// The operands without duplicates, in the order of their first use. At least one.
     pub operands: Vec<Operand>,
-    /// The queries for these operands. Operands about the same events share one.
+    /// The queries for these operands. Operands that aggregate the same events share a query.
     pub(crate) parts: Vec<Part>,
     /// The index of the query for each operand.
     pub(crate) places: Vec<usize>,
@@ -43,7 +43,7 @@ pub struct Operand {
     pub filters: Vec<Filter>,
 }
 
-/// A query for some operands about the same events.
+/// A query for several operands that aggregate the same events.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Part {
     pub metric: String,
@@ -228,7 +228,7 @@ mod tests {
             "p95(purchase)",
         ];
         assert_eq!(labels, expected);
-        // The name of an operand is a formula for it.
+        // The label of an operand is itself a formula for that operand.
         for (label, operand) in labels.iter().zip(&formula.operands) {
             assert_eq!(&read(label).operands, std::slice::from_ref(operand), "{label}");
         }

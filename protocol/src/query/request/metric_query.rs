@@ -95,7 +95,7 @@ pub struct MetricQuery {
     pub format: ResponseFormat,
     /// Token from a write that the answer must include.
     pub token: Option<WriteToken>,
-    /// Whether a cached answer is acceptable. It says how old it is.
+    /// Whether a cached answer is acceptable. Such an answer reports its age.
     pub may_be_cached: bool,
     /// The cursor from the previous page. Later pages use the range of the first one.
     pub cursor: Option<String>,
@@ -135,7 +135,7 @@ impl MetricQuery {
     /// Parses the parameters.
     ///
     /// # Errors
-    /// 422 naming the parameter, its limit and what may have been meant.
+    /// 422 with the invalid parameter, its limit, and a suggested correction.
     pub fn parse(params: &QueryParams) -> Result<Self, Problem> {
         let (metric, formula) = about(params)?.ok_or_else(|| {
             bad(
@@ -206,7 +206,7 @@ impl MetricQuery {
         self.told(params)
     }
 
-    /// Sets everything except the metric, the time and its zone.
+    /// Applies all parameters except the metric, the time range and the time zone.
     fn told(self, params: &QueryParams) -> Result<Self, Problem> {
         let orders = [
             ("time", Order::Time),
@@ -236,7 +236,8 @@ impl MetricQuery {
             ));
         }
         let format = choice(params, FORMAT, &formats)?.unwrap_or(self.format);
-        // Downloaded tables have no use for a cursor, and a few groups should be shown completely.
+        // Raise the default limit where paging is not useful: for downloads, formulas, and the few
+        // groups of `top`.
         let is_whole = top.is_some() || self.formula.is_some() || format != ResponseFormat::Json;
         let limit = if is_whole && self.limit == ROWS_DEFAULT { ROWS_MAX } else { self.limit };
         let (aggregates, value, users_of) = params
@@ -308,7 +309,7 @@ impl MetricQuery {
     }
 }
 
-/// The name of a metric; or that of a formula, and the formula.
+/// A metric name and, for a formula, the formula itself. The name is then that of its first metric.
 type About = (String, Option<Arc<Formula>>);
 
 /// The requested metric, or the formula with its first metric.
@@ -457,7 +458,7 @@ impl Aggregate {
         aggregate(text)
     }
 
-    /// Checks the field of the aggregate. `None` if it is the default one.
+    /// Checks the field of the aggregate, and returns it. Returns `None` for the default field.
     pub(crate) fn about(&self, field: Option<String>) -> Result<Option<String>, Problem> {
         let name = self.label();
         match (self, field) {
@@ -560,10 +561,10 @@ fn filters(texts: &[String]) -> Result<Vec<Filter>, Problem> {
     Ok(out)
 }
 
-/// Checks that the requested values can be added up.
+/// Checks that a query with `exact` only requests values that can be added up.
 ///
 /// # Errors
-/// 422 for aggregates that cannot.
+/// 422 for aggregates that cannot be added up.
 fn check_exact(query: &MetricQuery) -> Result<(), Problem> {
     let bad = |detail: &str| Err(Problem::new(ErrorCode::BadParameter, detail).field("exact"));
     let adds_up = |aggregate: &Aggregate| {

@@ -14,8 +14,8 @@ use crate::error::{ErrorCode, Problem, nearest};
 use crate::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, SECOND_MS, rfc3339};
 use calendar::{CalendarRange, NAMES, WEEKDAYS};
 
-/// 0001-01-02 and 9999-12-30: a day inside the limits of the calendar, so that every time zone has
-/// one more day.
+/// The earliest and latest moment, 0001-01-02 and 9999-12-30. They are a day inside the limits of
+/// the calendar, so that they are valid in every time zone.
 const MOMENT_MS_MIN: i64 = -62_135_510_400_000;
 const MOMENT_MS_MAX: i64 = 253_402_128_000_000;
 
@@ -34,7 +34,7 @@ pub struct TimeRange {
 /// [`Self::at`] returns it for a moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Period {
-    /// The last milliseconds, including the current minute.
+    /// The last `span_ms` milliseconds, including the current minute.
     Last {
         span_ms: i64,
     },
@@ -60,7 +60,7 @@ impl Zone {
         Self { name: "UTC".to_owned(), rules: TimeZone::UTC, week_start: Weekday::Monday }
     }
 
-    /// Changes the zone by parameters.
+    /// Applies the parameters for the time zone and the first day of the week.
     ///
     /// # Errors
     /// As [`Self::parse`]; 422 for an invalid weekday.
@@ -108,7 +108,8 @@ impl Zone {
             }),
             Err(_) => {
                 if let Some(offset) = offset_hours(name) {
-                    // The sign in `Etc/GMT` names is reversed, which the message hides.
+                    // The sign in `Etc/GMT` names is reversed, so the suggested name negates the
+                    // offset.
                     let same = if offset == 0 {
                         "UTC".to_owned()
                     } else {
@@ -168,10 +169,10 @@ fn offset_hours(text: &str) -> Option<i32> {
 }
 
 impl Period {
-    /// Parses `range`, or `from` and `to`. `None` if there is none of them.
+    /// Parses `range`, or `from` and `to`. Returns `None` if none of them is given.
     ///
     /// # Errors
-    /// 422 if both are given, one is invalid, or the range is reversed or empty.
+    /// 422 if both forms are given, a value is invalid, or the range is reversed or empty.
     pub(super) fn parse(params: &QueryParams, zone: &Zone) -> Result<Option<Self>, Problem> {
         Ok(Some(match (params.get("range"), params.get("from"), params.get("to")) {
             (None, None, None) => return Ok(None),

@@ -39,7 +39,8 @@ pub const PARAMETERS: [&str; 26] = [
     "timeout_ms",
 ];
 
-/// Belongs to the request, not to a single query in it. It is accepted beside [`PARAMETERS`].
+/// The parameter `format`. It belongs to the whole request, not to a single query in it, and is
+/// accepted in addition to [`PARAMETERS`].
 pub(super) const FORMAT: &str = "format";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use crate::limits::{ROWS_DEFAULT, ROWS_MAX};
 use crate::time::rfc3339;
 
 impl MetricQuery {
-    /// Everything that influences the answer, in a fixed order, without default values.
+    /// Returns the query string with every parameter that influences the answer, in a fixed order
+    /// and without default values.
     pub fn question(&self) -> String {
         let mut out = self.rows();
         let as_if_unsaid =
@@ -129,7 +130,8 @@ impl std::fmt::Display for MetricQuery {
     }
 }
 
-/// Escapes only characters with a special meaning, so that the text stays readable.
+/// Appends a parameter. Only characters with a special meaning are escaped, so that the text stays
+/// readable.
 pub(crate) fn put(out: &mut String, name: &str, value: &str) {
     if !out.is_empty() {
         out.push('&');

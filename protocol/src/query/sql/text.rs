@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-/// Length of what begins here, in bytes: a quotation, a comment, or one byte of anything else.
-/// `None` if it is never closed.
+/// Returns the length in bytes of the first token of `text`: a quoted text, a comment, or one byte
+/// of anything else. `None` if the quoted text or comment is never closed.
 pub fn part(text: &[u8]) -> Option<usize> {
     let behind = |from: usize, end: &[u8]| {
         let inside = text.get(from..)?.windows(end.len()).position(|bytes| bytes == end)?;
         Some(from + inside + end.len())
     };
     match text {
-        // A doubled quote ends one quotation and begins the next.
+        // A doubled quote ends one quoted text and begins the next.
         [quote @ (b'\'' | b'"'), ..] => behind(1, &[*quote]),
         [b'-', b'-', ..] => behind(2, b"\n"),
         [b'/', b'*', ..] => behind(2, b"*/"),

@@ -66,7 +66,7 @@ struct WireValues {
 /// The last values of the cells that have one.
 #[derive(Archive, Serialize, Default)]
 struct WireLast {
-    /// Ascending.
+    /// Indexes of these cells, ascending.
     cells: Vec<u32>,
     times: Vec<i64>,
     ids: Vec<u64>,

@@ -119,7 +119,8 @@ impl ArchivedWireSets {
 pub(super) struct WireQuantiles {
     cells: WirePieces,
     bins: Vec<u8>,
-    /// The same for values with weights. A weight consists of two numbers, the upper half first.
+    /// The bins of values with weights, encoded in the same way. A weight consists of two numbers,
+    /// the upper half first.
     weighted_cells: WirePieces,
     weighted_bins: Vec<u8>,
 }

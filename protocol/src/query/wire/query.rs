@@ -23,8 +23,8 @@ enum WireSelector {
     Defined(String),
     /// A query for raw events, as JSON.
     Events(String),
-    /// The same with `as_of_ms`. Builds that do not know it refuse the query, instead of answering
-    /// a different one.
+    /// A query for raw events with `as_of_ms`, as JSON. Builds that do not know this variant reject
+    /// the query, instead of answering a different one.
     EventsAsOf(String),
     AllDefined,
 }
@@ -70,7 +70,7 @@ pub(super) struct WireLikeQuery {
 }
 
 const BYTES_PER_SLICE: usize = 21;
-/// Additional size of a text.
+/// Encoding overhead of each text, in bytes.
 const BYTES_PER_VALUE: usize = 12;
 
 fn dimension_number(dimension: DimensionRef) -> Result<u8, WireError> {

@@ -1,4 +1,5 @@
-//! Encodes what weights add to the cells. Empty if every event has the weight 1.
+//! Encodes the corrections for event weights in the cells. They are empty if every event has the
+//! weight 1.
 
 use rkyv::{Archive, Serialize};
 

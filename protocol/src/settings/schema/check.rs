@@ -1,5 +1,5 @@
-//! Checks events against schemas. The schemas are compiled once. An event without a schema costs a
-//! lookup, and if there are no schemas at all, nothing.
+//! Checks events against schemas. The schemas are compiled once. An event without a schema costs
+//! one lookup, or nothing if there are no schemas at all.
 
 use std::fmt::Write;
 
@@ -267,7 +267,8 @@ impl CompiledRule {
         })
     }
 
-    /// Checks a value. Returns the difference, in words that continue the name of the property.
+    /// Checks a value. Returns the difference, worded to follow the name of the property in a
+    /// message.
     fn check(&self, value: &Member<'_>) -> Option<(DifferenceCode, String)> {
         let rule = &self.rule;
         if *value == Member::Null {

@@ -1,5 +1,5 @@
 //! Statistics about differences between events and their schemas: how many events differ, how, and
-//! which sources send them. The memory is limited whatever arrives.
+//! which sources send them. Memory use is bounded for any input.
 
 use std::collections::BTreeMap;
 

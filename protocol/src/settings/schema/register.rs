@@ -1,5 +1,5 @@
 //! Decides which schema may follow another. Consumers of events rely on the schema, so only a new
-//! major version may break it. Pure.
+//! major version may break it. This module does no I/O.
 
 use super::{Mode, Rule, Schema, Version};
 use crate::event::parse::Type;
@@ -9,7 +9,7 @@ use crate::limits::SCHEMA_MAJORS_MAX;
 /// Only the newest schema of each major version is kept, for clients that still use it.
 ///
 /// # Errors
-/// What the schema would break, and what to do; a message for people.
+/// Returns a human-readable message that says what the schema would break, and what to do.
 pub fn registered(known: &[Schema], wanted: Schema) -> Result<(Schema, Vec<Schema>), String> {
     let newest = known.iter().max_by_key(|schema| schema.version);
     let wanted = match newest {
@@ -52,7 +52,7 @@ fn follow(known: &[Schema], newest: &Schema, mut wanted: Schema) -> Result<Schem
     let is_same = broken.is_empty()
         && (&before.properties, &before.required, before.additional)
             == (&wanted.properties, &wanted.required, wanted.additional);
-    // Nobody relies on a schema that was only observed.
+    // Nobody relies on a schema in `observe` mode.
     if !broken.is_empty() && before.mode != Mode::Observe {
         let next = Version { major: newest.version.major + 1, minor: 0, patch: 0 };
         return Err(format!(

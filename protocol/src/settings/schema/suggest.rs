@@ -11,8 +11,8 @@ use crate::event::Event;
 use crate::event::parse::Type;
 use crate::event::parse::{Member, is_field, members};
 
-/// Number of events from which the statistics are trusted: properties that all of them have become
-/// required, and a small set of values becomes an enumeration.
+/// Minimum number of events for trusting the statistics. From then on, a property that every event
+/// has becomes required, and a small set of values becomes an enumeration.
 const SURE_FROM: u64 = 20;
 const CHOICES_MAX: usize = 8;
 /// Types that are rarer than this share are probably mistakes. They are only reported.
@@ -23,8 +23,8 @@ const EXAMPLE_CHARS_MAX: usize = 60;
 /// Fields that identify a user or an event. Their values are never stored here.
 const IDENTITIES: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_id"];
 
-/// A summary of an event for later: an object with its fields and properties, in which ids are
-/// replaced by `*`.
+/// Returns an outline of an event, from which a schema can be derived later: a JSON object with its
+/// fields and properties, in which ids are replaced by `*`.
 pub fn outline(event: &Event<'_>) -> String {
     let mut all = Map::new();
     members(event, |name, is_of_event, value| {

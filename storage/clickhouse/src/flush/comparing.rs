@@ -51,7 +51,7 @@ impl Flusher {
         let is_written = self.writing.iter().any(|(of, hour, _)| *of == id && hours.contains(hour))
             || self.rounds.was_written(id, &hours);
         let Some(shard) = self.shards.get_mut(&id) else { return };
-        // Hours that are still counted, or will be written anyway, may differ.
+        // Differences are expected in hours that are still open or will be written anyway.
         let is_expected = to_ms > shard.closed_ms
             || is_written
             || shard.awaits(&hours)
@@ -94,7 +94,7 @@ impl Flusher {
             {
                 return None;
             }
-            // Shards that would be due soon are included, which hardly costs ClickHouse more.
+            // Include shards that would be due soon, which costs ClickHouse very little extra.
             let soon_ms = now_ms.saturating_add(self.options.compare_every_ms / 2);
             for (id, shard) in self
                 .shards

@@ -12,8 +12,8 @@ use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use super::MetricHour;
 use crate::compare::Stretch;
 
-/// Number of written hours that are remembered during a comparison. With more, any hour counts as
-/// written.
+/// Maximum number of written hours that are remembered during a comparison. Beyond it, every hour
+/// counts as written.
 const WRITTEN_MAX: usize = 65_536;
 
 /// A month of one grain that has windows.
@@ -38,14 +38,15 @@ pub(super) struct Rounds {
     /// The remaining ranges of the current round, the next one last.
     left: Option<Vec<Stretch>>,
     pub is_busy: bool,
-    /// Hours that were written since the current comparison began, which may have missed them.
+    /// Hours that were written since the current comparison began. The comparison may have missed
+    /// these writes.
     written: BTreeSet<(ShardId, MetricHour)>,
     pub retry_ms: i64,
     /// Why the last attempt failed.
     pub failure: Option<String>,
     /// Months without differences, by grain and start. Nothing has been written to them since.
     unchanged: BTreeMap<(Grain, i64), UnchangedMonth>,
-    /// Longest range that is compared at once, by grain. A month if there is no entry.
+    /// Maximum length of a range that is compared at once, by grain. A month if there is no entry.
     longest_ms: BTreeMap<Grain, i64>,
 }
 
@@ -85,7 +86,7 @@ impl Rounds {
         self.left = Some(left);
     }
 
-    /// The next range, until the round is over.
+    /// Returns the next range to compare, or `None` if the round is over.
     pub fn next(&self) -> Option<Stretch> {
         self.left.as_ref()?.last().copied()
     }
@@ -114,7 +115,7 @@ impl Rounds {
         }
     }
 
-    /// The range was compared up to `rest_ms`, or completely.
+    /// Records that the range was compared up to `rest_ms`, or completely if that is `None`.
     pub fn compared(&mut self, rest_ms: Option<i64>) {
         (self.failure, self.retry_ms) = (None, i64::MIN);
         let Some(left) = &mut self.left else { return };
@@ -125,7 +126,7 @@ impl Rounds {
         }
     }
 
-    /// The range was too much for ClickHouse. It is split, or tried again at `retry_ms`.
+    /// Handles a range that was too large for ClickHouse: it is split, or retried at `retry_ms`.
     pub fn too_much(&mut self, why: String, retry_ms: i64) {
         let shorter = self.next().and_then(|stretch| {
             let length_ms = stretch.to_ms - stretch.from_ms;

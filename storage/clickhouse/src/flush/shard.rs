@@ -8,7 +8,8 @@ use tallymesh_protocol::time::HOUR_MS;
 
 use super::{Changes, MetricHour, Options, Wanted};
 
-/// Number of keys per waiting hour that are tracked. Beyond it, all keys of the hour are written.
+/// Maximum number of keys that are tracked per waiting hour. Beyond it, all keys of the hour are
+/// written.
 pub(super) const HOUR_KEYS_MAX: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -23,12 +24,13 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 pub(super) struct Shard {
-    /// Log entry up to which changes are known. `None` until ClickHouse has said where to start.
+    /// Log entry up to which changes are known. `None` until the saved progress has been read from
+    /// ClickHouse.
     pub asked: Option<u64>,
     pub is_asking: bool,
     pub ask_ms: i64,
-    /// Time of the next comparison, and start of the last complete one; at first, the time since
-    /// which this node leads the shard.
+    /// Time of the next comparison. `compared_ms` is the start of the last complete one; initially,
+    /// the time at which this node became leader of the shard.
     pub compare_ms: i64,
     pub compared_ms: i64,
     /// Whether the current round includes the shard, and when it began.
@@ -39,13 +41,13 @@ pub(super) struct Shard {
     /// Any change after this entry may have been missed, until a comparison has checked everything.
     pub unsure_after: Option<u64>,
     pub closed_ms: i64,
-    /// Hours that differed in ClickHouse at a log entry. They are kept until it is known what had
-    /// changed up to that entry.
+    /// Hours that differed in ClickHouse, each with the log entry at which it was compared. They
+    /// are kept until the shard's changes up to that entry are known.
     pub odd: Vec<(Range<MetricHour>, u64)>,
     pub waiting: BTreeMap<MetricHour, Waiting>,
-    /// The log entry that ClickHouse was last told.
+    /// The log entry that was last saved in ClickHouse as this shard's progress.
     pub saved: u64,
-    /// Whether something was written that ClickHouse was not told about.
+    /// Whether something was written since the progress was last saved in ClickHouse.
     pub is_unsaved: bool,
 }
 

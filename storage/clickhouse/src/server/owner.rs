@@ -11,13 +11,13 @@ use crate::rows::epoch_of;
 /// Name of the view that records the owner. Creating it can only succeed once, which decides
 /// between clusters that start at the same time.
 const OWNER: &str = "tallymesh_owner";
-/// A table or view of this name exists.
+/// Error code for a table or view that already exists.
 const IS_THERE: u32 = 57;
 
-/// What a cluster has written, as [`crate::rows::version`]s by shard.
+/// How far a cluster has written, as [`crate::rows::version`]s by shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// All changes up to this version are there.
+    /// All changes up to this version are in ClickHouse.
     pub flushed: BTreeMap<ShardId, u64>,
     /// There may be rows up to this version.
     pub written: BTreeMap<ShardId, u64>,
@@ -29,8 +29,8 @@ impl Server {
     /// Claims this database for a cluster.
     ///
     /// # Errors
-    /// Errors of ClickHouse; also if another cluster owns it, because both would write the same
-    /// keys.
+    /// Errors of ClickHouse. Also fails if another cluster owns the database, because both would
+    /// write the same keys.
     pub async fn claim(&self, cluster_id: &str) -> Result<(), Failure> {
         self.progress(cluster_id).await?;
         let (view, on_cluster) =
@@ -48,7 +48,8 @@ impl Server {
                     self.ask(&format!("SELECT cluster FROM {view}")).await?;
                 owner.iter().try_for_each(|(owner,)| self.check_owner(owner, cluster_id))
             }
-            // Without this right, only the written rows show who owns the database.
+            // Without the permission to create the view, only the written rows show who owns the
+            // database.
             Err(failure) if failure.lacks_right() => Ok(()),
             made => made,
         }
@@ -177,8 +178,8 @@ impl Server {
     pub async fn take_over(&self) -> Result<Option<String>, Failure> {
         let rows = self.versions("tallymesh_writes", "version").await?;
         let Some((cluster, ..)) = rows.first() else { return Ok(None) };
-        // Nodes add at least 0 to this epoch, so the result is higher than any version that was
-        // written.
+        // Nodes add the stored number to their own epoch, which is at least 0, so their new
+        // versions are higher than any that was written.
         let newest = rows
             .iter()
             .map(|(.., version)| epoch_of(*version))

@@ -33,7 +33,8 @@ impl Replicas {
         self.shards.len()
     }
 
-    /// The server in use for a shard. Data that exists once for all shards is on the first one.
+    /// Returns the server in use for a shard. Data that is stored only once for all shards is on
+    /// the first shard.
     pub fn of(&self, shard: usize) -> &Server {
         let replicas = &self.shards[shard.min(self.shards.len() - 1)];
         &replicas[self.turn.load(Ordering::Relaxed) % replicas.len()]
@@ -44,7 +45,8 @@ impl Replicas {
         self.turn.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A new replica must have the data of the previous one before it is used.
+    /// Checks that the ClickHouse cluster has this shard. A single server accepts the rows of every
+    /// shard.
     fn check(&self, shard: usize) -> Result<(), Failure> {
         let count = self.shards.len();
         if count == 1 || shard < count {

@@ -1,4 +1,4 @@
-//! A proxy for a server that disturbs single requests, as a test specifies.
+//! A proxy in front of a server that injects faults into individual requests, as a test specifies.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub enum Harm {
 enum Kept {
     #[default]
     Nothing,
-    /// It will come after this many others.
+    /// The request to hold back comes after this many others.
     After(u64),
     Coming,
     /// The complete request has arrived.
@@ -102,7 +102,7 @@ impl FaultProxy {
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let state = shared.clone();
-                // The client notices how the connection ends.
+                // The task's result is ignored, because the client sees how the connection ends.
                 tokio::spawn(async move {
                     let server = TcpStream::connect(("127.0.0.1", port)).await?;
                     pass_on(client, server, &state).await
@@ -116,18 +116,18 @@ impl FaultProxy {
         format!("http://{}", self.address)
     }
 
-    /// Disturbs the next inserts, each in one of these ways.
+    /// Queues faults for the next inserts, one for each insert.
     pub fn harm(&self, harms: &[Harm]) {
         self.state.harms.send_modify(|left| left.extend(harms));
     }
 
-    /// Number of disturbances that have not happened yet.
+    /// Returns the number of queued faults that have not been injected yet.
     pub fn left(&self) -> usize {
         self.state.harms.borrow().len()
     }
 
-    /// Holds back the write that comes after `after` others, with rows or not, and waits until it
-    /// has arrived.
+    /// Lets `after` writes pass, holds back the next one, whether or not it carries rows, and waits
+    /// until it has arrived.
     pub async fn keep(&self, after: u64) {
         self.state.kept.send_replace(Kept::After(after));
         self.state.until_kept(Kept::Here).await;

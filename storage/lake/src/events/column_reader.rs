@@ -177,14 +177,14 @@ fn has_member(object: &str, name: &str) -> bool {
     has
 }
 
-/// A filter that a text column can answer before anything else of an event is read.
+/// A filter that can be evaluated on a text column before the rest of an event is read.
 pub(super) struct Early<'a> {
     filter: &'a Filter,
     at: usize,
 }
 
 impl<'a> Early<'a> {
-    /// The filters for which this is possible.
+    /// Returns the filters that can be evaluated early.
     pub fn of(
         filters: &'a [Filter],
         file: &SerializedFileReader<Bytes>,
@@ -213,7 +213,8 @@ impl<'a> Early<'a> {
     /// Whether a row group may have matching events, judging by its statistics.
     pub fn may_pass(&self, group: &RowGroupMetaData) -> bool {
         let Filter { negated, values, like, .. } = self.filter;
-        // Texts that are too long for a dimension are counted under another name.
+        // Texts that are too long for a dimension count as `__other__`, so the statistics cannot
+        // rule out that value.
         let wanted: Option<Vec<&str>> =
             values.iter().map(|value| value.as_deref().filter(|value| *value != OTHER)).collect();
         let Some(wanted) = wanted.filter(|_| !negated && like.is_none()) else { return true };

@@ -1,6 +1,7 @@
-//! Property columns in files of raw events. All nodes agree on them once per name and permanently,
-//! so a column means the same in every file of a tenant, and a table has all of them. Properties
-//! without a column, and values that do not fit their column, stay in the JSON column `properties`.
+//! Property columns in files of raw events. All nodes agree on the column for a name once, and it
+//! never changes, so a column means the same in every file of a tenant, and a table has all of
+//! them. Properties without a column, and values that do not fit their column, stay in the JSON
+//! column `properties`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,11 +18,11 @@ pub const COLUMNS_MAX: usize = 500;
 /// Column ids of properties start here, in the order in which the columns were created. Other
 /// columns have lower ids.
 const FIRST_ID: i32 = 10_000;
-/// Longest name of a property that gets a column, in bytes.
+/// Maximum length of the name of a property that gets a column, in bytes.
 const NAME_BYTES_MAX: usize = 64;
-/// The first columns are created easily, so that `SELECT page` works on a node with hardly any
-/// events. After that a property must be in [`OFTEN`] events of a file, so that names which are
-/// generated per event do not use up all columns.
+/// Number of columns that are created without a minimum event count, so that `SELECT page` works on
+/// a node with hardly any events. After that a property must be in [`OFTEN`] events of a file, so
+/// that names which are generated per event do not use up all columns.
 const EASY_MAX: usize = 50;
 const OFTEN: u32 = 10;
 /// Column names with a special meaning for readers.
@@ -145,7 +146,7 @@ pub struct Typing {
     pub wanted: Wanted,
 }
 
-/// How often a property without a column was seen, with which types, and when first.
+/// How often a property without a column was seen, with which types, and when it was first seen.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
     pub first: usize,

@@ -52,8 +52,8 @@ pub fn write_without(
     }
 }
 
-/// Time at which the first event of the file expires because of a shorter retention, UTC
-/// milliseconds. `None` if there is none.
+/// Returns the earliest time at which an event in the file expires because of a shorter retention,
+/// UTC milliseconds. `None` if no event has a shorter retention.
 ///
 /// # Errors
 /// The file cannot be read.

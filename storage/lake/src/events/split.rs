@@ -14,7 +14,7 @@ use tallymesh_protocol::event::parse::{Member, each_member};
 use super::columns::{Kind, Known, PropertyColumn, Seen, is_common};
 use crate::write::put;
 
-/// Number of names without a column that are counted per file.
+/// Maximum number of property names without a column that are counted per file.
 const NAMES_MAX: usize = 10_000;
 /// Integers with at most this many digits can be stored as floating point without loss.
 const EXACT_DIGITS: usize = 15;
@@ -53,7 +53,8 @@ pub(super) struct Cells {
     /// The rows with a value, in order.
     rows: Vec<u32>,
     values: Values,
-    /// Name and value of each row as sent. Empty if the JSON has them as well.
+    /// For each row, the property's name and value as sent. The span is empty if the row's JSON
+    /// still has the property.
     members: Vec<Span>,
     /// Whether some events have the property in their JSON: the value has another type, or is a
     /// number that the column could not reproduce exactly.

@@ -150,7 +150,7 @@ fn in_table(state: &ShardState, copies: &mut Copies) -> u64 {
     in_table_and_new(state, copies).0
 }
 
-/// The same, and how many events were copied for it.
+/// Like `in_table`, and also returns how many events had to be copied.
 fn in_table_and_new(state: &ShardState, copies: &mut Copies) -> (u64, u64) {
     let (held, mut new) = (state.held(TableOf::Events), 0);
     let mut write = |pieces: Option<&BTreeSet<u64>>| {
@@ -203,7 +203,7 @@ fn events_are_copied_a_few_times_only_however_snapshots_move_them() {
         assert_eq!(all, (step + 1) * 700, "each is there once");
         all_new += new;
     }
-    // All of them each time would be 147 000.
+    // Copying all events every time would add up to 147 000.
     assert!(all_new < 65_000, "{all_new}");
     assert_eq!(in_table_and_new(&state, &mut copies), (14_000, 0), "nothing is new");
 }

@@ -29,10 +29,10 @@ use crate::write::{
 /// Limit for the rows that are sorted together, in bytes. Highly repetitive texts can be a hundred
 /// times as large in memory as in their source.
 const GATHERED_BYTES_MAX: usize = 128 << 20;
-/// Limit for the dictionary of a column, in bytes. Sessions and users are many, but each has
-/// several events, so a large dictionary pays.
+/// Maximum size of a column's dictionary, in bytes. There are many sessions and users, but each has
+/// several events, so a large dictionary pays off.
 const DICTIONARY_BYTES_MAX: usize = 4 << 20;
-/// Share of distinct texts above which a dictionary does not pay.
+/// Share of distinct texts above which a dictionary does not pay off.
 const DIFFER_MAX: f64 = 0.5;
 /// Text columns that are mostly unique per event, in the order of [`Row::own`].
 const OWN_TEXTS: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_id"];
@@ -51,7 +51,7 @@ pub fn write_events(
     write_some(about, typing, |_| true, |each| leaving.read(each))
 }
 
-/// What all files say that are written together.
+/// Metadata and settings shared by all files that are written together.
 #[derive(Clone, Copy)]
 pub(crate) struct About {
     pub shard: ShardId,
@@ -134,7 +134,7 @@ fn hardly_repeat<'t>(texts: impl Iterator<Item = &'t str>, rows: usize) -> bool 
     differ > f64::from(all) * DIFFER_MAX
 }
 
-/// `plain` are the columns of texts that hardly repeat.
+/// Returns the Parquet writer properties. `plain` lists the text columns that get no dictionary.
 fn properties(
     About { shard, applied_index, packing }: About,
     own: &Split<'_>,
@@ -184,9 +184,10 @@ fn properties(
             .set_column_dictionary_enabled(path.clone(), false)
             .set_column_encoding(path, Encoding::DELTA_LENGTH_BYTE_ARRAY);
     }
-    // No two are alike, so there is nothing to find but which signs they are written with.
+    // Event ids are unique, so compression can only exploit their small alphabet, and a low level
+    // is enough.
     properties = properties.set_column_compression(ColumnPath::from("event_id"), packing.level(1));
-    // Of texts without an order nobody asks for the bounds.
+    // Minimum and maximum statistics are of no use for texts without a meaningful order.
     for column in ["event_id", "session_id", "properties"] {
         properties = properties
             .set_column_statistics_enabled(ColumnPath::from(column), EnabledStatistics::None);
@@ -239,7 +240,7 @@ fn write(
     let own_texts = |at: usize| {
         rows.iter().filter_map(move |row| row.own[at]).map(move |span| &texts[span.range()])
     };
-    // A dictionary saves room, and is work for whoever writes and reads it.
+    // A dictionary saves space, but costs time when writing and reading.
     let is_plain = |at: usize| {
         at == 0 || about.packing == Packing::Quick || hardly_repeat(own_texts(at), rows.len())
     };

@@ -1,4 +1,5 @@
-//! Describes the columns of our files for a table. The ids are the same.
+//! Converts the schema of our Parquet files into the columns of an Iceberg table, with the same
+//! column ids.
 
 use parquet::basic::{ConvertedType, Type as Physical};
 use parquet::schema::types::Type;

@@ -15,10 +15,10 @@ use proptest::prelude::*;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// 500, 503.
+    /// HTTP 500 or 503.
     Refused,
-    /// 409, 412: as if somebody else had written the object, although it was an earlier attempt of
-    /// this program.
+    /// HTTP 409 or 412, as if another client had written the object, although it was written by an
+    /// earlier attempt of this program.
     Conflict,
     /// The request was executed, but the answer was lost.
     DoneAndLost,
@@ -47,7 +47,7 @@ impl Arbitrary for Fault {
 #[derive(Debug)]
 pub struct Faulty {
     store: InMemory,
-    /// The faults of the next requests. After that there are none.
+    /// The faults to inject into the next requests. Later requests are not affected.
     faults: Mutex<Vec<Fault>>,
 }
 

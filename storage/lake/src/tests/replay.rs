@@ -10,7 +10,7 @@ use super::*;
 use crate::rewrite::rewrite;
 
 const OPTIONS: ShardOptions = ShardOptions { dedup_memory_bytes_max: 1 << 20 };
-/// The metric with number 2 is recomputed for the first of the two days.
+/// The days for which metric 2 is recomputed: the first of the two.
 const ANEW: Days = Days { from_ms: T0, to_ms: T0 + DAY_MS };
 
 fn corrected(event: &Event) -> Event {
@@ -108,7 +108,7 @@ fn recomputed_windows_replace_those_in_files_at_one_log_entry() {
                     [&mut before, &mut after].into_iter().for_each(|shard| shard.apply(&tick));
                 }
                 replicas.now_ms += 4 * HOUR_MS;
-                // Late windows of days stay in memory beside the files.
+                // Late daily windows stay in memory, alongside the files.
                 while let Some(leaving) = replicas.all[0]
                     .state
                     .leaving(0)

@@ -6,7 +6,7 @@ use tallymesh_protocol::time::MINUTE_MS;
 
 use super::*;
 
-/// A proposed log entry, with the files that it brings.
+/// A proposed log entry, with the contents of its files.
 type Proposal = (HistoryEntry, Vec<Vec<u8>>);
 
 async fn merged(shard: &Shard, lake: &Lake) -> Option<Proposal> {

@@ -11,7 +11,7 @@ use crate::read::ParquetHistory;
 /// Number of events by start of the window and key.
 type Counts = BTreeMap<(i64, Vec<u8>), u64>;
 
-/// The copies of one grain's windows, with the content of their files.
+/// The copies of one grain's windows, with the contents of their files.
 struct Copied {
     grain: Grain,
     copies: Copies,

@@ -4,7 +4,7 @@ use std::io;
 
 #[derive(Clone, Default)]
 pub(super) struct Faults {
-    /// Number of the changing operation at which the power is cut.
+    /// Number of the modifying operation at which the power is cut.
     pub cut_at: Option<u64>,
     pub is_cut: bool,
     pub fail_next_sync: bool,

@@ -14,8 +14,8 @@ pub(super) struct Inode {
     durable: Vec<u8>,
     /// Offset of the next append. Zeroes written ahead may follow.
     end: usize,
-    /// Bytes before this offset are never written by a later sync, because one that covered them
-    /// was already attempted.
+    /// A later sync never writes the bytes before this offset, because a sync that covered them was
+    /// already attempted.
     clean: usize,
 }
 

@@ -1,5 +1,5 @@
-//! Access to raw events by number, for caches of derived data. The same numbers mean the same
-//! events in memory, in snapshot files and on every replica.
+//! Access to raw events by number, for caches of derived data. A number refers to the same event in
+//! memory, in snapshot files and on every replica.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl RawPart {
 }
 
 impl PinnedRaw {
-    /// The numbers mean the same events only while this identity is the same.
+    /// Event numbers keep referring to the same events only as long as this identity is unchanged.
     pub(crate) fn identity(&self) -> &Arc<()> {
         &self.identity
     }
@@ -60,7 +60,7 @@ impl PinnedRaw {
         checksum::of(std::iter::once(gone).chain(self.own.mark_within(arrived_from_ms, arrived_ms)))
     }
 
-    /// Passes the parts with some of these events to `each`, in order.
+    /// Passes the parts that contain any of these events to `each`, in order.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if data on this disk is damaged.

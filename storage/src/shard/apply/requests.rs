@@ -19,8 +19,8 @@ pub const OUTCOME_LIFE_MS: i64 = 60_000;
 /// Maximum number of remembered outcomes. Beyond it the oldest are dropped early.
 pub const OUTCOMES_MAX: usize = 16_384;
 
-/// Identifies a request's part for this shard. Request numbers are random, so a hash of the content
-/// is included: two requests with the same number by chance are not confused.
+/// Identifies a request's part for this shard. Request numbers are random, so the key includes a
+/// hash of the content, to distinguish two requests that happen to have the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestKey {
     number: u64,
@@ -33,7 +33,8 @@ impl RequestKey {
         (number != 0).then(|| Self { number, about: text_hash(part) })
     }
 
-    /// The key of a batch. `None` if the request has no number, because nobody will repeat it.
+    /// Returns the key of a batch, or `None` if the request has no number, which means that it will
+    /// not be retried.
     pub fn new(number: u64, batch: &ArchivedShardBatch) -> Option<Self> {
         let (first, last) =
             (batch.ids.first()?.to_native() as u64, batch.ids.last()?.to_native() as u64);

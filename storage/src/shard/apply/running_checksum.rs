@@ -1,20 +1,19 @@
-//! A running checksum over all entries that a replica has applied, and their effects. It is
-//! recorded at a few places of the log, so that replicas at different positions can compare
-//! themselves at a place that both have passed. Once two replicas differ, their checksums differ
-//! for ever.
+//! A running checksum of all entries that a replica has applied, and of their effects. It is
+//! recorded at a few log indexes, so that replicas at different positions can be compared at an
+//! index that both have passed. Once two replicas diverge, their checksums never match again.
 
 use serde::{Deserialize, Serialize};
 
 use crate::checksum;
 use crate::shard::Counters;
 
-/// The recorded places are multiples of 1, 16, 256 and 4 096, with the last four of each. Replicas
-/// that are up to 12 288 entries apart have one in common.
+/// The checksum is recorded at the last four multiples of each of 1, 16, 256 and 4 096. Replicas
+/// that are up to 12 288 entries apart have one of these indexes in common.
 const LEVELS: usize = 4;
 const SPACING_BITS: u32 = 4;
 const KEPT: usize = 4;
 
-/// Stands for the checksum of a replica whose snapshot had none. It is not compared, and stays
+/// Placeholder for the checksum of a replica whose snapshot had none. It is not compared, and stays
 /// unknown.
 const UNKNOWN: u64 = 0;
 /// The checksum of a shard that has applied nothing.
@@ -44,7 +43,7 @@ impl Default for RunningChecksum {
 }
 
 impl RunningChecksum {
-    /// Continues from the checksum in a snapshot. The earlier places are lost.
+    /// Continues from the checksum in a snapshot. The checksums at earlier indexes are lost.
     pub fn from_hash(hash: u64) -> Self {
         Self { hash, rows: 0, marks: Default::default() }
     }
@@ -86,10 +85,10 @@ impl RunningChecksum {
         }
     }
 
-    /// The recorded places, in order. The last is `applied_index`.
+    /// Returns the recorded checksums, ordered by index. The last one is at `applied_index`.
     pub fn marks(&self, applied_index: u64) -> Vec<Mark> {
         let newest = Mark { index: applied_index, hash: self.hash };
-        // A log begins with entry 0, so an empty shard has not reached that place yet.
+        // A log begins with entry 0, so an empty shard has not reached that index yet.
         let is_told = |mark: &Mark| mark.hash != UNKNOWN && mark.hash != NOTHING;
         let mut marks: Vec<Mark> =
             self.marks.iter().flatten().copied().chain([newest]).filter(is_told).collect();
@@ -120,7 +119,7 @@ mod tests {
         checksum
     }
 
-    /// The newest place that both have, and whether they agree there.
+    /// Returns the newest index that both have recorded, and whether their checksums agree there.
     fn compared(a: (&RunningChecksum, u64), b: (&RunningChecksum, u64)) -> Option<(u64, bool)> {
         let (a, b) = (a.0.marks(a.1), b.0.marks(b.1));
         a.iter().rev().find_map(|mark| {

@@ -1,6 +1,6 @@
-//! Includes windows that were moved to history files. They are counted where they were before, in
-//! memory and in the snapshot, so that both still add up. The files themselves are compared with
-//! what the log says about them.
+//! Adds the windows that were moved to history files to the audit. They are counted in the layers
+//! they came from, memory and the snapshot, so that both still add up. The files themselves are
+//! compared with their descriptions in the log.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use tallymesh_protocol::time::{Grain, rfc3339};
 use super::{HISTORY_ADVICE, InMemory, MetricName, Unknown};
 use crate::windows::{KeptFile, Opener, ScanStopped, Tally, WindowsSave};
 
-/// Number of windows after which it is checked whether the audit should stop.
+/// Number of windows between checks of whether the audit should stop.
 const LOOK_EVERY: u64 = 4_096;
 
 /// A history file, and which layers refer to it.

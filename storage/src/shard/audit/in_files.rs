@@ -32,7 +32,7 @@ pub(super) struct InFiles {
 }
 
 impl InFiles {
-    /// Checks all files that a manifest names, and prepares counting the log entries since, for a
+    /// Checks all files that a manifest names, and prepares to count the later log entries for a
     /// period.
     ///
     /// # Errors

@@ -22,16 +22,16 @@ pub struct InMemory {
     pub(super) changes: ChangesSave,
     /// The metric of each key.
     metric_of: Arc<Vec<u32>>,
-    /// The class of each metric. Normally that is the metric itself. Event names that once exceeded
-    /// the budget of names form one class with `__other__`, because it depends on the order of
-    /// arrival which of their events count under their own name.
+    /// The class of each metric, which is normally the metric itself. Event names that once
+    /// exceeded the name budget form one class with `__other__`, because the order of arrival
+    /// determines which of their events count under their own name.
     classes: Vec<u32>,
     metrics: Vec<MetricName>,
     /// Metrics that are not compared.
     left_out: BTreeSet<u32>,
     /// Event time from which the windows of each grain are complete, UTC milliseconds.
     pub(super) whole_from_ms: [i64; 3],
-    /// The same for classes with a shorter retention of their own.
+    /// Like `whole_from_ms`, for classes with a shorter retention of their own.
     own_whole_from_ms: HashMap<u32, [i64; 3]>,
 }
 

@@ -1,9 +1,9 @@
-//! Decides which of memory, files and log is wrong when they do not add up.
+//! Decides whether memory, the files or the log is wrong when they do not add up.
 //!
-//! Beside its windows, the state counts events and ids by metric and hour as they arrive (the feed
-//! of changes), and snapshots include these counts. Where they are still available, each layer is
-//! compared with its own counts. For older hours the side with fewer events is wrong, because
-//! events can get lost but never appear out of nothing.
+//! In addition to its windows, the state counts events and ids by metric and hour as they arrive
+//! (the change feed), and snapshots include these counts. Where they are still available, each
+//! layer is compared with its own counts. For older hours the side with fewer events is wrong,
+//! because events can get lost but never appear out of nothing.
 
 pub(super) mod contents;
 
@@ -121,7 +121,8 @@ pub(super) struct Judge {
     pub events: u64,
     pub events_in_files: Option<u64>,
     pub events_expected: Option<u64>,
-    /// Events of any time since the snapshot: as the log has them, and as memory counted them.
+    /// Number of events since the snapshot, regardless of event time: according to the log, and as
+    /// counted in memory.
     pub events_in_log: Option<u64>,
     pub events_since_files: Option<u64>,
     /// Event time from which everything was compared, if older history files are not on this
@@ -250,7 +251,8 @@ impl Judge {
         }
     }
 
-    /// Checks that minutes add up to hours, and hours to days, as far as all of them are kept.
+    /// Checks that minutes add up to hours, and hours to days, for the times at which these grains
+    /// are still kept.
     fn compare_grains(
         &mut self,
         here: &[Tally; 3],
@@ -348,8 +350,8 @@ pub(super) fn of_window(
     }
 }
 
-/// Excludes metrics from the time that is past their own retention, in all grains, so that the
-/// grains still agree.
+/// Excludes the days on which a metric is past its own retention. They are excluded at every grain,
+/// so that the grains still agree.
 fn leave_out_own(memory: &InMemory, tallies: &mut [Tally; 3]) {
     let is_past = |class: u32, day_ms: i64| {
         Grain::ALL.into_iter().any(|grain| memory.is_past_own(class, grain, day_ms))

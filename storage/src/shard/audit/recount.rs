@@ -1,5 +1,5 @@
-//! Counts the events of log entries without the state of the shard: by the metric names in their
-//! keys, and by the deduplication state of the snapshot before them.
+//! Counts the events in log entries independently of the shard's state, using the metric names in
+//! their keys and the deduplication state of the preceding snapshot.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub(super) struct Recount {
     /// Values and identities by metric and start of the day, for hours in the period.
     pub days: Contents,
     period: Range<i64>,
-    /// All events, each once.
+    /// The total over all events, each counted once.
     pub all: Counted,
     /// Metrics whose windows were recomputed. They cannot be compared until the next snapshot has
     /// them.
@@ -64,7 +64,7 @@ impl Recount {
         }
     }
 
-    /// At the end of the log: drops the metrics that cannot be compared.
+    /// Drops the metrics that cannot be compared. Call it after reading the whole log.
     pub fn leave_out_replaced(&mut self) {
         if !self.replaced.is_empty() {
             let Self { metrics, replaced, .. } = &*self;

@@ -1,4 +1,4 @@
-//! Answers what has changed since some log entry.
+//! Reports what has changed since a given log entry.
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
@@ -10,23 +10,24 @@ use super::{ChangeFeed, Hour, KeyHour, MetricHour};
 use crate::shard::ShardState;
 use crate::shard::keys::KeyId;
 
-/// The changes after a log entry. The answer has no pages: an hour is only stored with its last
-/// change, so a page that ended before that could not say what had changed until then.
+/// The changes after a log entry. The result is not paginated: only the last change of each hour is
+/// stored, so a page that ended before that change could not report the hour's earlier changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// Last entry that the shard had applied. The next question should ask for changes after it.
+    /// The last entry that the shard had applied. The next request should ask for the changes after
+    /// it.
     pub until: u64,
     /// Set if some of the requested changes were forgotten: anything may have changed, not only
     /// what is listed.
     pub everything: bool,
     /// Event time up to which windows are closed, UTC milliseconds. Later hours may still change.
-    /// Once an hour is closed, it is listed again only if late events arrive. So whoever postpones
-    /// an open hour has to remember it, even over a restart, or continue asking from before the
-    /// entry where it was first listed.
+    /// Once an hour is closed, it is listed again only if late events arrive. A caller that
+    /// postpones an open hour must therefore remember it, even across a restart, or keep asking
+    /// from before the entry where it was first listed.
     pub watermark_ms: i64,
     /// The metrics that `hours` refers to.
     pub metrics: Vec<ChangedMetric>,
-    /// The changed hours, by their last change.
+    /// The changed hours, ordered by their last change.
     pub hours: Vec<ChangedHour>,
     /// Version of the metric definitions in use. New definitions only change how later events are
     /// counted.
@@ -53,11 +54,11 @@ pub struct ChangedHour {
     pub hour_ms: i64,
     /// Log entry of the last change.
     pub index: u64,
-    /// All events of the hour, and the wrapping sum of the lower halves of their hashes.
+    /// The number of events in the hour, and the wrapping sum of the lower halves of their hashes.
     pub events: u64,
     pub id_sum: u64,
-    /// Whether these two cover the whole hour. Otherwise the hour was forgotten once, and they
-    /// cover only later events.
+    /// Whether `events` and `id_sum` cover the whole hour. If not, the hour was forgotten at some
+    /// point, and they cover only later events.
     pub is_whole: bool,
     /// Whether events arrived for minutes that were still open. Any key may have changed there.
     pub in_time: bool,
@@ -135,7 +136,7 @@ impl ShardState {
         });
         Changes {
             until: self.applied_index,
-            // Whoever has seen entries beyond the last one has seen entries that are lost.
+            // A caller whose index is beyond the last entry has seen entries that were lost.
             everything: index < self.changes.hours.forgotten()
                 || (index > self.applied_index && index != u64::MAX),
             watermark_ms: self.watermark_ms(),

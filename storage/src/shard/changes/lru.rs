@@ -1,5 +1,5 @@
 //! A bounded hash table that also keeps its items in the order of their last change by a log entry.
-//! When it is full, it drops the items that have not changed for longest.
+//! When it is full, it drops the least recently changed items.
 
 use std::hash::{BuildHasher, Hash};
 use std::iter::successors;
@@ -9,7 +9,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 /// Position of an item. It stays valid until the item is dropped.
 pub(super) type Slot = u32;
 
-/// Stands for no item.
+/// Sentinel for "no item".
 pub(super) const NO_SLOT: Slot = Slot::MAX;
 
 pub(super) struct Item<K, V> {
@@ -30,7 +30,7 @@ pub(super) struct LruTable<K, V> {
     hasher: DefaultHashBuilder,
     oldest: Slot,
     newest: Slot,
-    /// Highest log entry of which changes were dropped.
+    /// Index of the newest log entry whose changes were dropped.
     forgotten: u64,
     items_max: usize,
 }
@@ -148,8 +148,9 @@ impl<K: Copy + Eq + Hash, V> LruTable<K, V> {
         }
     }
 
-    /// Drops items until the table is within its limit. Changes of one entry are dropped together
-    /// or not at all, so whoever has seen everything up to an entry can continue from there.
+    /// Drops items until the table is within its limit. The changes of one entry are dropped
+    /// together or not at all, so a reader that has seen everything up to an entry can continue
+    /// from there.
     pub fn evict(&mut self, mut forget: impl FnMut(&K, Slot)) {
         while let Some(&Item { key, index, .. }) = self.item(self.oldest) {
             // A log may begin with entry 0. Nobody asks for changes before it.

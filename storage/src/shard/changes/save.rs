@@ -35,7 +35,7 @@ struct Archive {
     hours_forgotten: u64,
     keys_forgotten: u64,
     forgotten_hour_ms: i64,
-    /// Hours and keys, each by their last change.
+    /// Hours and keys, each ordered by their last change.
     hours: Vec<SavedHour>,
     late_keys: Vec<SavedKey>,
 }

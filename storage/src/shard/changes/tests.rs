@@ -29,14 +29,15 @@ fn beyond_the_limit_the_least_recently_changed_hours_are_forgotten() {
     entry(&mut feed, 2, 0, [(0, 0, 1)]);
     entry(&mut feed, 3, 0, (0..CHANGED_HOURS_MAX as i64 - 2).map(|hour| (1, 0, 10 + hour)));
     assert_eq!((feed.hours.len(), feed.hours.forgotten()), (CHANGED_HOURS_MAX, 0));
-    // One more hour drops the one of entry 1 that entry 2 did not change.
+    // Adding one more hour evicts the hour from entry 1 that entry 2 did not change.
     entry(&mut feed, 4, 0, [(2, 0, 3)]);
     assert_eq!((feed.hours.len(), feed.hours.forgotten()), (CHANGED_HOURS_MAX, 1));
     assert_eq!(hours_since(&feed, 3), [(2, 3, 1, true)]);
-    // That hour returns with an incomplete count, and drops the other one.
+    // The evicted hour returns with an incomplete count, and evicts the other one.
     entry(&mut feed, 5, 0, [(0, 0, 2), (0, 0, 2)]);
     assert_eq!((feed.hours.forgotten(), hours_since(&feed, 4)), (2, vec![(0, 2, 2, false)]));
-    // All hours of entry 3 are dropped together: whoever has seen entry 3 knows all later changes.
+    // All hours of entry 3 are dropped together, so a reader that has seen entry 3 still gets all
+    // later changes.
     entry(&mut feed, 6, 0, [(3, 0, 1)]);
     assert_eq!((feed.hours.forgotten(), feed.hours.len()), (3, 3));
     assert_eq!(hours_since(&feed, 3), [(2, 3, 1, true), (0, 2, 2, false), (3, 1, 1, false)]);

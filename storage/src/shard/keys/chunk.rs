@@ -15,7 +15,7 @@ use crate::files::{FileRef, ImmutableFiles};
 const MAGIC: [u8; 4] = *b"TMKY";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
-/// Number of keys that a save rewrites at most in order to merge small chunks.
+/// Maximum number of keys that a save rewrites in order to merge small chunks.
 const MERGED_KEYS_MAX: u64 = 65_536;
 
 /// The keys `from..to`, and the file that has them.
@@ -30,7 +30,8 @@ pub struct KeyChunkRef {
 pub struct KeysManifest {
     /// Chunks in order of their ids. An unused id has an empty key.
     pub chunks: Vec<KeyChunkRef>,
-    /// Metrics in the order of their numbers. Empty as long as the order of the keys gives it.
+    /// Metrics in the order of their numbers. Empty as long as that order can be derived from the
+    /// order of the keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metrics: Vec<SavedMetric>,
     /// How often ids were reused.
@@ -77,7 +78,8 @@ pub struct KeysSave {
 }
 
 impl KeysSave {
-    /// Number of ids in the table in the lower half, number of unused ones in the upper half.
+    /// Returns the number of ids in the table in the lower 32 bits, and the number of unused ids in
+    /// the upper 32 bits.
     pub fn keys(&self) -> u64 {
         let kept = self.keep.last().map_or(0, |chunk| u64::from(chunk.to));
         self.chunk.as_ref().map_or(kept, |chunk| u64::from(chunk.from) + chunk.hashes.len() as u64)

@@ -25,7 +25,7 @@ impl Admitted {
     }
 }
 
-/// What a tenant uses of its budget. `__other__` keys do not count.
+/// How much of its budget a tenant uses. `__other__` keys do not count.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TenantUse {
     pub keys: u64,
@@ -41,9 +41,9 @@ pub struct DimensionUse {
     pub samples: Vec<String>,
 }
 
-/// Number of samples.
+/// Maximum number of samples.
 const SAMPLES_MAX: usize = 5;
-/// Length of a sample, in bytes.
+/// Maximum length of a sample, in bytes.
 const SAMPLE_BYTES_MAX: usize = 100;
 
 /// Whether this is an `__other__` key. A key without dimensions never is, because its metric has no
@@ -55,7 +55,8 @@ pub fn is_other(key: KeyView<'_>) -> bool {
 
 impl KeyTable {
     /// Returns the id that a key is counted under: its own if it has one or the budget allows it,
-    /// otherwise that of the metric's `__other__` key. `None` as for [`Self::intern`].
+    /// otherwise that of the metric's `__other__` key. Returns `None` in the same cases as
+    /// [`Self::intern`].
     #[inline]
     pub fn admit(
         &mut self,
@@ -116,7 +117,7 @@ impl KeyTable {
         self.metric(MetricKind::Default, tenant, OTHER).filter(|m| !m.others.is_empty())
     }
 
-    /// Whether an event name was known before the budget of names was first exceeded. Then none of
+    /// Whether an event name was known before the name budget was first exceeded. If so, none of
     /// the events under `__other__` has this name, because names are never forgotten.
     pub fn knew_before(&self, name: &str, unnamed: &MetricKeys) -> bool {
         // Metrics are numbered in order of first appearance. If events are really called
@@ -125,7 +126,7 @@ impl KeyTable {
             .is_some_and(|known| known.number < unnamed.number)
     }
 
-    /// Use of each dimension of a metric, in key order.
+    /// Returns the distinct values of each dimension of a metric, in key order.
     pub fn dimension_uses(&self, metric: &MetricKeys) -> Vec<DimensionUse> {
         let mut uses: Vec<DimensionUse> = Vec::new();
         // Newest first: the latest values are what exceeded the budget.
@@ -142,7 +143,7 @@ impl KeyTable {
         uses
     }
 
-    /// Use of the event names of a tenant, treated as a dimension.
+    /// Returns the distinct event names of a tenant, as if they were the values of a dimension.
     pub fn name_use(&self, tenant: &str) -> DimensionUse {
         let mut names = DimensionUse::default();
         let is_name = |m: &&MetricKeys| {

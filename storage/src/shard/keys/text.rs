@@ -1,4 +1,4 @@
-//! Gives texts small ids.
+//! Assigns small ids to texts.
 
 use hashbrown::HashTable;
 use tallymesh_protocol::hash::text_hash;

@@ -22,7 +22,7 @@ use crate::raw::{OpenRaw, PinnedRaw, RawOpener};
 use crate::shard::ShardState;
 use crate::windows::{CellMap, KeptFile, slice_at};
 
-/// Limit of what one answer may read of a shard, in stored bytes.
+/// Maximum amount of data that one query may read from a shard, in stored bytes.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
 /// The events to aggregate, as they were at one log index.
@@ -71,7 +71,8 @@ impl ShardState {
     }
 }
 
-/// Numbers groups by their encoded values. Most events belong to a group that is already known.
+/// Assigns numbers to groups by their encoded values. Most events belong to a group that is already
+/// known.
 struct GroupsSeen {
     groups: Groups,
     numbers: HashMap<Vec<u8>, u32>,

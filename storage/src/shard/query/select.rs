@@ -19,8 +19,8 @@ pub struct Selection {
     pub keys: KeyGroups,
     /// Whether the metric ever had a key.
     pub metric_known: bool,
-    /// The `__other__` keys that concern the query, each with whether it is selected. What the
-    /// query needs to know about their events was not stored.
+    /// The `__other__` keys that are relevant to the query, each with whether it is selected. The
+    /// values that the query needs were not stored for their events.
     pub others: Vec<(KeyId, bool)>,
     /// Whether the shard has events with names beyond the budget.
     pub names_beyond: bool,
@@ -106,7 +106,7 @@ pub fn select(keys: &KeyTable, query: &ShardQuery) -> Selection {
     selection
 }
 
-/// What is selected of a metric, not considering filters on dimensions.
+/// Which keys of a metric are selected, ignoring filters on dimensions.
 struct Part<'a> {
     metric: &'a MetricKeys,
     own: bool,
@@ -124,7 +124,7 @@ impl Part<'_> {
     }
 }
 
-/// Groups that depend only on the metric.
+/// Selects the keys for a query whose groups depend only on the metric.
 fn select_metrics(
     keys: &KeyTable,
     query: &ShardQuery,
@@ -192,8 +192,8 @@ fn select_keys(
     (groups, KeyGroups::pairs(pairs))
 }
 
-/// The groups of the answer, and for each group that was found its position there. Groups that the
-/// query does not tell apart share the last position.
+/// Returns the groups of the answer, and the position among them of each group in `found`. Groups
+/// that the query does not list separately share the last position.
 pub fn told_apart(query: &ShardQuery, found: Vec<GroupKey>) -> (Vec<GroupKey>, Vec<u32>) {
     let Some(apart) = &query.apart else {
         let places = (0..found.len() as u32).collect();
@@ -206,7 +206,7 @@ pub fn told_apart(query: &ShardQuery, found: Vec<GroupKey>) -> (Vec<GroupKey>, V
     (apart.iter().cloned().chain([rest]).collect(), places)
 }
 
-/// Numbers groups by their values, in order of first appearance.
+/// Assigns numbers to groups by their values, in order of first appearance.
 #[derive(Default)]
 struct GroupNumbers {
     count: u32,
@@ -248,8 +248,8 @@ enum Verdict {
     Unknown,
 }
 
-/// Whether the events under a metric's `__other__` keys pass the filters. A filter for [`OTHER`]
-/// itself selects them as such.
+/// Decides whether the events under a metric's `__other__` keys pass the filters. A filter that
+/// explicitly names [`OTHER`] matches them.
 fn other_verdict(query: &ShardQuery, metric: &str) -> Verdict {
     let judge = |f: &DimensionFilter| {
         let names_other = f.values.iter().any(|v| v.as_deref() == Some(OTHER));

@@ -34,7 +34,7 @@ struct RunningManifest {
     taken: Option<FileRef>,
 }
 
-/// Everything except the windows.
+/// The state of a replay, without its windows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stands {
     attempt: u64,
@@ -85,7 +85,7 @@ impl ReplaysSave {
             let Stands { attempt, of, border, pieces, is_whole, .. } = stands;
             let words =
                 [*attempt, of.number, *border, *pieces, u64::from(*is_whole), windows.checksum()];
-            // Left out if no events are deleted, for the same checksum as older builds.
+            // Omitted if no events are deleted, so that the checksum matches that of older builds.
             let taken =
                 (!taken.numbers.is_empty()).then(|| u64::from(crc32fast::hash(&taken.encode())));
             checksum::of(

@@ -1,5 +1,5 @@
-//! Backups: what a backup has to know about a snapshot, and how its manifest is rewritten when it
-//! is restored into another cluster.
+//! Backup support: the information that a backup needs about a snapshot, and the rewriting of its
+//! manifest when it is restored into another cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,14 +13,14 @@ use crate::files::FileRef;
 /// Name for error messages, as the manifest has no path.
 const NAME: &str = "a snapshot in a backup";
 
-/// Everything that belongs to a snapshot beside its manifest.
+/// Everything that belongs to a snapshot apart from its manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotContents {
     pub applied_index: u64,
     /// Newest log time of the snapshot, UTC milliseconds.
     pub stamp_ms: i64,
     pub events: u64,
-    /// Files that are stored beside the shard.
+    /// Files that are stored locally with the shard.
     pub files: Vec<FileRef>,
     /// Files in the object store of the cluster.
     pub stored: Vec<HistoryFile>,
@@ -58,8 +58,8 @@ impl SnapshotContents {
 pub struct Destination<'a> {
     /// The metadata of the new log.
     pub log_meta: &'a [u8],
-    /// Files that were in the object store and are now stored beside the shard, by name. The others
-    /// are in the object store of the new cluster.
+    /// Files that were in the object store and are now stored locally with the shard, by name. The
+    /// others are in the object store of the new cluster.
     pub beside: &'a BTreeMap<String, FileRef>,
     pub dedup_horizon_ms: u64,
 }

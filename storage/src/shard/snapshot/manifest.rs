@@ -1,8 +1,9 @@
-//! The manifest of a snapshot: names the immutable files that make up the state, and includes what
-//! is small.
+//! The manifest of a snapshot. It names the immutable files that make up the state, and contains
+//! the small parts of the state itself.
 //!
 //! Layout, little-endian: magic `TMSS`, version `u32`, CRC-32 of everything after it `u32`, zero
-//! `u32`, length of the log's metadata `u64`, length of the JSON `u64`, then both.
+//! `u32`, length of the log's metadata `u64`, length of the JSON `u64`, then the metadata and the
+//! JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -54,7 +55,7 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "is_always")]
     pub whole_since: WholeSince,
     pub counters: Counters,
-    /// Checksum of the history of this replica; 0 if unknown.
+    /// The running checksum of this replica; 0 if unknown.
     #[serde(default)]
     pub trail: u64,
     pub keys: KeysManifest,

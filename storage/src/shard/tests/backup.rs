@@ -1,4 +1,4 @@
-//! A shard that is restored into another cluster continues as in its own.
+//! A shard that is restored into another cluster behaves as it would have in its original cluster.
 
 use std::collections::BTreeMap;
 

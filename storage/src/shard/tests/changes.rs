@@ -162,7 +162,7 @@ proptest! {
         for since in [0, since.index(state.applied_index() as usize + 1) as u64] {
             prop_assert_eq!(told(&state, &all_since(&state, since)), expected(&came, since));
         }
-        // Pinned now, and read after more events have arrived.
+        // The windows are pinned now, and read after more events have arrived.
         let hours: Vec<WindowsOf> = all_since(&state, 0)
             .iter()
             .map(|(_, hour)| WindowsOf { keys: None, ..hour.into() }).collect();
@@ -180,7 +180,7 @@ proptest! {
             }
             prop_assert!(expected.is_empty(), "missing: {:?}", expected.keys());
         }
-        // Everything, day by day, as event counts only.
+        // Read all windows, day by day, with event counts only.
         let keys = state.row_keys().keys;
         let whole: Vec<WindowsOf> = (0..state.metric_names().len() as u32)
             .map(|metric| WindowsOf { metric, time_ms: 0, keys: None }).collect();

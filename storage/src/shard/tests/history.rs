@@ -1,5 +1,6 @@
-//! Moves windows into history files, which are simple lists in memory here. The answers must be
-//! those of a plain list of events, whatever is moved, merged, stored or removed in which order.
+//! Moves windows into history files, which here are simple lists in memory. The answers must match
+//! those from a plain list of events, whatever is moved, merged, stored or removed, and in whatever
+//! order.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ impl OpenHistory for Listed {
     }
 }
 
-/// Files by name, which is also their content.
+/// Files by name. A file's name also serves as its content.
 #[derive(Default)]
 pub struct Store(RefCell<BTreeMap<String, Arc<Listed>>>);
 

@@ -20,7 +20,7 @@ pub const HORIZON_MS: u64 = 3_600_000;
 pub struct Event {
     pub id: u64,
     pub name: u8,
-    /// For the third dimension 0 stands for null, otherwise for a text.
+    /// In the third dimension, 0 stands for null and any other number for a text.
     pub dimensions: [u8; 3],
     pub time_ms: i64,
     /// 0 for none.

@@ -237,7 +237,7 @@ fn an_unreadable_file_can_be_given_up_and_earlier_events_are_incomplete_then() {
         (1, 20),
         "what was counted stays"
     );
-    // The same for a history file.
+    // A history file can be abandoned in the same way.
     let Some(Ok(lost)) = state.losing_raw("a") else { panic!("nothing has to go before") };
     apply(&mut state, &lost, &[], 6);
     apply(&mut state, &lost, &[], 7);

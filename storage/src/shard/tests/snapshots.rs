@@ -51,8 +51,9 @@ fn a_snapshot_writes_only_new_state() {
         late[late.len() * 3 / 4] < all / 8,
         "most snapshots merge little or nothing: {late:?} of {all} bytes"
     );
-    // One event that closes the previous hour, and then one more: this writes its row, its id, the
-    // manifest, and the feed of changes, which has hundreds of late keys here.
+    // Add one event that closes the previous hour, and then one more. The snapshot after that
+    // writes the event's row and id, the manifest, and the change feed, which has hundreds of late
+    // keys here.
     let mut one_more = |index: u64| {
         state.apply(index, &range(index * 100_000, index * 100_000 + 1, 60)).expect("applies");
         let saved = state.save_plan().write(&files, b"").expect("saves");

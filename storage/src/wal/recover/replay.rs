@@ -1,5 +1,5 @@
 //! Rebuilds the state of the groups from the records, and finds out which groups are affected by
-//! damage. Pure: it is fed with records and bad places, in order.
+//! damage. It does no I/O: the caller feeds it records and damaged areas, in order.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ struct Group {
     /// Range of entries that the first checkpoint of the log mentions but that no segment has. They
     /// come before those in `index`.
     missing: Option<(u64, u64)>,
-    /// Damage since the group's last record. Nothing has shown yet whether the group lost a record
-    /// there.
+    /// Damage found since the group's last record. It is not yet known whether the group lost a
+    /// record there.
     unproven: Option<usize>,
     damaged: Option<usize>,
 }
@@ -70,8 +70,8 @@ impl Replay {
     ) {
         let damage = self.add_damage(segment, path, offset, detail.to_owned());
         match head {
-            // A damaged checkpoint loses no records. But the first checkpoint of the log is the
-            // only source about idle groups.
+            // A damaged checkpoint loses no records, but the first checkpoint of the log is the
+            // only source of information about idle groups.
             Some(head) if head.kind == Kind::Checkpoint => {
                 if self.starts_log(segment, offset) {
                     self.group(NO_GROUP).unproven = Some(damage);
@@ -191,8 +191,8 @@ impl Replay {
         self.damage.len() - 1
     }
 
-    /// Decides for every group whether it is complete. `missing` names the segment before the
-    /// first, for entries that should have been there.
+    /// Decides for every group whether it is complete. `missing` is the path of the segment before
+    /// the first one; entries that are in no segment are reported as damage there.
     fn judge(&mut self, missing: &Path) {
         let first_segment = self.first_segment.unwrap_or_default();
         let numbers: Vec<u16> = self.groups.keys().copied().collect();
@@ -208,8 +208,9 @@ impl Replay {
         }
     }
 
-    /// Combines the results. `behind` has read the same log from its first valid checkpoint on, if
-    /// the log does not begin with one. A group that is complete there has no live entries before.
+    /// Combines the results. If the log does not begin with a valid checkpoint, `behind` has read
+    /// the same log from its first valid checkpoint on. A group that is complete in `behind` has no
+    /// live entries before that checkpoint.
     pub fn finish(mut self, missing: PathBuf, behind: Option<Self>) -> Replayed {
         self.judge(&missing);
         if let Some(mut behind) = behind {
@@ -256,7 +257,7 @@ impl Group {
         // range is stored, because it can be of any length.
         let mut group = Self { missing: checkpoint.live, ..Self::default() };
         if let Some((first, last)) = checkpoint.live {
-            // There is no segment 0.
+            // Segment number 0 is a placeholder: no real segment has it.
             group.on_disk.append(first, 0);
             group.on_disk.append(last, 0);
         }

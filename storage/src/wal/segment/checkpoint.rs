@@ -1,5 +1,5 @@
-//! The content of a checkpoint: everything about the earlier records of each group that still
-//! matters, except the live entries.
+//! The content of a checkpoint: the state from each group's earlier records that is still needed,
+//! except the live entries.
 //!
 //! Layout, little-endian: count `u32`; for each group its number `u16`, flags `u16`, record number
 //! `u32`, purged index, first and last live index `u64` each, and the lengths of purge meta, vote

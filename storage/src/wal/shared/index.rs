@@ -107,7 +107,7 @@ pub(super) struct Cache {
     bytes: usize,
 }
 
-/// Memory of a cached entry beside its bytes.
+/// Memory of a cached entry in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 impl Cache {

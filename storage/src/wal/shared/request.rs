@@ -1,5 +1,4 @@
-//! The requests to the log: when they are accepted, and how they change the state in memory at
-//! once.
+//! Requests to the log: when they are accepted, and their immediate effect on the state in memory.
 
 use bytes::Bytes;
 
@@ -20,7 +19,7 @@ pub(in crate::wal) enum Op {
     Forget,
     Vote(Bytes),
     Meta(Bytes),
-    /// Nothing has to be written, but the caller is told in order.
+    /// Nothing has to be written, but the callback is still called in order.
     Nothing,
 }
 

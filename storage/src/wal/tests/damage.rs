@@ -1,4 +1,5 @@
-//! Damage at rest must be reported with its place, and stop only the groups that it affects.
+//! Damage at rest must be reported with its location, and must stop only the groups that it
+//! affects.
 
 use std::collections::BTreeMap;
 

@@ -57,7 +57,8 @@ impl Model {
     }
 }
 
-/// The states of one group in order, one for each record, and up to where they were acknowledged.
+/// The successive states of one group, one for each record, and the point up to which they were
+/// acknowledged.
 #[derive(Clone, Debug)]
 pub(super) struct History {
     pub states: Vec<Model>,
@@ -188,8 +189,8 @@ impl Oracle {
         assert_eq!(&Model::of(wal, group).unwrap(), history.last(), "in effect at once");
     }
 
-    /// Checks that every group has a state it once had, no older than what was acknowledged. From
-    /// then on these states must stay.
+    /// Checks that every group is in a state that it once had, and no older than its last
+    /// acknowledged state. From then on these states must not be lost.
     pub fn check_and_restart(&mut self, wal: &Wal, context: &str) {
         for (&group, history) in &mut self.groups {
             let found =

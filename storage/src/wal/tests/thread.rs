@@ -112,8 +112,8 @@ fn a_panicking_callback_stops_the_log_instead_of_blocking_callers() {
     wal.append(1, entries(1, 1, 1), Box::new(|_| panic!("a planted panic")));
     let (done, outcome) = told();
     wal.append(1, entries(2, 2, 1), done);
-    // In the same batch the request is dropped with the panicking one, otherwise it is refused.
-    // Either way the caller gets an error, or its channel is closed.
+    // If the request is in the same batch as the one that panics, both are dropped; otherwise it is
+    // refused. Either way the caller gets an error, or its channel is closed.
     assert!(!matches!(outcome.recv(), Ok(Ok(()))));
     drop(thread);
     assert!(wal.stats().poisoned.unwrap().contains("panicked"));

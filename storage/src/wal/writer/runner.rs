@@ -8,8 +8,9 @@ use super::super::WalWriter;
 use super::super::shared::{Shared, Work};
 use crate::StorageError;
 
-/// Longest time that the writer waits for callers whose requests were just completed, because they
-/// will probably send another one. One more request in a batch costs a hundredth of a sync.
+/// Maximum time that the writer waits for new requests from callers whose requests just completed,
+/// because they will probably send another. One more request in a batch costs a hundredth of a
+/// sync.
 const GATHER_TIME_MAX: Duration = Duration::from_micros(800);
 
 /// The thread `wal`. Closing or dropping it refuses new requests, finishes the queued ones, marks

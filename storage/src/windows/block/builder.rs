@@ -178,7 +178,8 @@ impl BlockBuilder {
         self.lasts.push(last);
     }
 
-    /// Upper estimate of the size of the block so far. It may be a few times too high.
+    /// Returns an upper estimate of the block's size so far. It may be several times the actual
+    /// size.
     pub fn bytes_about(&self) -> usize {
         1_024
             + 12 * self.keys.len()

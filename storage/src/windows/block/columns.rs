@@ -1,9 +1,9 @@
 //! The columns of a block as they are archived, and their validation.
 //!
-//! Integer widths are chosen per block by the largest value, so nothing overflows and small blocks
-//! stay small. Every window has a key and a count. Identities, values, and what only several values
-//! need (min, max, last, bins) are in columns with entries for those windows alone, which are found
-//! by rank.
+//! Integer widths are chosen per block to fit the largest value, so nothing overflows and small
+//! blocks stay small. Every window has a key and a count. Identities, values, and the fields that
+//! are only needed for several values (min, max, last, bins) are in sparse columns, which have
+//! entries only for the windows that need them. These entries are found by rank.
 
 use datasketches::hll::HllSketch;
 use rkyv::{Archive, Serialize};
@@ -14,7 +14,7 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use crate::windows::{TIME_MS_MAX, partition_span_ms, partition_start_ms};
 
-/// Unsigned integers in the narrowest width that fits the largest.
+/// Unsigned integers, stored in the narrowest width that fits the largest of them.
 #[derive(Archive, Serialize, Debug)]
 pub(in crate::windows) enum Packed {
     W1(Vec<u8>),
@@ -248,11 +248,12 @@ impl ArchivedLists {
     }
 }
 
-/// Highest common register value at which a 4-bit offset stays below the register limit of 64.
+/// Maximum allowed value of a sketch's smallest register. Adding a 4-bit offset to it must stay
+/// below the register limit of 64.
 const SKETCH_REGISTER_MIN_MAX: u8 = 48;
 
-/// Checks what the sketch library does not: it trusts the preamble, which hostile bytes could
-/// exploit.
+/// Performs the checks that the sketch library omits: it trusts the preamble, which hostile bytes
+/// could exploit.
 fn check_sketch(bytes: &[u8]) -> Result<(), &'static str> {
     let sketch = HllSketch::deserialize(bytes).map_err(|_| "a sketch does not parse")?;
     if sketch.lg_config_k() != HLL_LG_K {
@@ -275,7 +276,7 @@ pub(in crate::windows) struct Columns {
     pub events: u64,
     /// Distinct window starts, in grains since the start of the partition, ascending.
     pub starts: Vec<u8>,
-    /// End of the windows of each start.
+    /// For each entry of `starts`, the index after its last window.
     pub start_ends: Vec<u32>,
     pub keys: Vec<u32>,
     pub counts: Packed,
@@ -295,7 +296,7 @@ pub(in crate::windows) struct Columns {
     pub maxs: Vec<f64>,
     pub lasts: Vec<f64>,
     pub bin_ends: Packed,
-    /// Subtracted from every bin number, so that small ones are stored.
+    /// Subtracted from every bin number to keep the stored numbers small.
     pub bin_base: i32,
     pub bins: Packed,
     /// Counts per bin; weights in millionths if the window has weights.

@@ -1,4 +1,4 @@
-//! A window while it is merged from several rows or blocks.
+//! A window that is being merged from several rows or blocks.
 
 use datasketches::hll::{HllSketch, HllType, HllUnion};
 use tallymesh_protocol::aggregate::{Last, bin_of, sketch_of};

@@ -22,7 +22,7 @@ pub const TOTALS_BYTES_MAX: usize = 8 << 20;
 pub(crate) struct Budget {
     max_bytes: usize,
     used_bytes: AtomicUsize,
-    /// Whether something did not fit since the last check.
+    /// Whether any totals did not fit into the budget since the last check.
     short: AtomicBool,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct Unions {
 }
 
 struct Union {
-    /// The sets of the union. Even weak references keep their addresses from being reused, and
-    /// unions are looked up by address.
+    /// The sets that the union was computed from. Unions are looked up by the addresses of their
+    /// sets, and even weak references keep these addresses from being reused.
     _of: Vec<Weak<IdentitySet>>,
     union: Arc<IdentitySet>,
     bytes: usize,
@@ -157,7 +157,7 @@ impl<T> Totals<T> {
 /// Aggregated values of several windows.
 pub(crate) struct ValueTotal {
     pub count: u64,
-    /// What the weights add, in millionths.
+    /// The difference that the weights make to the count, in millionths.
     pub extra: i128,
     pub sum: f64,
     pub min: f64,
@@ -231,8 +231,8 @@ impl Derived {
     }
 }
 
-/// Whether sets and bins are added up over the whole block. By minute and metric there would be
-/// hardly fewer than there are windows.
+/// Whether identity sets and bins are totalled over the whole block rather than by window start.
+/// For minutes, there would be almost as many totals by start and metric as there are windows.
 pub(crate) fn sketches_are_whole(grain: Grain) -> bool {
     grain == Grain::Minute
 }
@@ -254,7 +254,8 @@ impl Totaller<'_> {
         )
     }
 
-    /// What weights add to the counts, in millionths. Only used for blocks with weights.
+    /// Returns the difference that weights make to the counts, in millionths. Only used for blocks
+    /// with weights.
     pub fn extras(&self) -> Arc<Kept<i128>> {
         let add = |total: &mut i128, window: WindowRef<'_>| {
             *total += window.extra().map_or(0, |extra| extra.events)

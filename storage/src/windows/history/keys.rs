@@ -17,7 +17,7 @@ pub struct FileKeys {
     dimensions: BTreeMap<String, Vec<String>>,
 }
 
-/// The sort key of a key.
+/// Returns the tuple by which keys are sorted.
 pub fn order_of(key: &[u8]) -> Option<(&str, MetricKind, &[u8])> {
     KeyView::parse(key).map(|view| (view.metric, view.kind, key))
 }
@@ -88,8 +88,8 @@ impl FileKeys {
         &self.dimensions
     }
 
-    /// Little-endian: number of keys and length of the names' JSON (`u32`), the JSON, the end of
-    /// each key, the keys.
+    /// Encodes the list, little-endian: the number of keys and the length of the dimension names'
+    /// JSON (`u32` each), the JSON, the end offset of each key, and the keys.
     pub fn encode(&self) -> Vec<u8> {
         let names = serde_json::to_vec(&self.dimensions).unwrap_or_default();
         let mut out = Vec::with_capacity(8 + names.len() + 4 * self.ends.len() + self.bytes.len());

@@ -17,14 +17,14 @@ use super::super::scan::{ALL, WindowRow};
 use super::FileKeys;
 use crate::windows::block::add::add_window;
 
-/// Size of the blocks that are moved together, in bytes, unless a single one is larger. Sorting
-/// their windows takes up to five times as much memory.
+/// Maximum total size of the blocks that are moved together, in bytes, unless a single block is
+/// larger. Sorting their windows takes up to five times as much memory.
 const LEAVING_BYTES_MAX: u64 = 8 << 20;
-/// Closed blocks stay in memory until they reach this fraction of the budget, so that files are few
-/// and reasonably large.
+/// Closed blocks stay in memory until their size reaches the budget divided by this number, so that
+/// files are few and reasonably large.
 const LEAVING_SHARE: u64 = 16;
-/// A partition of days covers a month. To free its keys earlier, it can be moved once nothing was
-/// written to it for this long.
+/// A partition of daily windows covers a month. To free its keys earlier, it can be moved once
+/// nothing has been written to it for this long.
 const QUIET_MS: i64 = HOUR_MS;
 
 /// Blocks that can be moved, at one log index.
@@ -60,12 +60,12 @@ struct Place {
 }
 
 impl WindowStore {
-    /// Selects what to move so that the remaining blocks take at most `bytes_max`: the oldest
+    /// Selects the blocks to move so that the remaining ones take at most `bytes_max`: the oldest
     /// blocks of the finest grain that has enough of them. Late blocks for times that were already
-    /// moved go into files of their own, once that is worth a file; otherwise each file would span
-    /// all of history and every query would have to open it. Everything that began before
-    /// `before_ms` can be moved even if there is enough memory. `None` if nothing is closed yet, or
-    /// too little.
+    /// moved go into separate files, once there are enough for a file; otherwise each file would
+    /// span all of history and every query would have to open it. Everything that began before
+    /// `before_ms` can be moved even if there is enough memory. Returns `None` if too little is
+    /// closed yet.
     pub fn leaving(&self, bytes_max: u64, before_ms: Option<i64>) -> Option<Leaving> {
         let bytes: u64 = self.levels.iter().flat_map(BTreeMap::values).map(bytes_of).sum();
         let enough = (bytes_max / LEAVING_SHARE).clamp(1, LEAVING_BYTES_MAX);

@@ -15,14 +15,15 @@ use super::super::{
 };
 use crate::checksum;
 
-/// Minute and hour windows are deleted a day at a time, so that there are few such entries.
+/// Minute and hour windows are deleted a day at a time, so that few log entries are needed.
 const AT_ONCE_MS: i64 = DAY_MS;
 /// Marker in the name of a history file that was rewritten without some metrics. It comes before
 /// the suffix.
 const MARK: &str = "-without";
 const END: &str = ".parquet";
 
-/// What was deleted because of the retention of single metrics. Part of the replicated state.
+/// Records which windows were deleted because of per-metric retention. Part of the replicated
+/// state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(OfMetric, Before)>", into = "Vec<(OfMetric, Before)>")]
 pub struct OwnGone(BTreeMap<OfMetric, Before>);
@@ -61,7 +62,7 @@ impl OwnGone {
         *known = (*known).max(Some(before_ms));
     }
 
-    /// The metrics of which a file should have nothing any more.
+    /// Returns the metrics that have expired for the whole time range of a file.
     fn out_of<'a>(&'a self, file: &'a HistoryFile) -> impl Iterator<Item = &'a OfMetric> {
         let is_out = |(of, before): &(&OfMetric, &Before)| {
             of.tenant == file.tenant && before[file.grain as usize] >= Some(file.to_ms)
@@ -81,7 +82,7 @@ impl OwnGone {
         format!("{MARK}{:08x}{END}", checksum::of(names) as u32)
     }
 
-    /// Records in the name of a file what was left out, so that it is not checked again.
+    /// Records in a file's name which metrics were left out, so that the file is not checked again.
     pub fn mark(&self, file: &mut HistoryFile) {
         if self.out_of(file).next().is_none() {
             return;
@@ -125,7 +126,8 @@ impl WindowStore {
             .then_some(before_ms)
     }
 
-    /// Limits a deletion to what one tick may merge, starting from what is already deleted.
+    /// Lowers `before_ms` so that the deletion covers about as many bytes as one tick may merge,
+    /// counting from where the previous deletion ended.
     pub fn expires_at_once(&self, of: &OfMetric, grain: Grain, before_ms: i64) -> i64 {
         let gone_ms = self.history.own_gone.before_ms(of, grain).unwrap_or(i64::MIN);
         let mut bytes = 0;
@@ -141,7 +143,7 @@ impl WindowStore {
         before_ms
     }
 
-    /// Deletes windows of some metrics. `is_gone` tells their keys.
+    /// Deletes windows of some metrics. `is_gone` returns whether a key belongs to one of them.
     pub fn expire_own(
         &mut self,
         grain: Grain,

@@ -13,7 +13,7 @@ use super::super::WindowStore;
 use super::{FileKeys, KeptFile};
 use crate::checksum;
 
-/// The windows of some metrics on some days. Part of the replicated state.
+/// Identifies the superseded windows by metrics and days. Part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superseded {
     pub metrics: Vec<OfMetric>,

@@ -23,8 +23,8 @@ pub trait OpenHistory: Send + Sync {
     /// [`Self::keys`].
     ///
     /// # Errors
-    /// Errors of `each`, or [`ScanStopped::History`] if the file cannot be read, which is then in
-    /// the log.
+    /// Errors of `each`, or [`ScanStopped::History`] if the file cannot be read; the cause is
+    /// logged.
     fn read(
         &self,
         times: Range<i64>,
@@ -49,7 +49,7 @@ pub struct HistoryView {
     parts: Vec<Part>,
 }
 
-/// One of these files, opened.
+/// An opened file of a `HistoryView`.
 pub struct OpenPart<'a> {
     view: &'a HistoryView,
     kept: &'a KeptFile,

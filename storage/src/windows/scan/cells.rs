@@ -1,4 +1,4 @@
-//! The result of a query while it is collected: a cell for each group and time step.
+//! The result of a query while it is being collected: a cell for each group and time step.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub struct CellMap {
     /// Plain counts at `group * buckets + bucket`, used instead of cells if only counts are
     /// requested.
     pub(super) counts: Option<Vec<u64>>,
-    /// What weights add to the counts, in millionths. Empty if nothing.
+    /// The difference that weights make to the counts, in millionths. Empty if they make none.
     extras: Vec<i128>,
     cells_max: usize,
     pub(super) buckets: u64,
@@ -57,7 +57,7 @@ impl CellMap {
         Self::new(groups, buckets, cells_max)
     }
 
-    /// Adds a count where nothing else is requested.
+    /// Adds a count, for queries that request only counts.
     #[inline]
     pub(super) fn count(&mut self, group: u32, bucket: u32, count: u64) -> Result<(), ScanStopped> {
         match &mut self.counts {
@@ -73,7 +73,7 @@ impl CellMap {
         Ok(())
     }
 
-    /// Adds what weights contribute to the counts, in millionths.
+    /// Adds the difference that weights make to the counts, in millionths.
     #[cold]
     pub(super) fn weigh(
         &mut self,

@@ -1,4 +1,4 @@
-//! The life of windows over time.
+//! The life cycle of windows.
 
 use tallymesh_protocol::query::plan::plan as plan_query;
 use tallymesh_protocol::query::request::{Step, TimeRange, Zone};
@@ -502,7 +502,7 @@ fn a_month_with_few_events_does_not_keep_later_ones_in_memory() {
     while let Some(leaving) = store.leaving(bytes_max, None) {
         assert!(store.apply_move(&leaving.into_move(Vec::new()), &[]));
     }
-    // Each grain may keep less than is worth a file.
+    // Each grain may keep a remainder in memory that is too small for a file.
     assert!(
         store.stats().bytes <= bytes_max / 2 * 3,
         "{} bytes, and {bytes_max} may be",

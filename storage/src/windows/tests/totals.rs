@@ -5,7 +5,7 @@ use super::*;
 const METRICS: u32 = 5;
 const KEYS: u32 = 40;
 
-/// Keys belong to the metrics in turn. Metrics 0 to 2 are family 0, the others family 1.
+/// Keys are assigned to the metrics round-robin. Metrics 0 to 2 are family 0, the others family 1.
 fn metric_of() -> Arc<Vec<u32>> {
     Arc::new((0..KEYS).map(|key| key % METRICS).collect())
 }

@@ -188,7 +188,7 @@ async fn three_nodes_form_a_cluster_and_a_wiped_one_rejoins() {
     let id = memberships[0].cluster_id().to_owned();
     assert_eq!(member(&mut again).await, Membership::Joined { cluster_id: id.clone() });
     assert!(members.0.lock().iter().all(|member| member.alive));
-    // A node that is no initial member joins in the same way.
+    // A node that is not an initial member joins in the same way.
     let mut fourth = start(4, "n4", &at[3], initial_members, Arc::default(), members.clone()).await;
     assert_eq!(member(&mut fourth).await, Membership::Joined { cluster_id: id });
     for node in nodes.iter().chain([&again, &fourth]) {

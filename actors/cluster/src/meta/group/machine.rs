@@ -128,7 +128,7 @@ impl MetaMachine {
         replace_file(disk, &path, &json).map_err(|e| StorageError::io("write", &path, e))
     }
 
-    /// The same state machine for the next run of its group, which has a stop reason of its own.
+    /// Returns this state machine with a new stop reason, for the next run of its group.
     pub fn with_stop_reason(&self, stop: StopReason) -> Self {
         Self { stop, ..self.clone() }
     }
@@ -336,7 +336,8 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
             );
             drop(save_lock);
             tokio::time::sleep(SAVE_RETRY_DELAY).await;
-            // An error would end the group; a snapshot no newer than the last one changes nothing.
+            // An error would end the group, whereas returning the previous snapshot changes
+            // nothing.
             return Ok(self
                 .current
                 .lock()
@@ -347,7 +348,7 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
     }
 }
 
-/// A bug in applying a command, for tests.
+/// Injects a bug into applying a command, for tests.
 #[cfg(feature = "faults")]
 pub mod planted {
     use std::collections::BTreeSet;

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use crate::meta::MetaState;
 
-/// Voters of the group; the other members are learners.
+/// Maximum number of voters in the group; the other members are learners.
 pub const META_VOTERS_MAX: usize = 5;
-/// With fewer voters than this, none may be lost.
+/// With fewer voters than this, the group tolerates no failure.
 const VOTERS_MIN: usize = 3;
 
 /// Chooses the voters, given the current ones, the nodes that are alive, and those that have been
 /// down for long. `me` is the leader and stays a voter until it has handed over.
 ///
-/// The number is odd: an even one tolerates no more failures, and with two voters either one stops
-/// the group. Draining and long-lost nodes vote only where there would be fewer than three voters
-/// without them: they will not come back, and the next failure must not cost the majority.
+/// The number of voters is odd: an even number tolerates no additional failure, and with two voters
+/// the failure of either stops the group. Draining and long-lost nodes vote only if there would be
+/// fewer than three voters without them: they will not come back, and the next failure must not
+/// cost the majority.
 pub fn choose_voters(
     state: &MetaState,
     voters: &BTreeSet<u64>,
@@ -29,7 +30,7 @@ pub fn choose_voters(
     let count = match (staying, members.len()) {
         (VOTERS_MIN.., _) => odd(staying).min(META_VOTERS_MAX),
         (_, VOTERS_MIN..) => VOTERS_MIN,
-        // Two members are left of more, and both have everything that was decided.
+        // If a larger group has shrunk to two members, both have every decision and stay voters.
         (_, present) => {
             members.iter().filter(|member| voters.contains(member)).count().clamp(1, present.max(1))
         }

@@ -1,7 +1,7 @@
 //! The text form of a key: `tm_i_Xk3…_2Kd81x`. The letter gives its main purpose (`i` ingest, `q`
-//! query, `a` admin). Then come 22 random characters (130 bits) and a checksum of six, with which
-//! scanners for leaked keys recognize one without asking a node. A digest of 130 random bits needs
-//! no slow hash.
+//! query, `a` admin). Then come 22 random characters (130 bits) and a six-character checksum, which
+//! lets scanners for leaked keys recognize a key without contacting a node. With 130 random bits,
+//! the digest does not need a slow hash function.
 
 use std::fmt;
 
@@ -15,7 +15,8 @@ const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnop
 const HEAD: usize = 5;
 const RANDOM: usize = 22;
 const CHECK: usize = 6;
-/// Leading random characters that serve as the key's public id. The other 14 still have 83 bits.
+/// Number of leading random characters that serve as the key's public id. The other 14 still have
+/// 83 bits.
 const ID: usize = 8;
 
 /// A new key. Its text appears only in the response that hands it out.
@@ -86,7 +87,7 @@ impl fmt::Debug for KeyDigest {
     }
 }
 
-/// Lower-case digits, two for each byte.
+/// Formats bytes as lower-case hexadecimal, two digits per byte.
 pub fn hex(bytes: &[u8; 32]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -83,7 +83,7 @@ impl FileFingerprint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileFingerprints([Option<FileFingerprint>; 3]);
 
-/// The configuration that was made of the files.
+/// The configuration built from the files.
 pub struct Loaded {
     pub fingerprints: FileFingerprints,
     pub endpoints: TlsEndpoints,
@@ -137,7 +137,7 @@ impl TlsFiles {
     /// # Errors
     /// The first problem found.
     pub fn load(&self, clock: &Arc<dyn Clock>) -> Result<Loaded, TlsError> {
-        // Before reading, so that a concurrent change is noticed by the next check.
+        // Take the fingerprints before reading, so that the next check notices a concurrent change.
         let fingerprints = self.fingerprints();
         let provider = Arc::new(aws_lc_rs::default_provider());
         let roots = Arc::new(self.roots()?);

@@ -37,7 +37,7 @@ impl Outbox {
         self.lanes.iter().map(|lane| lane.in_flight_bytes).sum()
     }
 
-    /// The caller has checked [`Outbox::queued_bytes`].
+    /// Queues a message. The caller must have checked [`Outbox::queued_bytes`].
     pub fn push(&mut self, lane: Lane, head: Head, body: Bytes) {
         let out = &mut self.lanes[slot(lane)];
         out.queued_bytes += body.len();
@@ -64,7 +64,7 @@ impl Outbox {
         }
     }
 
-    /// Removes a message. Returns true if nothing of it had been sent.
+    /// Removes a message. Returns true if no part of it had been sent.
     pub fn withdraw(&mut self, kind: FrameKind, request: u64) -> bool {
         for out in &mut self.lanes {
             let at = out

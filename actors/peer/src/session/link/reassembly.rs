@@ -13,7 +13,7 @@ pub enum Reassembled {
     Incomplete,
     /// The whole message, aligned to 16 bytes so that it can be read in place.
     Complete(Bytes),
-    /// Belongs to a message that was cancelled or refused.
+    /// The frame belongs to a message that was cancelled or refused.
     Ignored,
     OverLimit,
     Violation(String),
@@ -21,7 +21,8 @@ pub enum Reassembled {
 
 #[derive(Default)]
 pub struct Reassembler {
-    /// Keyed by whether it is an answer, and its request's number.
+    /// Partly received messages, keyed by whether the message is an answer and by its request
+    /// number.
     messages: HashMap<(bool, u64), AlignedVec<16>>,
     /// Final sizes of `messages`, as announced by their first frames, in bytes.
     announced: HashMap<(bool, u64), usize>,

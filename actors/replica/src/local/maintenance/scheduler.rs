@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
 
-/// Snapshots that are written at the same time. More would only compete for the disk.
+/// Maximum number of snapshots written at the same time. More would only compete for the disk.
 const SNAPSHOTS_AT_ONCE: usize = 2;
 /// After this time without a new snapshot, it is requested again.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A shard writes a snapshot when it holds more than this fraction of the log's limit. A busy shard
-/// does not have to write more often because of idle ones, and still restarts fast.
+/// A shard writes a snapshot when it holds more than the log's limit divided by this number. So
+/// idle shards do not force a busy shard to write more often, and it still restarts quickly.
 const ONE_SHARD_SHARE: u64 = 4;
 
 /// When all shards together hold more than this many eighths of the limit, those that hold the most
@@ -18,7 +18,7 @@ const ONE_SHARD_SHARE: u64 = 4;
 /// wrote at once, memory use would swing up and down.
 const ALL_SHARDS_EIGHTHS: u64 = 3;
 
-/// Longest time until new events are in a snapshot, however few they are. Events that are only in
+/// Maximum time until new events are in a snapshot, however few they are. Events that are only in
 /// the log have to be replayed at the next start.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -56,7 +56,7 @@ impl SnapshotScheduler {
     }
 
     /// Returns the shards that should write a snapshot now. `held_bytes` is the part of the log
-    /// that could be deleted if all did.
+    /// that could be deleted if all shards wrote one.
     pub fn plan(&mut self, now: Duration, held_bytes: u64, usages: &[LogUsage]) -> Vec<ShardId> {
         self.requested.retain(|shard, (since, index)| {
             let usage = usages.iter().find(|h| h.shard == *shard);

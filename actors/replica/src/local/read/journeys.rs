@@ -1,5 +1,5 @@
-//! Rows for funnels, sessions, retention and paths: one for each event, ordered by person. Made
-//! from the raw events of the shards that this node leads.
+//! Rows for funnels, sessions, retention and paths: one per event, ordered by person. They are
+//! built from the raw events of the shards that this node leads.
 
 pub mod row_cache;
 
@@ -27,10 +27,11 @@ use row_cache::RowCache;
 type Found = Result<FoundRows, Problem>;
 type LocalFiles = (HashMap<String, Arc<dyn OpenRaw>>, Vec<Arc<KeptFile>>);
 
-/// Limit for one answer if the rows cannot come from the cache, over all shards. They take 192 MB.
+/// Maximum number of rows for one answer, over all shards, if the rows cannot come from the cache.
+/// That many rows take 192 MB.
 const ROWS_MAX: i64 = 8_000_000;
-/// Limit for one message to another node. If there are more rows, that node asks for each half of
-/// the time range.
+/// Maximum number of rows in one message to another node. If there are more, that node requests
+/// each half of the time range separately.
 const SENT_ROWS_MAX: i64 = 900_000;
 
 const _: () = assert!((SENT_ROWS_MAX as usize) * ROW_BYTES + (8 << 20) < MESSAGE_BYTES_MAX);
@@ -111,9 +112,9 @@ impl LocalShards {
         self.options().blocking.run(encode).await.unwrap_or_else(failed)
     }
 
-    /// Like [`Self::rows`], from cached rows and the events since then. `None` if the question
-    /// needs each event itself. Unless it `may_fetch` files that are not on this node, events in
-    /// them are missing.
+    /// Like [`Self::rows`], but uses cached rows plus the events that arrived since. Returns `None`
+    /// if the query needs the individual events. Unless `may_fetch` is set, events in files that
+    /// are not on this node are left out.
     async fn rows_from_cache(
         &self,
         cluster: &dyn ClusterContext,
@@ -206,11 +207,11 @@ impl LocalShards {
         find.await?.map_err(|stopped| self.problem_of(stopped, shard, Some(budget)))
     }
 
-    /// Computes the rows of a shard for questions that will probably come, so that they need not
-    /// wait. Does nothing if these rows would take the memory of others.
+    /// Precomputes the rows of a shard for likely queries, so that those need not wait. Does
+    /// nothing if the new rows would evict others from the cache.
     ///
     /// # Errors
-    /// Those of [`Self::rows`].
+    /// The same as for [`Self::rows`].
     pub async fn prepare_rows(
         &self,
         cluster: &dyn ClusterContext,
@@ -222,8 +223,8 @@ impl LocalShards {
                 break;
             }
             let asked = Arc::new(question.asked);
-            // Only files on this node: rows that do not stay in memory would be fetched from the
-            // store again and again.
+            // Use only files on this node: otherwise rows that do not stay in memory would be
+            // fetched from the store again and again.
             self.rows_from_cache(cluster, shard, &asked, false, until).await?;
         }
         Ok(())
@@ -243,7 +244,8 @@ impl LocalShards {
         Ok(open)
     }
 
-    /// Opens the files of raw events that are on this node. Returns them by name, and the others.
+    /// Opens the files of raw events that are on this node. Returns them by name, along with the
+    /// files that are not on this node.
     async fn open_local_files(&self, kept: Vec<Arc<KeptFile>>) -> Result<LocalFiles, Problem> {
         if kept.is_empty() {
             return Ok(LocalFiles::default());

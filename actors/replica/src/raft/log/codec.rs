@@ -55,7 +55,7 @@ pub fn encode_entry(entry: Entry<ShardRaft>) -> Result<LogEntry, StorageError> {
 }
 
 /// Encodes an entry for this node's own log, with the index known to be committed. After a restart,
-/// entries up to there may be applied at once.
+/// entries up to that index may be applied at once.
 pub fn encode_own_entry(entry: Entry<ShardRaft>, committed: u64) -> Result<LogEntry, StorageError> {
     let entry = encode_entry(entry)?;
     let mut meta = [0; COMMITTED_META_BYTES];

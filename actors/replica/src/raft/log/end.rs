@@ -10,10 +10,10 @@ use tallymesh_storage::wal::Wal;
 use super::codec;
 use crate::raft::LogId;
 
-/// Limit for entries that are read at a time, in bytes.
+/// Maximum size of the entries that are read at a time, in bytes.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Reads the current log of one group, whoever writes it. Cheap to clone.
+/// Reads the current log of one group, regardless of which store writes it. Cheap to clone.
 #[derive(Clone)]
 pub struct LogEnd {
     wal: Wal,

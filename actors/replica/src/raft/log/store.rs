@@ -105,7 +105,7 @@ impl LogStore {
             store.last = store.id_at(last)?;
             let entry = store.wal.read(shard.0, last..last + 1)?;
             let committed = entry.first().map_or(0, |entry| codec::decode_committed(&entry.meta));
-            // 0 means that the entry does not say what was committed.
+            // 0 means that the entry does not record a committed index.
             store.committed =
                 if committed == 0 { None } else { store.id_at(committed.min(last))? };
         }
@@ -125,8 +125,9 @@ impl LogStore {
         Self { is_alone: true, ..self }
     }
 
-    /// Removes the committed index, so that openraft applies nothing before it starts. For a
-    /// replica that stopped at one of these entries. It learns the index again from its leader.
+    /// Removes the committed index, so that openraft applies nothing before it starts. Used for a
+    /// replica that stopped at a committed entry. The replica learns the index again from its
+    /// leader.
     pub fn without_committed(self) -> Self {
         Self { committed: None, ..self }
     }
@@ -140,8 +141,8 @@ impl LogStore {
         self.last.map_or(0, |last| last.index)
     }
 
-    /// What the log has to reach before the replica takes part in elections. `None` if the replica
-    /// was never removed.
+    /// Returns the entry that the log has to reach before the replica takes part in elections.
+    /// `None` if the replica was never removed.
     pub fn vote_threshold(&self) -> Option<VoteThreshold> {
         self.vote_threshold.clone()
     }
@@ -151,11 +152,11 @@ impl LogStore {
         vote.map(|bytes| codec::decode_vote(&bytes)).transpose()
     }
 
-    /// For a node without peers: the term that it led when its process ended, and the last index of
-    /// its log. It leads the same term again, without an election.
+    /// For a node without peers, returns the term that it led when its process ended, and the last
+    /// index of its log. The node leads the same term again, without an election.
     ///
     /// # Errors
-    /// A vote that cannot be read.
+    /// Fails if the vote cannot be read.
     pub(in crate::raft) fn resumed_term(
         &self,
         node: u64,

@@ -59,10 +59,11 @@ pub struct VoteThreshold {
 }
 
 impl VoteThreshold {
-    /// `None` if no replica of this shard was ever removed here.
+    /// Reads the vote threshold of a shard. `None` if no replica of this shard was ever removed
+    /// here.
     ///
     /// # Errors
-    /// Data that cannot be read, or a removal that is not complete.
+    /// Fails if the data cannot be read or a removal is incomplete.
     pub fn of(wal: &Wal, shard: ShardId) -> Result<Option<Self>, StorageError> {
         let remains = Remains::of(wal, shard)?;
         if remains.is_being_removed() {
@@ -84,7 +85,7 @@ impl VoteThreshold {
 /// if it is interrupted. Returns the size of the deleted files.
 ///
 /// # Errors
-/// An error of the disk or the log. The next attempt continues.
+/// Fails on a disk or log error. The next attempt continues where this one stopped.
 pub async fn remove(
     wal: &Wal,
     shard: ShardId,

@@ -98,7 +98,7 @@ struct WireVoterStatus {
     is_confirmed: bool,
 }
 
-/// The meta is rare and small, so it is JSON.
+/// Snapshot metadata is small and rarely sent, so it is encoded as JSON.
 #[derive(Archive, Serialize, Deserialize)]
 struct WireSnapshot {
     vote: WireVote,
@@ -438,8 +438,8 @@ mod tests {
     fn damaged_bytes_are_refused_without_harm() {
         let bytes = encode_append(append()).expect("encodes");
         for length in 0..bytes.len() - 8 {
-            // The last body is a membership, which ignores padding. So this cuts off more than
-            // that.
+            // The last body is a membership, whose padding is ignored. So the loop always cuts off
+            // more than the padding.
             let _ = decode_append(&bytes.slice(..length));
         }
         assert!(matches!(decode_append(&bytes.slice(..20)), Err(MessageError::NoMessage)));

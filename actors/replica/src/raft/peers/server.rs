@@ -61,7 +61,7 @@ impl From<NotFetched> for Refusal {
     }
 }
 
-/// For snapshots that have no files besides the manifest.
+/// A fetcher for snapshots that have no files besides the manifest.
 #[derive(Clone, Copy, Debug)]
 pub struct NoFetch;
 
@@ -85,7 +85,7 @@ pub struct ReplicaServer {
     installing: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The answer if this node has no replica of the shard.
+/// Returns the refusal to send if this node has no replica of the shard.
 pub fn no_replica(shard: ShardId) -> Refusal {
     Refusal::new(RefusalCode::Unknown, format!("there is no replica of shard {shard} here"))
 }
@@ -95,7 +95,7 @@ impl ReplicaServer {
         Self { voter, installing: Arc::default() }
     }
 
-    /// The replica's part in elections.
+    /// Returns the part of the replica that handles elections.
     pub fn voter(&self) -> &Voter {
         &self.voter
     }

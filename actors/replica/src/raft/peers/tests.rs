@@ -152,9 +152,9 @@ fn meet(nodes: &[Node]) {
 }
 
 /// Returns the leader. If there is none, one replica starts an election, as the failure detector
-/// would have it. With openraft's own time-outs, which each replica draws only once, two replicas
-/// with nearly the same one would split the votes in every term. The one with the longest log
-/// starts, because no other refuses it.
+/// would make it do. openraft's own timeouts are drawn only once per replica, so two replicas with
+/// nearly the same timeout would split the vote in every term. The replica with the longest log
+/// starts the election, because no other replica refuses it.
 async fn leader<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> &'a Node {
     let nodes: Vec<&Node> = nodes.into_iter().collect();
     let found = async {
@@ -295,7 +295,8 @@ async fn entry_far_larger_than_a_frame_is_replicated_without_an_election() {
     let all: Vec<&Node> = nodes.iter().collect();
     write(&all, &encode_tick(1)).await;
     let term = leader(all.iter().copied()).await.replica.status().term;
-    // Not a valid batch, so every replica rejects its content, after it was replicated.
+    // This is not a valid batch, so every replica rejects its content, but only after it has been
+    // replicated.
     let part = vec![7_u8; 12 << 20];
     let committed = write(&all, &encode_batches(2, &[&part[..]])).await;
     assert!(committed.parts[0].refused.is_some());
@@ -714,7 +715,7 @@ async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_wait
     let looker = std::thread::spawn(move || {
         let _state = state.read();
         looks.send(()).expect("awaited");
-        // A dropped sender ends it, too.
+        // Dropping the sender also ends the wait.
         let _ = ended.recv();
     });
     looking.recv().expect("it looks");

@@ -66,8 +66,8 @@ struct VoterReports {
 }
 
 impl VoterReports {
-    /// Whether a replica with an unconfirmed log may start an election after `waited` without a
-    /// leader. Returns the term above which it has to be.
+    /// Checks whether a replica with an unconfirmed log may start an election after `waited`
+    /// without a leader. Returns the term that the election's term has to exceed.
     fn may_stand(&self, mine: &VoterStatus, waited: Duration) -> Result<u64, ElectionRefusal> {
         self.compare(mine.last, waited)?;
         if waited < ELECTION_WAIT_MAX
@@ -107,7 +107,7 @@ impl VoterReports {
     }
 }
 
-/// A replica's part in elections. Clones refer to the same replica.
+/// The part of a replica that handles elections. Clones refer to the same replica.
 #[derive(Clone)]
 pub struct Voter(Arc<Inner>);
 
@@ -119,7 +119,7 @@ struct Inner {
     vote_threshold: Option<VoteThreshold>,
     channel: Arc<dyn ReplicaChannel>,
     is_confirmed: AtomicBool,
-    /// Index up to which the leader has said that entries are committed.
+    /// The commit index that the leader last reported.
     leader_commit: Arc<AtomicU64>,
     /// When this replica began to refuse votes.
     refusing: Mutex<Option<Instant>>,
@@ -255,7 +255,8 @@ impl Voter {
         has_led
     }
 
-    /// Asks all voters except this one and `except`, the candidate, whose request says enough.
+    /// Requests the status of all voters except this one and `except`, the candidate, whose vote
+    /// request already contains what is needed.
     async fn ask_others(&self, except: Option<u64>) -> VoterReports {
         let inner = &self.0;
         let voters: BTreeSet<u64> =

@@ -85,8 +85,8 @@ impl<T: OptionalSend> AsyncOneshotSendExt<T> for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Calls `callback` once with the result: on the thread that sends it, or right now if it is
-    /// there. `callback` must not block.
+    /// Calls `callback` once with the result: on the thread that sends it, or immediately if it has
+    /// already arrived. `callback` must not block.
     pub fn on_ready(self, callback: impl FnOnce(Result<T, SenderDropped>) + Send + 'static) {
         let mut guard = self.0.lock();
         match std::mem::replace(&mut *guard, Slot::Closed) {

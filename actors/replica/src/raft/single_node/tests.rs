@@ -166,7 +166,7 @@ async fn shutdown_fails_pending_commands_and_openraft_continues_from_the_log() {
     bench.replica.shutdown().await;
     drop(bench);
     disk.kill();
-    // The restart adds a tick after it.
+    // The restart appends a tick after that entry.
     let again = Bench::start(disk).await;
     assert!(again.replica.status().applied_index > index);
     assert_eq!(again.stamp(), 7);

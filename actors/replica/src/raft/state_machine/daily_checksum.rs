@@ -14,7 +14,7 @@ use crate::raft::Blocking;
 #[derive(Default)]
 pub struct DailyChecksum {
     is_enabled: AtomicBool,
-    /// Collected, but not hashed yet.
+    /// The state that has been collected but not hashed yet.
     pending: Mutex<Option<ShardSave>>,
     last: Mutex<Option<Mark>>,
 }
@@ -52,8 +52,8 @@ impl DailyChecksum {
     }
 }
 
-/// Whether the shard's time of day lies between two log times, UTC milliseconds. The times of all
-/// shards are spread over the day.
+/// Whether the shard's daily checksum time lies between two log times, in UTC milliseconds. The
+/// checksum times of all shards are spread over the day.
 fn is_due(shard: ShardId, before_ms: i64, after_ms: i64) -> bool {
     let spread = (u64::from(shard.0) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let moment_ms = ((spread * DAY_MS as u64) >> 32) as i64;

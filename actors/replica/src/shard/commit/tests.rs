@@ -161,8 +161,8 @@ fn rejected_part_does_not_affect_the_others() {
 }
 
 proptest! {
-    /// Whatever happens in whatever order, each part gets exactly one reply, and proposals keep the
-    /// order of arrival.
+    /// For any sequence of inputs, each part gets exactly one reply, and proposals keep the order
+    /// of arrival.
     #[test]
     fn every_part_is_answered_exactly_once(
         actions in prop::collection::vec((0u8..10, 1u64..100, 0usize..3_000_000), 1..200)

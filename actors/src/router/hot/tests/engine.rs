@@ -55,7 +55,8 @@ fn name_on_one_shard_is_spread_over_all_after_some_time_of_high_load() {
         (3 * LOOK_MS + 3_600_000 + LEAD_MS, 3 * LOOK_MS + AGREE_MS)
     );
     assert_eq!(widths(Some(command)), [("view".to_owned(), 16)]);
-    // A quiet check resets the count, and a hundredth of the events is not enough load.
+    // A check without a hot shard resets the count, and a hundredth of the events is not enough
+    // load.
     homes[0].2 = 625;
     assert_eq!([4, 5].map(|at| look(&homes, at)), [None, None]);
     let few: Vec<_> = [("view", 5, 900)].into();
@@ -110,8 +111,8 @@ fn changes_pause_after_a_missing_agreement_and_wait_for_silent_shards() {
 }
 
 proptest! {
-    /// For any load: widths only grow, and afterwards no shard has too much load that more shards
-    /// could share.
+    /// For any load, widths only grow, and afterwards no shard has excess load that could be spread
+    /// over more shards.
     #[test]
     fn new_widths_reduce_the_load_of_the_hottest_shard(
         homes in proptest::collection::vec((0usize..9, 0usize..16, 1u64..100_000), 1..60),

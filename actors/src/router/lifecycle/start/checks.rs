@@ -11,7 +11,8 @@ use super::cluster_file::ClusterFile;
 /// Checks the number of shards, and that the log exists.
 ///
 /// # Errors
-/// The number is not allowed or differs from the directory's, or the log is missing.
+/// Fails if the number is not allowed or differs from the one in the directory, or if the log is
+/// missing.
 pub fn check_shape(options: &NodeOptions) -> Result<(), StartError> {
     if !options.shards.is_power_of_two() || usize::from(options.shards) > SHARDS_MAX {
         return Err(StartError::Invalid(format!(

@@ -50,7 +50,7 @@ impl ClusterFile {
         let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
         let damaged =
             |e: serde_json::Error| StorageError::damaged(&path, e.column() as u64, e.to_string());
-        // Read first, because other versions may have other fields.
+        // The version is read first, because other versions may have different fields.
         let Version { format_version: found } = serde_json::from_slice(&bytes).map_err(damaged)?;
         if found != VERSION {
             let (dir, what) =

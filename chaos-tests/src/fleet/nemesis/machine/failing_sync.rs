@@ -1,5 +1,5 @@
-//! A node with a failing disk: from some sync on every sync returns an error, or one sync hangs for
-//! long (`strace -e inject`).
+//! A node with a failing disk (`strace -e inject`): either all syncs fail from some point on, or
+//! one sync hangs for a long time.
 
 use std::path::Path;
 use std::time::Duration;

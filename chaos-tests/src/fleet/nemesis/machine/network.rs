@@ -98,7 +98,8 @@ impl Namespaces {
             .into_iter()
             .chain([self.space(node).into()])
             .collect();
-        // Other hosts can reach the node's address, but only those of the test exist.
+        // `--open` is safe: other hosts can reach the node's address, but the only hosts are those
+        // of the test.
         StartOptions { wrapper, args: vec!["--open".into()], ..StartOptions::default() }
     }
 

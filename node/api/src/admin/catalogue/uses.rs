@@ -9,7 +9,7 @@ use tallymesh_cluster::meta::audit::AuditLog;
 use tallymesh_cluster::meta::documents::Documents;
 use utoipa::ToSchema;
 
-/// Kinds of documents that use metrics, and the word for one of each.
+/// The document kinds that use metrics, each with its singular name.
 const USERS: [(&str, &str); 2] = [("dashboards", "dashboard"), ("alerts", "alert")];
 /// Fields that contain names of metrics, alone or in an expression.
 const ASKING: [&str; 5] = ["metric", "per", "formula", "promql", "expr"];
@@ -26,7 +26,7 @@ pub struct Use {
     title: String,
 }
 
-/// The dashboards and alerts that use each of `names`. Unused ones are missing.
+/// Returns the dashboards and alerts that use each of `names`. Unused names are omitted.
 pub fn uses_of(documents: &Documents, tenant: &str, names: &[&str]) -> BTreeMap<String, Vec<Use>> {
     let mut out: BTreeMap<String, Vec<Use>> = BTreeMap::new();
     for (kind, called) in USERS {
@@ -46,7 +46,7 @@ pub fn uses_of(documents: &Documents, tenant: &str, names: &[&str]) -> BTreeMap<
     out
 }
 
-/// Collects the texts of all such fields in a document.
+/// Collects the strings in all `ASKING` fields of a document.
 fn texts<'a>(value: &'a Value, is_asking: bool, out: &mut BTreeSet<&'a str>) {
     match value {
         Value::String(text) if is_asking => _ = out.insert(text),

@@ -147,8 +147,8 @@ pub async fn recover(
         .map(|name| cluster.member_named(name))
         .collect::<Result<BTreeSet<u64>, _>>()
         .map_err(refused)?;
-    // In a task of its own, so that it is completed even if the client disconnects. Half a recovery
-    // would be worse than none.
+    // Runs in a separate task, so that it completes even if the client disconnects. A partial
+    // recovery would be worse than none.
     let (give_up, named, by) = (request.give_up, cluster.clone(), caller.author());
     let recovered = tokio::spawn(async move { cluster.recover(&by, &lost, give_up).await }).await;
     let recovery = recovered.map_err(|e| refused(AdminError(e.to_string())))?.map_err(refused)?;

@@ -646,7 +646,7 @@ mod tests {
 
     #[test]
     fn what_was_not_heard_of_a_shard_is_null_and_not_zero() {
-        // The leader may be known before the replicas, but it does not tell any figures.
+        // The leader may be known before the replicas are, but that alone provides no figures.
         for shard in [shown(Some(1), Vec::new()), shown(None, vec![(1, None), (2, None)])] {
             for figure in FIGURES.into_iter().chain(["last_snapshot", "watermark", "stopped"]) {
                 assert_eq!(shard.get(figure), Some(&Value::Null), "{figure}: {shard}");

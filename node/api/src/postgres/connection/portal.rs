@@ -10,8 +10,8 @@ use crate::postgres::refusal::{NO_CURSOR, NO_STATEMENT, NOT_SUPPORTED, Refusal, 
 use crate::postgres::rows::{End, Rows};
 use crate::postgres::statement::{Command, command};
 
-/// Limits on prepared statements and cursors of a session: the count of each, and bytes of all
-/// together.
+/// Limits on the prepared statements and cursors of a session: the maximum number of each, and
+/// their maximum total size in bytes.
 const KEPT_MAX: usize = 1_000;
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
@@ -54,7 +54,7 @@ impl Portal {
         self.sql.len() + size_of_val(&self.types[..]) + self.binary.len() + values
     }
 
-    /// When rows were last read, if there are more.
+    /// Returns when rows were last read, or `None` if no more rows are pending.
     pub fn unread_since(&self) -> Option<Instant> {
         self.rows.as_ref().filter(|rows| rows.end == End::NotYet).map(|rows| rows.read_at)
     }
@@ -74,10 +74,10 @@ impl Portal {
 }
 
 impl Connection {
-    /// Returns what a portal runs. `EXECUTE` becomes the statement that it names.
+    /// Returns the command that a portal runs. `EXECUTE` resolves to the statement that it names.
     ///
     /// # Errors
-    /// There is no such statement, or an argument is no literal.
+    /// Fails if there is no such statement, or if an argument is not a literal.
     pub(super) fn resolve(&self, portal: &mut Portal) -> Result<Command, Refusal> {
         let (name, arguments) = match command(&portal.sql) {
             Command::Execute { name, arguments } => (name, arguments),

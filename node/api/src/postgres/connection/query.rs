@@ -1,4 +1,4 @@
-//! Runs statements that return rows: asks the SQL process, and sends its rows on.
+//! Runs statements that return rows: queries the SQL process and forwards its rows to the client.
 
 use std::io;
 
@@ -20,7 +20,8 @@ use crate::postgres::send;
 use crate::postgres::statement::{Command, command};
 use crate::sql::Question;
 
-/// Cursors of a session with rows that were not read. The SQL process keeps up to 64 MiB for each.
+/// Maximum number of cursors with unread rows in a session. The SQL process keeps up to 64 MiB for
+/// each.
 const OPEN_MAX: usize = 10;
 
 impl Connection {
@@ -49,7 +50,8 @@ impl Connection {
         };
         if portal.expected.as_ref().is_some_and(|expected| !Rows::is_same(expected, &rows.columns))
         {
-            // A new property became a column. Drivers prepare the statement again.
+            // The columns have changed, for example because a new property became a column. This
+            // error makes drivers prepare the statement again.
             return Err(
                 Refusal::new(NOT_SUPPORTED, "cached plan must not change result type").into()
             );
@@ -187,7 +189,7 @@ impl Connection {
             End::NotYet | End::CutOff if is_full && tag == "SELECT" => {
                 send(&PortalSuspended::new(), &mut self.out)
             }
-            // A client that fetches in portions learns it with its next request.
+            // A client that fetches in batches gets this error with its next request.
             End::CutOff if !is_full => {
                 let most = self.shared.app.config.sql.rows_max;
                 let detail = format!("the result exceeds {most} rows or 64 MiB and was truncated");
@@ -201,7 +203,8 @@ impl Connection {
     }
 }
 
-/// Completes a row. Without its end the client could not read on, so the connection has to end.
+/// Returns the rest of a partly sent row. If that fails, the connection is aborted, because the
+/// client cannot continue after an incomplete row.
 async fn rest(rows: &mut Rows) -> Result<Bytes, Failed> {
     rows.rest().await.map_err(|_| io::Error::from(io::ErrorKind::ConnectionAborted).into())
 }

@@ -24,8 +24,9 @@ impl Connection {
         self.session.settings = settings;
     }
 
-    /// Cursors (unless `WITH HOLD`) and `SET LOCAL` end with their transaction. Without `BEGIN`
-    /// that is one statement, or all that were sent together.
+    /// Closes the cursors (except those `WITH HOLD`) and undoes `SET LOCAL` at the end of a
+    /// transaction. Without `BEGIN`, a transaction is one statement, or all statements that were
+    /// sent together.
     pub(super) fn end_transaction(&mut self) {
         self.portals.retain(|_, portal| portal.is_held);
         if let Some(before) = self.before.take() {
@@ -64,8 +65,8 @@ impl Connection {
         self.send_rows(&mut portal, 0, false, "COPY").await
     }
 
-    /// Runs a command that only concerns the session. Returns false for queries. `with_columns`:
-    /// `FETCH` also sends the row description.
+    /// Runs a command that only concerns the session. Returns false for queries. If `with_columns`
+    /// is set, `FETCH` also sends the row description.
     pub(super) async fn command(
         &mut self,
         command: &Command,
@@ -158,7 +159,7 @@ impl Connection {
                 "CLOSE CURSOR"
             }
             Command::Declare { name, query, is_held } => {
-                // Parameters of the statement are those of its query.
+                // The cursor's query takes the parameters of the `DECLARE` statement.
                 let (types, values) = (from.types.clone(), from.values.clone());
                 let mut portal =
                     Portal { types, values, is_held: *is_held, ..Portal::new(query.clone()) };

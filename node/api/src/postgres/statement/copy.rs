@@ -23,7 +23,8 @@ pub fn copy(sql: &str, tokens: &[Token<'_>]) -> Command {
     }
 }
 
-/// Returns the query of a copy. If there is only a table, the query selects its columns.
+/// Returns the query of a `COPY`. If the source is a table, builds a query that selects its
+/// columns.
 fn query(sql: &str, source: &[Token<'_>]) -> Option<String> {
     match source {
         [open, first, .., close] if open.text == "(" && close.text == ")" => {

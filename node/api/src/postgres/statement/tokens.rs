@@ -36,7 +36,8 @@ impl<'s> Token<'s> {
     }
 }
 
-/// Splits a statement into tokens and drops comments. Unterminated texts end with the input.
+/// Splits a statement into tokens and drops comments. An unterminated string extends to the end of
+/// the input.
 pub fn tokens(sql: &str) -> Vec<Token<'_>> {
     let (bytes, mut tokens, mut at) = (sql.as_bytes(), Vec::new(), 0);
     let find = |what: &str, from: usize| {

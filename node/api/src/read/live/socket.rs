@@ -58,8 +58,8 @@ pub(super) async fn get_socket(
     };
     let watcher = app.live.watcher()?;
     let peer = peer.map(|Extension(Peer(address))| address);
-    // The connection gives back its place when it becomes a socket, so the socket needs another
-    // one.
+    // The HTTP connection releases its slot when it is upgraded, so the WebSocket needs a slot of
+    // its own.
     let place = peer
         .map(|address| app.clients.connect(address).ok_or_else(too_many_connections))
         .transpose()?;
@@ -150,7 +150,7 @@ impl Session {
             code: close_code::AWAY,
             reason: "the node shuts down".into(),
         }));
-        // A client that does not read misses it.
+        // A client that does not read misses the close frame.
         let _ = tokio::time::timeout(GOODBYE_WAIT, self.socket.send(goodbye)).await;
     }
 
@@ -220,7 +220,7 @@ impl Session {
         let event_id = self.watcher.event_id_of(&message.name).map(|id| id.to_string());
         let mut text =
             serde_json::to_string(&Head { r#type: kind, id: &message.name, event_id }).ok()?;
-        // The body continues the JSON object.
+        // Remove the closing brace, because the body continues the JSON object.
         text.pop();
         text.push(',');
         text.push_str(std::str::from_utf8(&message.body).ok()?);

@@ -14,17 +14,18 @@ use tallymesh_protocol::query::answer::Receipt;
 const RUNNING_AGE_MAX: Duration = Duration::from_secs(10);
 
 pub struct CacheHeaders {
-    /// Hash of the numbers, so that it is the same on every node.
+    /// The entity tag. It is a hash of the numbers, so it is the same on every node.
     tag: HeaderValue,
     control: String,
 }
 
 impl CacheHeaders {
-    /// Creates the headers. `numbers` is everything that makes an answer different; times in the
-    /// receipt change with every request. `ttl` is the maximum age that the client accepts.
+    /// Creates the headers. `numbers` is the content that distinguishes one answer from another. It
+    /// excludes the times in the receipt, which change with every request. `ttl` is the maximum age
+    /// that the client accepts.
     ///
     /// # Errors
-    /// The numbers cannot be serialised, which would be a bug.
+    /// Fails if the numbers cannot be serialised, which would be a bug.
     pub fn new(
         numbers: &impl Serialize,
         receipt: &Receipt,

@@ -1,4 +1,4 @@
-//! `/v1/named/openapi.json`: describes the named queries in SQL as an API of their own, for code
+//! `/v1/named/openapi.json`: describes the named SQL queries as a separate API, for code
 //! generators.
 
 use axum::Json;
@@ -121,8 +121,8 @@ fn parameter(Parameter { name, kind, default, about }: &Parameter) -> Value {
         Kind::Date => json!({"type": "string", "format": "date"}),
         Kind::Interval => json!({"type": "string", "examples": ["24h", "7d"]}),
     };
-    // A default of null means that the parameter can be left out. For intervals, the stored default
-    // has another format than the URL.
+    // A default of null means that the parameter can be left out. Defaults of intervals are
+    // omitted, because their stored format differs from the format in URLs.
     if let Some(default) =
         default.as_ref().filter(|default| !default.is_null() && *kind != Kind::Interval)
     {

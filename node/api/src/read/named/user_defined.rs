@@ -34,7 +34,7 @@ use crate::named::library::{
 use crate::named::{EncodedRows, Engine, Format, Header, Kind, Parameter, Statement};
 use crate::sql::Question;
 
-/// Longest answer in bytes. SQL itself never returns more.
+/// Maximum size of an answer, in bytes. The SQL process never returns more.
 const ANSWER_BYTES_MAX: usize = 80 << 20;
 
 /// Where a named query is stored: `built_in` in every node, `file` in the folder of the node's

@@ -10,7 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
 
-/// Answers up to this size are not compressed, in bytes, because that would not make them faster.
+/// Answers of up to this many bytes are not compressed, because that would not make them faster.
 const PLAIN_BYTES_MAX: usize = 1 << 10;
 /// Size of the pieces that are compressed at once, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
@@ -49,8 +49,10 @@ pub fn takes_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
+/// Serialises `body`, and returns the bytes and whether they are compressed.
+///
 /// # Errors
-/// Never fails in memory.
+/// Does not fail in practice, because it writes to memory.
 fn written(body: &impl Serialize, gzip: bool) -> io::Result<(Vec<u8>, bool)> {
     let out = if gzip {
         Out::Gzip(Box::new(GzEncoder::new(Vec::new(), Compression::fast())))

@@ -23,7 +23,7 @@ use crate::caller::Caller;
 use crate::promql::found;
 
 const NAME: &str = "__name__";
-/// Stands for all events, instead of the name of a metric. The label `event` then has their names.
+/// A metric name that stands for all events. The label `event` then holds the event names.
 const ALL: &str = "*";
 const EVENT: &str = "event";
 
@@ -300,7 +300,7 @@ async fn found_of_each(
     }
     let _own_place = app.queries.admit(caller)?;
     let until = app.monotonic() + app.queries.timeout();
-    // More would only wait for each other.
+    // More concurrent queries would only wait for each other.
     let at_once = PROMQL_LOOKUPS_AT_ONCE.min(app.config.query.concurrency).max(1);
     let questions: Vec<_> =
         leaves.into_iter().map(|leaf| found(&app.queries, caller, leaf, span_ms, until)).collect();
@@ -339,7 +339,7 @@ mod tests {
                 running.fetch_add(1, Ordering::SeqCst) < PROMQL_LOOKUPS_AT_ONCE,
                 "{i} is one too many"
             );
-            // Nobody continues before all of them are here.
+            // No future continues until all of them have reached this point.
             together.wait().await;
             running.fetch_sub(1, Ordering::SeqCst);
             Ok::<_, Failure>(i)

@@ -1,5 +1,4 @@
-//! Other requests of Prometheus' clients: whether the server is alive, and lists that are empty
-//! here.
+//! Other requests that Prometheus clients make: liveness checks, and lists that are empty here.
 
 use axum::extract::{Path, State};
 use axum::http::Uri;

@@ -25,7 +25,7 @@ async fn node() -> Node {
     let mut config = Config::default();
     config.node.data_dir = dir.path().to_string_lossy().into_owned();
     config.cluster.shards = 2;
-    // Requests here come from no address.
+    // Requests in these tests have no client address.
     config.auth.open = true;
     config.metrics = vec![
         serde_json::from_value(json!({

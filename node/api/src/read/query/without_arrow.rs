@@ -6,8 +6,10 @@ use tallymesh_protocol::query::prepared::PreparedQuery;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 
+/// Stands in for the Arrow encoder.
+///
 /// # Errors
-/// Always, with advice.
+/// Always fails, with advice for the user.
 pub fn stream(_: &PreparedQuery, _: &Answer) -> Result<Vec<u8>, Problem> {
     let detail =
         "this build only supports json and csv; releases and `make build` also support arrow";

@@ -22,9 +22,9 @@ use crate::client::{CliError, Client};
 use crate::output::{Format, Table};
 
 const PASSWORD: &str = "TALLYMESH_AGAINST_PASSWORD";
-/// Days that are compared without `--range` and `--from`.
+/// Number of days to compare if neither `--range` nor `--from` is given.
 const DAYS_DEFAULT: i64 = 30;
-/// The largest answer that is read. One row for each day and event needs far less.
+/// Maximum size of an answer, in bytes. One row per day and event name needs far less.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// The columns of the SELECT, each with the names by which it is recognised.

@@ -7,10 +7,10 @@ use tallymesh_protocol::error::nearest;
 
 use super::{Pair, Pairs};
 
-/// If at least one in this many differing days has more where the others have fewer, the days
-/// probably begin at another hour.
+/// If some days have more events and others have fewer, and the smaller group is at least one in
+/// this many differing days, the two sides probably start their days at different hours.
 const SHIFTED_ONE_OF: usize = 4;
-/// Event names that a hint lists.
+/// Maximum number of event names that a hint lists.
 const NAMED_MAX: usize = 5;
 
 const SHIFTED: &str = "Some days have more and some have fewer: your days begin at another hour, \

@@ -1,5 +1,5 @@
-//! `tallymesh cluster certs`: creates the certificates and secrets of a cluster without a
-//! certificate authority of its own, and a configuration file that names them and all nodes.
+//! `tallymesh cluster certs`: creates certificates and secrets for a cluster that has no
+//! certificate authority yet, and a configuration file that lists these files and all nodes.
 
 use std::fmt::Display;
 use std::fs::{self, OpenOptions};
@@ -172,8 +172,7 @@ fn is_here(node: &NodeEntry) -> bool {
     node.peer.starts_with(&format!("{HERE}:"))
 }
 
-/// The addresses for clients and for other nodes on this host. `host` may contain the port for
-/// other nodes.
+/// Returns the client address and the peer address on `host`, which may include the peer port.
 fn addresses(host: &str) -> (String, String) {
     let is_port = |before: &str, port: &str| {
         port.parse::<u16>().is_ok() && (!before.contains(':') || before.ends_with(']'))

@@ -27,7 +27,8 @@ impl Total {
     }
 }
 
-/// Empty if the nodes report no tiers, as older versions do, or have no data.
+/// Renders the history section. It is empty if the nodes have no data or report no tiers, as older
+/// versions do.
 pub fn history(cluster: &Cluster, paint: Paint) -> String {
     let tiers: Vec<&Tiers> =
         cluster.shards.iter().filter_map(|shard| shard.tiers.as_ref()).collect();

@@ -1,4 +1,4 @@
-//! `tallymesh cluster remove | recover`: what to do when nodes are lost for good.
+//! `tallymesh cluster remove | recover`: commands for nodes that are permanently lost.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;

@@ -107,7 +107,8 @@ struct Step {
     reason: Option<String>,
 }
 
-/// With fewer nodes left, a drained one keeps its vote in the metadata group.
+/// Minimum number of voters in the metadata group. If fewer nodes would be left, a drained node
+/// keeps its vote.
 const VOTERS_MIN: usize = 3;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -195,7 +196,7 @@ enum Moved {
     On(String),
 }
 
-/// `None` while the move is under way.
+/// Returns the result of a move, or `None` while it is still in progress.
 fn moved(cluster: &Cluster, shard: u16, node: &str) -> Option<Moved> {
     let shard = cluster.shards.iter().find(|of| of.shard == shard)?;
     if shard.leader.as_deref() == Some(node) {
@@ -254,7 +255,7 @@ fn as_table(plan: &Plan) -> Table {
 fn staying(cluster: &Cluster, plan: &Plan, name: &str) -> u64 {
     let held =
         cluster.nodes.iter().find(|node| node.name == name).map_or(0, |node| cluster.held(node));
-    // The last step of a shard has its final nodes.
+    // The last step for a shard lists the nodes that it ends up on.
     let last: BTreeMap<u16, bool> = plan
         .steps
         .iter()

@@ -7,10 +7,10 @@ use super::view::{Change, Cluster, Health, HotEvent, Node, Shard, State, ranges}
 use crate::output::paint::Paint;
 use crate::output::printable;
 
-/// Shards in a line.
+/// Number of shards per line.
 const CELLS: usize = 32;
 const BAR: usize = 20;
-/// Event names listed as counted by several shards.
+/// Maximum number of hot event names (those counted by several shards) to list.
 const HOT_EVENTS_SHOWN: usize = 5;
 
 pub fn picture(cluster: &Cluster, paint: Paint) -> String {

@@ -53,11 +53,12 @@ pub struct StatusArgs {
     output: OutputArgs,
 }
 
-/// Recent events on the screen.
+/// Maximum number of recent changes on the screen.
 const CHANGES_SHOWN: usize = 14;
 /// Time after which another node is asked. The node itself waits a while for nodes that are silent.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time after which the node counts as unreachable. It asks all others, and gives them two seconds.
+/// Time after which the node counts as unreachable. The node itself queries all other nodes, and
+/// gives them two seconds to answer.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
 /// A pending request is mentioned on the screen after this time.
 const SHOW_WAIT_AFTER: Duration = Duration::from_secs(1);
@@ -114,7 +115,7 @@ fn as_table(cluster: &Cluster) -> Table {
     table
 }
 
-/// Falls back to other nodes, because the one that was asked may be the one that fails.
+/// The node to poll. Falls back to other nodes, because the polled node may be the one that fails.
 struct Source {
     server: ServerArgs,
     named: Client,

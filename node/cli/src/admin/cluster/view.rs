@@ -15,7 +15,7 @@ pub struct Cluster {
     pub replication: u8,
     /// The leader of the metadata group, which decides where shards are.
     pub metadata_leader: Option<String>,
-    /// How many nodes may be lost, whichever they are; `None` from older nodes.
+    /// How many nodes, in any combination, the cluster can lose. Older nodes do not report it.
     pub may_lose: Option<u64>,
     pub nodes: Vec<Node>,
     pub shards: Vec<Shard>,
@@ -66,7 +66,7 @@ pub struct RawTier {
 pub struct HotEvent {
     pub event: String,
     pub shards: u16,
-    /// `None` if this applies to all its events.
+    /// The time from which several shards count the name; `None` if they count all its events.
     pub from: Option<String>,
 }
 
@@ -255,7 +255,8 @@ impl Cluster {
             .collect()
     }
 
-    /// How many nodes may be lost, with an explanation, which for 0 gives the reason.
+    /// Returns how many nodes may be lost, with an explanation. If the number is 0, the explanation
+    /// says why.
     pub fn resilience(&self) -> Option<(u64, String)> {
         let may_lose = self.may_lose?;
         let why = match may_lose {
@@ -315,7 +316,8 @@ impl Cluster {
         replicas.filter_map(|replica| replica.lag).max()
     }
 
-    /// Whether a node should be running: one that was drained and holds nothing may be stopped.
+    /// Whether a node is silent although it should be running. A node that was drained and holds no
+    /// replicas may be stopped.
     fn is_unexpectedly_down(&self, node: &Node) -> bool {
         node.state() == State::Silent && !(node.draining && self.held(node) == 0)
     }

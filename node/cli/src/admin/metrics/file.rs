@@ -20,7 +20,7 @@ pub struct Words {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     name: String,
-    /// `None` for the metric that an event name has automatically.
+    /// `None` for the default metric that every event name has.
     definition: Option<MetricDefinition>,
     words: Words,
 }
@@ -61,8 +61,10 @@ pub struct Change {
     pub unmentioned: Vec<String>,
 }
 
+/// Parses a file of metrics.
+///
 /// # Errors
-/// What is wrong with the file, and with which metric.
+/// The file is invalid. The message says what is wrong, and with which metric.
 pub fn read(text: &str) -> Result<Vec<Wanted>, String> {
     #[derive(Deserialize)]
     struct File {
@@ -102,7 +104,7 @@ pub fn read(text: &str) -> Result<Vec<Wanted>, String> {
     Ok(out)
 }
 
-/// Takes an optional text out of the fields of a metric.
+/// Removes an optional string field from a metric's fields and returns it; empty if it is missing.
 fn taken(fields: &mut Map<String, Value>, name: &str, field: &str) -> Result<String, String> {
     match fields.remove(field) {
         None => Ok(String::new()),

@@ -1,5 +1,5 @@
-//! Chooses the node for each batch, in turn. Nodes that did not answer lately are avoided while
-//! there are others. The caller passes the time in.
+//! Chooses the node for each batch, round-robin. Nodes that recently failed to answer are avoided
+//! as long as others are available. The caller passes in the current time.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub struct NodeRotation {
 }
 
 impl NodeRotation {
-    /// For one or more nodes.
+    /// Creates the rotation for one or more nodes.
     pub fn new(nodes: usize) -> Self {
         Self { next: 0, avoid_until: vec![Duration::ZERO; nodes.max(1)] }
     }
@@ -24,7 +24,7 @@ impl NodeRotation {
         let nodes = self.avoid_until.len();
         let in_turn = (0..nodes).map(|step| (self.next + step) % nodes);
         let good = in_turn.clone().find(|&node| now >= self.avoid_until[node]);
-        // If all are to be avoided, take the one that failed longest ago.
+        // If every node has failed recently, take the one that failed longest ago.
         let node = good.or_else(|| in_turn.min_by_key(|&node| self.avoid_until[node])).unwrap_or(0);
         self.next = (node + 1) % nodes;
         node

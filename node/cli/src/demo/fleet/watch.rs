@@ -66,7 +66,7 @@ struct NodeHistory {
     killed: Option<Instant>,
     /// When its process is to be restarted.
     restart: Option<Instant>,
-    /// When it was restarted, until it is ready.
+    /// When it was restarted; cleared once it is ready.
     revived: Option<Instant>,
 }
 
@@ -196,7 +196,7 @@ impl Watch<'_> {
                 paint.dim(&again)
             ));
             let now = Instant::now();
-            // If it was killed with `k`, the time counts from then.
+            // If the node was killed with `k`, the failover is timed from that moment.
             let when = history[at]
                 .killed
                 .filter(|killed| history[at].revived.is_none_or(|revived| revived < *killed))

@@ -12,7 +12,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, grouped, print_json, print_text};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Lines of the list of days that are printed.
+/// Maximum number of lines printed for the list of days.
 const LINES_MAX: usize = 40;
 
 /// Remove events from all counts, for example a faulty import, or forget users.
@@ -122,7 +122,7 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
     let begun = post("/v1/events/delete", asked(false)).await?;
     let days = begun["days"].clone();
     let mut done = follow(&client, begun).await?;
-    // People who were asked for confirmation have just seen the list.
+    // A user who was asked to confirm has just seen the list of days, so it is not repeated.
     if args.yes || !is_table {
         done["days"] = days;
     }

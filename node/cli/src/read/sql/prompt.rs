@@ -15,7 +15,7 @@ use super::statement::statements;
 use crate::client::{CliError, Client};
 use crate::output::{Table, print_text};
 
-/// Statements kept in the history.
+/// Maximum number of statements kept in the history.
 const HISTORY_MAX: usize = 1_000;
 const HELP: &str = "\
 End a statement with ; and Enter, or with an empty line. Ctrl-C cancels it, also while it runs.

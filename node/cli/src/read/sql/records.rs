@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::requests::Rows;
 use crate::output::{Table, printable};
 
-/// Narrower columns cannot be read.
+/// Minimum column width, in characters; narrower columns are unreadable.
 const COLUMN_CHARS_MIN: usize = 10;
 
 /// The modes of `\\x`.
@@ -77,7 +77,7 @@ impl Rows {
         table.load_preset(UTF8_FULL_CONDENSED).set_content_arrangement(ContentArrangement::Dynamic);
         table.set_header(self.columns.iter().map(|column| Cell::new(printable(&column.name))));
         for row in &self.rows {
-            // Without thousands separators, because a year is a number, too.
+            // No thousands separators, because a number may be a year.
             table.add_row(row.iter().map(|value| Cell::new(text(value))));
         }
         for (shown, column) in table.column_iter_mut().zip(&self.columns) {

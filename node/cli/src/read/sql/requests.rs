@@ -69,8 +69,10 @@ pub struct QueryOptions {
 }
 
 impl QueryOptions {
+    /// Runs a statement and returns its rows.
+    ///
     /// # Errors
-    /// Those of the node. The message shows the line of the statement with the error.
+    /// Any error that the node reports. The message shows the line of the statement with the error.
     pub async fn rows(&self, client: &Client, statement: &Statement<'_>) -> Result<Rows, CliError> {
         let mut body = json!({ "query": statement.text });
         if !self.parameters.is_empty() {
@@ -95,8 +97,10 @@ impl QueryOptions {
     }
 }
 
+/// Fetches the available tables and functions.
+///
 /// # Errors
-/// Those of any request.
+/// The request fails.
 pub async fn schema(client: &Client) -> Result<Schema, CliError> {
     client.get_json("/v1/sql/schema", &[]).await
 }

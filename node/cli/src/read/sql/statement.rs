@@ -9,7 +9,7 @@ const LINE_CHARS_SHOWN: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Statement<'t> {
     pub text: &'t str,
-    /// Lines before it in the whole text.
+    /// Number of lines before the statement in the whole text.
     pub lines_before: usize,
 }
 
@@ -26,7 +26,7 @@ fn end(text: &str) -> Option<usize> {
     None
 }
 
-/// Splits a text into statements. Comments by themselves are left out.
+/// Splits a text into statements. Parts that contain only comments are left out.
 pub fn statements(text: &str) -> Vec<Statement<'_>> {
     let (mut all, mut begin) = (Vec::new(), 0);
     while begin < text.len() {

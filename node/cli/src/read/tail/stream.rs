@@ -7,7 +7,7 @@ pub struct Frame {
     pub data: String,
 }
 
-/// Tallymesh never sends longer lines, in bytes.
+/// Maximum length of a line, in bytes. Tallymesh never sends longer ones.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Assembles frames from chunks of the stream.

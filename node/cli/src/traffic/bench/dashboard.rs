@@ -18,12 +18,12 @@ pub struct Dashboards {
     pub queries_per_second: f64,
     pub lasts: Duration,
     pub connections: usize,
-    /// Dashboards show this many last hours.
+    /// The number of past hours that the dashboards show.
     pub hours: i64,
 }
 
-/// Runs the queries, and returns their sorted latencies. Each counts from when the query was due,
-/// so that waiting for a connection is included.
+/// Runs the queries, and returns their sorted latencies. Each latency is measured from when the
+/// query was due, so it includes waiting for a connection.
 ///
 /// # Errors
 /// The node is unreachable, or an answer is an error or incomplete.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::load::Connection;
 use crate::CliError;
 
-/// Name of the events. A node may already have some of an earlier run.
+/// Name of the events. A node may already have some from an earlier run.
 const EVENT: &str = "bench_freshness";
 /// An event that is not visible after this time is considered lost.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
 /// include them.
 #[derive(Clone, Debug, Default)]
 pub struct Freshness {
-    /// Sorted.
+    /// How long each event took to become visible, sorted.
     pub times: Vec<Duration>,
     pub asked_again: u64,
 }

@@ -22,7 +22,7 @@ impl Gauges {
         self.0.lines().filter_map(value).sum()
     }
 
-    /// Name, value and unit of the costs of an event. Unknown values are left out.
+    /// Returns the per-event costs as name, value and unit. Unknown values are left out.
     pub fn costs(&self) -> Vec<(&'static str, f64, &'static str)> {
         let per = |bytes: f64, of: f64| if of > 0.0 { bytes / of } else { f64::NAN };
         let open_rows = self.sum("tallymesh_shard_open_rows");

@@ -19,7 +19,8 @@ use super::stream::Body;
 use crate::CliError;
 use reader::{LiveEvent, SseReader};
 
-/// Streams that are opened at the same time, because the queue of a listening socket is limited.
+/// Maximum number of streams being opened at once, because the backlog of a listening socket is
+/// limited.
 const OPENING_MAX: usize = 200;
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
 const READ_BYTES: usize = 16 << 10;
@@ -32,7 +33,7 @@ pub struct Subscribers {
     readers: JoinSet<Result<Vec<Answer>, CliError>>,
 }
 
-/// An answer with this count arrived at this time.
+/// The count in an answer, and the time at which the answer arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub count: u64,
@@ -148,8 +149,8 @@ async fn read_on<P>(
             () = shared.end.cancelled() => return Ok(heard),
             ready = stream.readable() => ready.map_err(away)?,
         }
-        // The buffer must not live across an await: ten thousand of them would take more memory
-        // than what is measured.
+        // The buffer must not live across an await: ten thousand such buffers would take more
+        // memory than the benchmark is trying to measure.
         let mut buffer = [0u8; READ_BYTES];
         let read = match stream.try_read(&mut buffer) {
             Ok(0) => {
@@ -182,7 +183,7 @@ async fn read_on<P>(
     }
 }
 
-/// Acks of a steady stream: after each, this many events had been counted.
+/// The acks of a steady stream, each with the total number of events counted so far.
 pub type Acks = Vec<Answer>;
 
 /// Sends requests at a steady pace for `lasts`. `counted` is the number of events that the node had
@@ -221,8 +222,9 @@ pub fn body_events(events_per_second: f64) -> u64 {
     (events_per_second / BODIES_PER_S).round().max(1.0) as u64
 }
 
-/// For each ack, the time until the last stream had an answer that includes its events, sorted.
-/// Acks that did not reach all streams are left out and counted in the second value.
+/// Returns, for each ack, the time until the slowest stream received an answer that includes its
+/// events; the times are sorted. Acks that did not reach all streams are left out and counted in
+/// the second value.
 pub fn last_delays(acks: &[Answer], streams: &[Vec<Answer>]) -> (Vec<Duration>, usize) {
     let reached = |stream: &Vec<Answer>, ack: &Answer| {
         let first = stream.partition_point(|heard| heard.count < ack.count);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::stream::Body;
 use crate::CliError;
 
-/// Pause of a connection after a refused request.
+/// How long a connection pauses after a refused request.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 /// A run has failed if nothing is accepted for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub struct Plan {
     /// Whether refused requests are retried until accepted. Otherwise their events are lost, as
     /// they are under overload.
     pub retry: bool,
-    /// How often all requests are sent, each time with other event ids.
+    /// How many times all requests are sent, each time with different event ids.
     pub rounds: u32,
 }
 
@@ -73,7 +73,7 @@ pub async fn run(address: &str, bodies: Arc<Vec<Body>>, plan: Plan) -> Result<Ou
     for _ in 0..plan.connections.max(1) {
         let connection = Connection::open(address).await?;
         let (bodies, next) = (bodies.clone(), next.clone());
-        // Evenly distributed over the planned duration.
+        // Spread the requests evenly over the planned duration.
         let requests = bodies.len().max(1) as f64 * f64::from(plan.rounds);
         let pace = plan.events_per_second.map(|rate| (started, total as f64 / rate / requests));
         connections.spawn(drive(connection, bodies, next, pace, plan));

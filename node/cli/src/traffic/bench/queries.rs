@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::load::Connection;
 use crate::CliError;
 
-/// Queries before the measurement.
+/// Number of warm-up queries before the measurement.
 const WARM_UP: usize = 10;
 
 /// Name and query string, without the range.
@@ -34,7 +34,7 @@ pub struct Timed {
     pub rows: usize,
     /// The first latency, when nothing was cached.
     pub first: Duration,
-    /// All others, sorted.
+    /// All other latencies, sorted.
     pub times: Vec<Duration>,
 }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::load::Connection;
 use crate::CliError;
 
-/// Longest time for recovery and startup.
+/// Maximum time for recovery and startup.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -170,7 +170,7 @@ impl ServerUnderTest {
     /// Sends SIGTERM and waits until the node exits.
     ///
     /// # Errors
-    /// The node does not exit in time, or with an error.
+    /// The node does not exit in time, or exits with an error.
     pub async fn stop(mut self) -> Result<(), CliError> {
         if let Some(pid) =
             i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw)
@@ -211,7 +211,7 @@ impl Drop for ServerUnderTest {
 }
 
 impl Usage {
-    /// Zeros if `/proc` has no information.
+    /// Reads the resource usage of a process; all zeros if `/proc` has no information.
     pub fn of(pid: u32) -> Self {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();

@@ -18,7 +18,7 @@ pub fn backfill_rate(rate: f64) -> f64 {
     rate.min(BACKFILL_EVENTS_MAX / (DAY_MS / 1_000) as f64)
 }
 
-/// A position in the traffic.
+/// A cursor over the traffic.
 pub struct Feed {
     events: Peekable<Box<dyn Iterator<Item = SampleEvent> + Send>>,
     position_ms: i64,

@@ -35,7 +35,7 @@ pub struct Properties {
 pub struct SampleEvent {
     pub timestamp_ms: i64,
     pub session: u128,
-    /// Position in the session; both together identify the event.
+    /// Position in the session. Together with `session`, it identifies the event.
     pub step: u16,
     pub name: &'static str,
     pub user: Option<u64>,
@@ -56,7 +56,7 @@ impl SampleEvent {
         self.write_ndjson_from(self.source, out);
     }
 
-    /// The same with another source, which may be any text.
+    /// Like `write_ndjson`, but with a different source, which may be any text.
     pub fn write_ndjson_from(&self, source: &str, out: &mut Vec<u8>) {
         // Writing to a `Vec` cannot fail. All texts except the source are constants, and those
         // outside of `properties` need no escaping.

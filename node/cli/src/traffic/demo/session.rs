@@ -8,14 +8,14 @@ use super::catalogue::{
 use super::random::Random;
 use super::sample::{Properties, SampleEvent};
 
-/// Sessions are shorter than this. To generate a minute, only this many earlier ones have to be
-/// looked at.
+/// Sessions are shorter than this many minutes. So generating a minute requires looking at only
+/// this many earlier minutes.
 pub const SESSION_MINUTES_MAX: i64 = 30;
 const SESSION_MS_MAX: i64 = SESSION_MINUTES_MAX * 60_000;
 const STEPS_MAX: u16 = 60;
 /// Share of sessions without an account.
 const VISITOR_SHARE: f64 = 0.49;
-/// Share of the web in [`SOURCES`]; only there are sessions without an account.
+/// Share of the web in [`SOURCES`]. Only web sessions can be without an account.
 const WEB_SHARE: f64 = 0.68;
 /// A higher error rate means that there is an outage.
 const USUAL_ERRORS_MAX: f64 = 0.01;
@@ -28,7 +28,7 @@ const ACCOUNTS_PER_COUNTRY_MAX: f64 = 20_000.0;
 const _: () =
     assert!(COUNTRIES.len() as u64 * ACCOUNTS_PER_COUNTRY_MAX as u64 <= NEW_ACCOUNTS_FROM);
 
-/// What a session takes from the minute in which it begins.
+/// The parameters of a session that depend on the minute in which it begins.
 #[derive(Clone, Copy, Debug)]
 pub struct Opening {
     pub start_ms: i64,
@@ -67,7 +67,7 @@ pub fn visit(mut random: Random, opening: Opening, out: &mut impl FnMut(SampleEv
     }
 }
 
-/// The same for somebody who comes only to sign up.
+/// Like `visit`, for a visitor who comes only to sign up.
 pub fn newcomer(mut random: Random, opening: Opening, out: &mut impl FnMut(SampleEvent)) {
     let (session, device) = (random.wide_bits(), random.weighted(&DEVICES).unwrap_or("desktop"));
     let mut walk = Walk::new((session, "web", device), opening, random, out);
@@ -186,7 +186,7 @@ impl<'a, F: FnMut(SampleEvent)> Walk<'a, F> {
         self.template.timestamp_ms
     }
 
-    /// Closed browsers send no end of the session, so only some sessions have one.
+    /// A browser that is closed sends no end-of-session event, so only some sessions have one.
     fn end(&mut self, started_ms: i64, chance: f64) {
         if self.random.chance(chance) {
             self.pause(5.0);

@@ -24,12 +24,13 @@ const ERROR_RATE: f64 = 0.004;
 /// Factor by which an outage increases the error rate.
 const INCIDENT_FACTOR: f64 = 15.0;
 const INCIDENTS_PER_HOUR: f64 = 0.08;
-/// Rate in events per second from which enough people sign up to distinguish lost mails from
-/// chance.
+/// Minimum rate, in events per second, at which enough people sign up for lost mails to stand out
+/// from random variation.
 const SEEN_RATE: f64 = 10.0;
-/// Below that rate, up to this many additional people come only to sign up.
+/// Below `SEEN_RATE`, up to this many additional people per minute come only to sign up.
 const NEWCOMERS_PER_MINUTE: f64 = 3.0;
-/// Numbers of their sessions begin here, so that they differ from all others in the minute.
+/// The session numbers of these newcomers begin here, so that they differ from all others in the
+/// minute.
 const NEWCOMERS_FROM: u64 = 1 << 32;
 /// Larger means are approximated by a normal distribution.
 const POISSON_EXACT_MAX: f64 = 30.0;
@@ -81,7 +82,7 @@ impl Traffic {
             .skip_while(move |e| e.timestamp_ms < from_ms)
     }
 
-    /// The sessions that begin in a minute, in any order, as the events that they generate.
+    /// Passes the events of all sessions that begin in a minute to `out`, in no particular order.
     fn visits(&self, minute_ms: i64, out: &mut impl FnMut(SampleEvent)) {
         let minute = minute_ms.div_euclid(MINUTE_MS);
         let by_country = Cumulative::of(

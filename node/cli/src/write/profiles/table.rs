@@ -13,9 +13,10 @@ use crate::client::sender::Batch;
 const ROWS_MAX: usize = 5_000;
 /// Maximum size of a batch, in bytes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Users that are remembered to detect repeated ones; they take some hundred megabytes.
+/// Maximum number of users that are remembered to detect repeats; they take a few hundred
+/// megabytes.
 const SEEN_MAX: usize = 10_000_000;
-/// Reasons for refusal that are reported.
+/// Maximum number of rejection reasons that are reported.
 const REASONS_MAX: usize = 5;
 /// Default names of the column with the user id.
 const USER_COLUMNS: [&str; 2] = ["user_id", "id"];
@@ -36,10 +37,10 @@ pub struct UserTable {
 /// What happened to rows before they were sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// Rows that were not sent, and the reasons for the first of them.
+    /// Number of rows that were not sent, and the reasons for the first few.
     pub odd: u64,
     pub reasons: Vec<String>,
-    /// Rows about a user who occurred before.
+    /// Number of rows for a user who appeared in an earlier row.
     pub twice: u64,
 }
 

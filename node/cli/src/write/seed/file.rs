@@ -85,7 +85,7 @@ pub struct Batches<R> {
     pending: Vec<u8>,
     /// The number of the pending line.
     pending_line: u64,
-    /// Events sent so far; `None` if batches need not begin small.
+    /// Number of events sent so far; `None` if the first batches need not be small.
     sent: Option<u64>,
     lines: Lines,
     pub counts: Arc<LineCounts>,
@@ -94,9 +94,9 @@ pub struct Batches<R> {
 /// Counts lines by what happened to them before they were sent.
 #[derive(Debug, Default)]
 pub struct LineCounts {
-    /// Not sent.
+    /// Lines that were not sent because they are too long.
     pub too_long: AtomicU64,
-    /// Not sent, because they lack the field with the time.
+    /// Lines that were not sent because they lack the time field.
     pub without_time: AtomicU64,
     /// Lines without an id. One is derived from their text, so that they are not counted twice if
     /// the file is sent again.
@@ -121,8 +121,7 @@ impl<R: BufRead> Batches<R> {
         }
     }
 
-    /// Lets the first batches have only a few events, so that their answers show which lines are
-    /// new.
+    /// Makes the first batches small, so that the responses show which lines are new.
     #[must_use]
     pub fn beginning_small(mut self) -> Self {
         self.sent = Some(0);
@@ -187,7 +186,8 @@ impl<R: BufRead> Batches<R> {
         }
         self.left -= events;
         self.sent = self.sent.map(|sent| sent + events);
-        // The key gives ids to lines that only the node can parse, if it is of a newer version.
+        // The node derives ids from the key for lines that this program cannot parse but a newer
+        // node can.
         let key = format!("seed-{:032x}", key_hash(&body));
         Ok(Some(Batch::new(body, events).with_idempotency_key(key).of_lines(numbers)))
     }

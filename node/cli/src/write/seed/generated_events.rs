@@ -8,9 +8,9 @@ use crate::traffic::demo::sample::SampleEvent;
 use crate::traffic::demo::traffic::Traffic;
 
 /// Each pass generates this share of the missing events, so that it reaches `to_ms` without
-/// exceeding the number. The next pass fills the gap.
+/// exceeding the requested count. The next pass fills the gap.
 const AIM: f64 = 0.8;
-/// If so few are missing, they are taken from the beginning of a last pass.
+/// If at most this many events are missing, they are taken from the beginning of a final pass.
 const LAST_PASS_MAX: u64 = 200;
 
 pub struct GeneratedEvents {

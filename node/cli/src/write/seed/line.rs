@@ -1,9 +1,10 @@
-//! Prepares one line of a file for sending: adds its time and its id, wherever they are in it.
+//! Prepares one line of a file for sending: finds the event's time and id, wherever they are in the
+//! line, and adds them.
 //!
-//! An event without an id gets one derived from its line, and from how often the same line occurred
-//! before in the file. So each line counts once, however often the file is sent: also if it has
-//! grown, lost its first lines, was corrected in places, has other line endings, or is split into
-//! other requests.
+//! An event without an id gets one derived from its line, and from how many times the same line
+//! occurred earlier in the file. So each line is counted once, however often the file is sent: even
+//! if the file has grown, lost its first lines, was corrected in places, has different line
+//! endings, or is split into requests differently.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -16,25 +17,26 @@ use tallymesh_protocol::hash::key_hash;
 
 use crate::client::CliError;
 
-/// Lines without an id that can be distinguished; each takes 9 to 18 bytes of memory.
+/// Maximum number of distinct lines without an id; each takes 9 to 18 bytes of memory.
 const LINES_KNOWN_MAX: usize = 50_000_000;
 
-/// Where events have their time and their id.
+/// The fields that hold an event's time and id.
 #[derive(Clone, Debug, Default)]
 pub struct Fields {
     pub time: Option<String>,
     pub id: Option<String>,
     /// Time zone of times without an offset.
     pub zone: Option<TimeZone>,
-    /// Whether events without a time count as of now, even if another field looks like one.
+    /// Whether events without a time are counted at the current time, even if another field looks
+    /// like a time.
     pub as_of_now: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prepared {
     Ready,
-    /// The time field is missing. The event would count as of now, which could not be corrected
-    /// later.
+    /// The time field is missing. The event would be counted at the current time, which could not
+    /// be corrected later.
     WithoutTime,
 }
 
@@ -54,7 +56,8 @@ impl Lines {
         self.known.lines
     }
 
-    /// Appends `line`, which has this number in its file, to `out` in the form in which it is sent.
+    /// Appends `line` to `out` in the form in which it is sent. The caller passes the line's number
+    /// in its file.
     ///
     /// # Errors
     /// The time seems to be in a field that was not named, or there are too many lines without ids.
@@ -68,7 +71,8 @@ impl Lines {
             out.extend_from_slice(line);
             Ok(Prepared::Ready)
         };
-        // The node refuses what is not a JSON object, and keeps the reason.
+        // Anything that is not a JSON object is sent unchanged: the node rejects it and records the
+        // reason.
         let Ok(text) = std::str::from_utf8(line) else { return as_it_is(out) };
         let Some(members) = text.strip_suffix('}') else { return as_it_is(out) };
         let sanitized = if parse_event(text).is_err() { sanitize(text) } else { None };
@@ -159,7 +163,7 @@ fn in_zone<'a>(time: &'a str, zone: Option<&TimeZone>) -> Cow<'a, str> {
 struct KnownLines {
     lines: u64,
     once: HashSet<u64>,
-    /// How often, for lines that occurred more than once.
+    /// Number of repeats of each line that occurred more than once.
     more: HashMap<u64, u32>,
 }
 

@@ -1,11 +1,11 @@
-//! Finds the new lines in a file that was sent before. A changed line is a new one, and its old
-//! version counts, too, so people should know. The node reports only how many events of a request
-//! are new; therefore the first requests are small ([`lines_at_once`]).
+//! Finds the new lines in a file that was sent before. A changed line counts as new while its old
+//! version stays counted, so the user should be told. The node reports only how many events of a
+//! request are new; therefore the first requests are small ([`lines_at_once`]).
 
 use crate::client::sender::Totals;
 use crate::output::grouped;
 
-/// Places that are listed.
+/// Maximum number of line ranges that are listed.
 const PLACES_MAX: usize = 3;
 /// A request may have one line for every 16 sent before it. So the first 32 lines are sent one by
 /// one, and a file of any size takes about 150 additional requests.
@@ -22,7 +22,7 @@ pub struct ResentLines {
     /// requests.
     places: Vec<(u64, u64)>,
     with_new: usize,
-    /// The last line of the first of them.
+    /// The last line of the first request with new lines.
     new_by: Option<u64>,
     /// The first line of the last request with known lines.
     known_from: u64,

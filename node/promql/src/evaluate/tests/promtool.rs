@@ -19,7 +19,7 @@ const SERIES: [&str; 8] = [
     r#"total{c="de"} 0+7x5 3+7x20"#,
 ];
 
-/// The results are exact, or rounded.
+/// Expressions whose results are exact, or are rounded.
 const EXPRESSIONS: [&str; 62] = [
     r#"label_replace(a, "land", "$1-land", "c", "(.*)")"#,
     r#"label_replace(a, "d", "", "d", "t.")"#,

@@ -123,8 +123,8 @@ impl World {
             if !leaf.keeps_name {
                 labels.remove(NAME);
             }
-            // For ranges, each window has its own value. Otherwise it is the last value before the
-            // point.
+            // With a range selector, each window has its own value. Otherwise the value is the last
+            // sample before the point.
             let is_window = leaf.text.contains('[');
             let range_ms = leaf.range_ms.unwrap_or(if is_window {
                 self.window_ms

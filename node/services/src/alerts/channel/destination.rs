@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::config::network::blocks;
 
-/// Address blocks without public hosts, in addition to those that `private` stands for: this
-/// network, shared address space, protocol assignments, benchmarks, multicast and reserved blocks.
+/// Address blocks without public hosts, in addition to those that `private` stands for: "this
+/// network", shared address space, protocol assignments, benchmarking, multicast and reserved
+/// blocks.
 const NOT_PUBLIC: [&str; 12] = [
     "0.0.0.0/8",
     "100.64.0.0/10",
@@ -30,7 +31,7 @@ pub(super) const HOW_TO_ALLOW: &str = "an address in a private network, which \
 pub enum DeliveryError {
     /// Worth another attempt, after the time that the channel requested, if any.
     Retryable { why: String, after: Option<Duration> },
-    /// Would be refused again.
+    /// A retry would be refused as well.
     Permanent(String),
 }
 

@@ -1,5 +1,5 @@
-//! Sends alerts by SMTP. Over the internet only with TLS; servers in a private network may do
-//! without.
+//! Sends alerts by SMTP. TLS is required over the internet, but optional for servers in a private
+//! network.
 
 mod email;
 
@@ -161,7 +161,7 @@ async fn tls(host: &str) -> Result<TlsParameters, DeliveryError> {
     made.map_err(|e| undelivered("this system cannot verify certificates", &e))
 }
 
-/// If the certificate was the problem, adds which ones are trusted.
+/// If the error is about the certificate, appends a hint on how to trust it.
 fn trusted(what: String, error: &Error) -> String {
     if said(error).contains("certificate") { format!("{what} ({HOW_TO_TRUST})") } else { what }
 }

@@ -21,7 +21,7 @@ pub fn body(message: &Message, about: About<'_>) -> Value {
         Kind::Test => "🔔",
         Kind::Begun | Kind::More | Kind::Again => "🔥",
     };
-    // Slack does not recognize duplicates, so the text says that it may be one.
+    // Slack does not detect duplicates, so the text warns that the message may be a repeat.
     let again = if about.is_in_doubt { " (repeated after a failover)" } else { "" };
     let title = format!("{sign} {}{again}", message.title());
     let mut lines: Vec<String> =

@@ -12,7 +12,8 @@ use super::pieces::Pieces;
 
 const MAGIC: u32 = 0x184D_2204;
 const SKIPPABLE: std::ops::RangeInclusive<u32> = 0x184D_2A50..=0x184D_2A5F;
-/// Most frames in one body. Each costs a set-up that may be far more expensive than its bytes.
+/// Maximum number of frames in one body. Setting up a frame may cost far more than decoding its
+/// bytes.
 const FRAMES_MAX: usize = 4_096;
 /// Largest block that the format allows.
 const BLOCK_BYTES_MAX: u32 = 4 << 20;

@@ -1,5 +1,5 @@
-//! A few events of each name from the last day. Each event of that day has the same chance to be
-//! one of them. Pure.
+//! Keeps a few sample events of each name from the last day. Each event of that day has the same
+//! chance of being kept. No side effects.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,8 @@ impl Samples {
             self.bytes = self.bytes - before + reservoir.bytes;
             while self.bytes > self.bytes_max {
                 let random = self.random();
-                // So names with few and short events keep theirs.
+                // Evict from the largest reservoir, so that names with few and short events keep
+                // their samples.
                 let Some(largest) = self.names.values_mut().max_by_key(|reservoir| reservoir.bytes)
                 else {
                     break;

@@ -75,7 +75,7 @@ impl Agents {
         Self { parser: Parser::new(), bots: Bots::default(), known: DashMap::new() }
     }
 
-    /// `None` without a `User-Agent`.
+    /// Identifies the sender from the request headers; `None` without a `User-Agent`.
     pub fn of(&self, headers: &HeaderMap) -> Option<Agent> {
         // Only visible ASCII, so that it can be cut at any byte.
         let text = headers.get(USER_AGENT)?.to_str().ok().filter(|text| !text.is_empty())?;
@@ -90,7 +90,7 @@ impl Agents {
             self.parser.parse(text).map(|parsed| agent_of(text, &parsed)).unwrap_or_default();
         let agent = Agent { is_bot: agent.is_bot || self.bots.is_bot(text), ..agent };
         if self.known.len() >= USER_AGENTS_CACHED_MAX {
-            // Frequent ones are back at once.
+            // Frequent user agents will be cached again right away.
             self.known.clear();
         }
         self.known.insert(text.into(), agent);

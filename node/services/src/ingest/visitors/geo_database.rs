@@ -41,7 +41,7 @@ pub struct GeoDatabase {
 #[derive(Default)]
 struct State {
     database: Option<Arc<Database>>,
-    /// Of the file that was read last, whether it could be used or not.
+    /// Fingerprint of the file that was read last, whether or not it could be used.
     stamp: Option<FileFingerprint>,
     warning: Option<String>,
 }
@@ -114,7 +114,7 @@ impl GeoDatabase {
         }
     }
 
-    /// `now_ms` is UTC milliseconds.
+    /// Returns a warning about the database, if there is one. `now_ms` is in UTC milliseconds.
     pub fn warning(&self, now_ms: i64) -> Option<String> {
         let state = self.state.read();
         let is_old = || {

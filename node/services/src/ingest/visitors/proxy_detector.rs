@@ -1,5 +1,5 @@
-//! Detects that visitors are hidden behind a proxy, and names the setting that helps. Otherwise all
-//! visitors of a site seem to be where its proxy is. Pure.
+//! Detects that visitors are hidden behind a proxy, and names the setting that fixes it. Without
+//! that setting, all visitors of a site appear to be located at its proxy. No side effects.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,16 +9,17 @@ const REQUESTS_MIN: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(600);
 /// Percentage of requests that have to match.
 const MATCHING_PERCENT_MIN: u64 = 95;
-/// Maximum number of addresses that are counted, and of those that one proxy may have.
+/// Maximum number of addresses that are counted, and maximum number of addresses that one proxy may
+/// have.
 const ADDRESSES_MAX: usize = 16;
 const PROXY_ADDRESSES_MAX: usize = 3;
-/// So many different browsers do not belong to one person.
+/// This many different browsers cannot belong to one person.
 const AGENTS_MIN: usize = 5;
 
 /// A request from a browser.
 #[derive(Clone, Copy, Debug)]
 pub struct BrowserRequest {
-    /// The address that is taken for the client's.
+    /// The address that is assumed to be the client's.
     pub address: IpAddr,
     /// Whether a proxy that is not trusted names another client.
     pub is_proxied: bool,
@@ -39,7 +40,7 @@ pub struct ProxyDetector {
 }
 
 impl ProxyDetector {
-    /// `now` is monotonic.
+    /// Records a request. `now` is monotonic.
     pub fn observe(&mut self, now: Duration, request: BrowserRequest) {
         let began = *self.began.get_or_insert(now);
         if self.requests >= REQUESTS_MIN && now.saturating_sub(began) >= WINDOW {
@@ -70,7 +71,7 @@ impl ProxyDetector {
         if self.requests >= REQUESTS_MIN { self.judge() } else { self.previous.clone() }
     }
 
-    /// The finding, if it has not been returned here before.
+    /// Returns the finding, unless this function has returned it before.
     pub fn new_finding(&mut self) -> Option<String> {
         let finding = self.finding();
         let was_told = std::mem::replace(&mut self.is_reported, finding.is_some());

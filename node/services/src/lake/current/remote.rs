@@ -17,11 +17,11 @@ use crate::config::tables::TableName;
 
 /// Timeout for one chunk of a file.
 const SENT_WITHIN: Duration = Duration::from_secs(30);
-/// Largest chunk in bytes, and most concurrent reads. Replication uses the same connections, and is
-/// refused when too much is queued there.
+/// Maximum chunk size in bytes, and maximum number of concurrent reads. Replication uses the same
+/// connections, and is refused when too much is queued on them.
 const SENT_BYTES_MAX: u64 = 4 << 20;
 pub const REMOTE_READS_MAX: usize = 4;
-/// Longest time that files are lent.
+/// Maximum time for which files are lent.
 const LENT_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// A request between nodes.
@@ -124,7 +124,7 @@ impl Current {
         serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
     }
 
-    /// The files of some loans together.
+    /// Returns the files of the given loans as one snapshot.
     ///
     /// # Errors
     /// A loan has expired.

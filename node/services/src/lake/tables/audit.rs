@@ -22,8 +22,8 @@ use super::part::ShardFiles;
 use super::{Published, PublisherState, Tables};
 use crate::config::tables::TableName;
 
-/// Most bytes per shard that an audit reads back, from the newest files. For older ones it only
-/// checks that they exist.
+/// Maximum number of bytes per shard that an audit reads back, starting with the newest files. For
+/// older files it only checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
 const ADVICE: &str = "The counts of this cluster are right, but programs that read this table \
@@ -200,7 +200,7 @@ impl Tables {
         Ok((!is_same).then_some("was changed after it was written"))
     }
 
-    /// Has the whole table written again.
+    /// Schedules the whole table to be written again.
     fn rebuild(&self, work: &mut PublisherState, name: &TableName) {
         work.copies.retain(|(of, _), _| of != name);
         work.tables.remove(name);

@@ -21,8 +21,8 @@ use super::super::{SHARD_TIMEOUT, columns, each_tenant};
 use super::{PublishError, PublisherState, Tables};
 use crate::config::tables::TableName;
 
-/// If writing takes longer than this, the publisher pauses for as long to leave the CPU to others,
-/// unless a client is waiting.
+/// If writing takes longer than this, the publisher pauses for an equal time to leave the CPU to
+/// other work, unless a client is waiting.
 const WORK_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// The state of a shard at one log index, with files that contain all of it.
@@ -133,8 +133,8 @@ impl Tables {
     }
 }
 
-/// Encodes some of the blocks that a shard has in memory; without `pieces`, what is in no block
-/// yet.
+/// Encodes the given in-memory blocks of a shard. If `pieces` is `None`, encodes the data that is
+/// not in any block yet.
 pub async fn written(
     router: &ShardRouter,
     held: &Arc<HeldShard>,
@@ -158,7 +158,8 @@ pub async fn written(
         });
         let (written, wanted) =
             written.await?.map_err(|error| format!("shard {shard}: {error}"))?;
-        // So a new table has columns for all common properties from the start.
+        // If new columns are agreed on, encode once more, so that a new table has columns for all
+        // common properties from the start.
         if is_again || wanted.is_empty() || !columns::agree(router, &wanted).await {
             return Ok(written);
         }

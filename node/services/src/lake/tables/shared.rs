@@ -130,7 +130,7 @@ impl Tables {
         fresh.map(|part| part.part).ok_or_else(|| old(name, &format!("shard {shard}")))
     }
 
-    /// Shows a published table to the catalogues of other nodes.
+    /// Announces a published table to the catalogues of other nodes.
     pub(super) async fn announce(
         &self,
         name: &TableName,

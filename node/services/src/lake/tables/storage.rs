@@ -21,7 +21,7 @@ use super::super::History;
 const FOLDER: &str = "tables";
 /// Suffix of files that are being written.
 const PARTIAL: &str = ".part";
-/// Most uploaded files to remember.
+/// Maximum number of uploaded files to remember.
 const PUT_MAX: usize = 100_000;
 
 pub struct TableStorage {
@@ -102,7 +102,8 @@ impl TableStorage {
         .await
     }
 
-    /// Concurrent writes are safe: either the name follows from the content, or the last one wins.
+    /// Writes a file. Concurrent writes are safe: either the name is derived from the content, or
+    /// the last write wins.
     pub async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), String> {
         if let Some(store) = &self.history.store {
             return store.write(name, bytes.into()).await;
@@ -164,7 +165,7 @@ impl TableStorage {
         .await
     }
 
-    /// A missing file is not an error.
+    /// Deletes a file. A missing file is not an error.
     pub async fn delete(&self, name: &str) -> Result<(), String> {
         if let Some(store) = &self.history.store {
             return store.delete(name).await;

@@ -12,14 +12,14 @@ use crate::config::tables::TableName;
 
 /// How often to search for such files.
 const SWEEP_EVERY_MS: i64 = 600_000;
-/// A snapshot stays in the table's metadata for an hour. Clients that started to read it then get
-/// another hour.
+/// A snapshot stays in the table's metadata for an hour. Clients that started reading it by then
+/// get another hour.
 const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
 
 #[derive(Default)]
 pub struct Sweeper {
     next_ms: i64,
-    /// Unneeded files, with the time since when they are.
+    /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
 }
 

@@ -32,7 +32,7 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// `now` is monotonic.
+    /// Records a duration. `now` is monotonic.
     pub fn add(&mut self, now: Duration, took: Duration) {
         self.rotate(now);
         self.current.add(took.as_secs_f64());
@@ -40,7 +40,7 @@ impl Latency {
         self.count += 1;
     }
 
-    /// `None` if nothing was added lately.
+    /// Returns the quantile `q` of recent durations; `None` if there are none.
     pub fn quantile(&mut self, now: Duration, q: f64) -> Option<f64> {
         self.rotate(now);
         let mut both = self.previous.clone();

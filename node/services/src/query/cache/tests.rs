@@ -81,7 +81,8 @@ fn question(text: &str, is_closed: bool) -> Question {
 }
 
 impl Bench {
-    /// Returns the number of the evaluation that was answered, and its age.
+    /// Runs a query, and returns the number of the evaluation that produced the answer, and the
+    /// answer's age.
     async fn ask(&self, question: Question) -> (usize, Option<u64>) {
         let evaluate = async { Ok(answer(self.evaluated.fetch_add(1, Ordering::Relaxed) + 1, 4)) };
         let got = self

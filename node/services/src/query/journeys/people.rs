@@ -27,7 +27,8 @@ impl Run {
         let mut told = router
             .query(Arc::new(query.about_shards()), self.left(), partial_results(partial))
             .await;
-        // A comparison with the previous month has no rows for a 31st that it lacks.
+        // A comparison with the previous month has no rows to read for the 31st if that month is
+        // shorter.
         if let Some(asked) = query.people_asked() {
             let (place, _) = self.service().place(self.left()).await?;
             let (mut gathered, _later) = self.gather(&asked, partial).await?;

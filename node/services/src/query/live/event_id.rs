@@ -2,8 +2,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Consists of the process, a hash of the queries, and the version of each that the client has (0
-/// for none). Opaque to clients: `hex-hex-hex.hex...`.
+/// The id of a stream event. It consists of a process id, a hash of the queries, and the version of
+/// each query that the client has (0 for none). Opaque to clients: `hex-hex-hex.hex...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventId {
     pub process: u64,

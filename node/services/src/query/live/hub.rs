@@ -42,9 +42,9 @@ pub trait Source: Clone + Send + Sync + 'static {
 pub struct LiveLimits {
     /// Shortest interval between two evaluations of a query.
     pub interval: Duration,
-    /// Most streams and sockets.
+    /// Maximum number of streams and sockets.
     pub watchers_max: usize,
-    /// Most distinct queries.
+    /// Maximum number of distinct queries.
     pub topics_max: usize,
     /// Memory for all answers.
     pub memory_bytes_max: usize,
@@ -234,7 +234,7 @@ impl LiveHub {
             (InputVersion::new(source.changes(), source.now_ms()), source.monotonic());
         let mut topics = self.topics.lock();
         for topic in topics.values().filter(|topic| topic.listed.is_cancelled()) {
-            // Its watchers are told. Anybody who watches the query later starts a new topic.
+            // Notify the topic's watchers. Anybody who watches the query later starts a new topic.
             topic.publish(Err(cancelled()), self.number(), moment, now, 0);
         }
         topics.retain(|_, topic| !topic.is_over(now) && !topic.listed.is_cancelled());

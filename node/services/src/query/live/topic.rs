@@ -21,8 +21,8 @@ use crate::limits::{
 };
 use crate::request::caller::Caller;
 
-/// The input of an evaluation. As long as it is the same, the answer would be too. Steps and
-/// relative ranges only move with full minutes, the finest grain.
+/// Identifies the input of an evaluation. While it is unchanged, the answer would be unchanged too.
+/// Steps and relative ranges only move in whole minutes, the finest grain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InputVersion {
     pub changes: u64,
@@ -113,7 +113,8 @@ struct State {
 pub struct Subject {
     pub ready_made: Option<&'static str>,
     pub query: MetricQuery,
-    /// Whether the watchers have restricted keys. Problems then only name what was asked for.
+    /// Whether the watchers have restricted keys. If so, error messages only mention names that are
+    /// in the query.
     pub is_of_part: bool,
 }
 
@@ -124,7 +125,7 @@ impl From<MetricQuery> for Subject {
 }
 
 impl Subject {
-    /// Text that is equal for equal subjects.
+    /// Returns a text that identifies the subject: equal subjects have the same text.
     pub fn question(&self) -> String {
         match self.ready_made {
             None => self.query.question(),

@@ -72,7 +72,7 @@ impl VersionedAnswer {
         self.version
     }
 
-    /// Whether a watcher with this version has missed another one in between.
+    /// Whether a watcher at this version is more than one version behind.
     pub fn was_missed(&self, version: u64) -> bool {
         version < self.before
     }
@@ -82,11 +82,11 @@ impl VersionedAnswer {
         self.bytes
     }
 
-    /// Replaces the answer by a newer one. Returns whether watchers should be told. A receipt in
-    /// which only times changed is no reason.
+    /// Replaces the answer with a newer one. Returns whether watchers should be notified. They are
+    /// not if only the times in the receipt changed.
     ///
     /// # Errors
-    /// As [`Self::new`]; the old answer stays.
+    /// As [`Self::new`]; the old answer is kept.
     pub fn take(&mut self, answer: Answer, version: u64) -> Result<bool, Error> {
         let rows =
             answer.data.iter().map(|row| known_row(row, version)).collect::<Result<Vec<_>, _>>()?;

@@ -16,7 +16,7 @@ use super::{Engine, RowCache, TEXT_BYTES_MAX};
 
 /// Kind of documents that contain saved queries.
 pub const QUERIES: &str = "queries";
-/// Longest name, in bytes.
+/// Maximum length of a name, in bytes.
 pub const NAME_BYTES_MAX: usize = 80;
 /// Maximum number of files that are read from the directory.
 const FILES_MAX: usize = 1_000;
@@ -49,7 +49,7 @@ pub struct QueryLibrary {
     dir: Option<PathBuf>,
     router: ShardRouter,
     pub answers: RowCache,
-    /// Set by tests. Otherwise the node's own SQL answers.
+    /// Set by tests. Otherwise the node's own SQL engine is used.
     pub engine: OnceLock<Arc<dyn Engine>>,
 }
 
@@ -131,7 +131,7 @@ fn saved(name: &str, document: Arc<Document>) -> StoredQuery {
     }
 }
 
-/// SQL in a document. Other fields may come from a newer build, and are ignored.
+/// Extracts the SQL from a document. Other fields may come from a newer build, and are ignored.
 pub fn text_of(body: &str) -> String {
     let body: Value = serde_json::from_str(body).unwrap_or_default();
     body["sql"].as_str().unwrap_or_default().to_owned()

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use crate::config::units::Period;
 
 const NAME_BYTES_MAX: usize = 60;
-/// Longest value of a text parameter, in bytes.
+/// Maximum length of the value of a text parameter, in bytes.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// Type of a parameter. `timestamp`: RFC 3339, epoch milliseconds or a date. `interval`: a duration
@@ -64,7 +64,7 @@ impl Kind {
     }
 
     /// # Errors
-    /// Which values are valid.
+    /// A message that says which values are valid.
     pub fn value(self, text: &str) -> Result<Value, String> {
         let no = |what: &str| {
             let shown: String = text.chars().take(100).collect();
@@ -97,10 +97,10 @@ impl Kind {
 }
 
 impl Parameter {
-    /// `days: integer = 30 -- how far back`
+    /// Parses a declaration such as `days: integer = 30 -- how far back`.
     ///
     /// # Errors
-    /// How to declare a parameter.
+    /// A message that explains how to declare a parameter.
     pub fn read(declared: &str) -> Result<Self, String> {
         let (said, about) = declared.split_once(" --").unwrap_or((declared, ""));
         let (said, default) = said

@@ -48,7 +48,8 @@ pub trait Engine: Send + Sync {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Key {
     tenant: Tenant,
-    /// The text instead of the query's name, so that a changed query is executed again.
+    /// The key has the SQL text instead of the query's name, so that a changed query is executed
+    /// again.
     sql: Arc<str>,
     /// Format and parameters, as JSON.
     values: String,

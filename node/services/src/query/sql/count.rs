@@ -57,7 +57,7 @@ enum GroupValue {
 struct Part {
     query: ShardQuery,
     values: Vec<GroupValue>,
-    /// Only checks that there is no such data.
+    /// Whether this query only checks that no matching data exists.
     is_check: bool,
 }
 
@@ -67,7 +67,8 @@ fn needs_files(why: &str) -> Problem {
 }
 
 impl Part {
-    /// `names` selects metrics or events by name, or with `true` all others.
+    /// `names` selects metrics or events by name. If its flag is `true`, it selects all other names
+    /// instead.
     fn new(
         plan: &ScanPlan,
         wants: Wants,
@@ -220,8 +221,9 @@ fn parts(
     Ok(parts)
 }
 
-/// `complete_since` is set for events. It has the time since which all counted events are kept, and
-/// the requested time ranges. Only since then do counts in windows equal the number of rows.
+/// Merges the answers of the shards. `complete_since` is set for the table of events. It holds the
+/// time since which all counted events are kept, and the requested time ranges. Counts in windows
+/// equal the number of rows only from that time on.
 fn merge(
     parts: &[Part],
     all: Vec<Vec<(ShardId, ShardResult)>>,
@@ -293,8 +295,8 @@ impl Sql {
             Some(TableOf::Events) => {
                 let plan = self.plan_for_events(lease, &asked.stretches)?;
                 let (complete_since_ms, oldest_ms) = self.complete_since_ms(lease).await?;
-                // Windows before that may have expired, so they cannot show that there were no
-                // events.
+                // Windows before the expected range may have expired, so they cannot show that
+                // there were no events.
                 if asked.stretches.first().is_some_and(|before| oldest_ms < before.1) {
                     return Err(needs_files("some events are older than the windows"));
                 }

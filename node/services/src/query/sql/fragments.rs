@@ -28,15 +28,17 @@ use super::peers::PeerRequest;
 use super::{Lease, Sql, process};
 use crate::lake::current::FileSource;
 
-/// Most fragments that run or wait on a node. The files of further ones are read over the network.
+/// Maximum number of fragments that run or wait on a node. Beyond that, files are read over the
+/// network instead.
 const FRAGMENTS_MAX: usize = 64;
-/// Longest wait for rows. Then a node says that it has none yet, and is asked again.
+/// Maximum wait for rows. After that, the node replies that it has none yet, and is polled again.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// A fragment is cancelled if nobody has asked for its rows for this long.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
-/// A message has no more frames once it has this many bytes. Replication uses the same connections.
+/// No more frames are added to a message once it has this many bytes, because replication uses the
+/// same connections.
 const FETCHED_BYTES: usize = 1 << 20;
-/// Frames of an answer that wait to be fetched. Each has at most 16 KiB.
+/// Maximum number of frames of an answer that wait to be fetched. Each has at most 16 KiB.
 const FRAMES_MAX: usize = 128;
 
 /// A frame of the answer, `None` after the last one, or why there are no more.
@@ -50,7 +52,7 @@ struct Outbox {
 
 /// The fragments that this node runs for others.
 pub struct Fragments {
-    /// They have slots of their own: queries on two nodes would otherwise wait for each other.
+    /// Fragments have their own slots: otherwise queries on two nodes would wait for each other.
     slots: Semaphore,
     outboxes: Mutex<HashMap<u64, Arc<Outbox>>>,
 }
@@ -104,7 +106,7 @@ fn unknown_fragment() -> Problem {
     Problem::new(ErrorCode::NotFound, "this query has no such fragment")
 }
 
-/// The process reads the files in place of a fragment that failed, which only shows in its time.
+/// Logs a failed fragment. The process reads the files instead, so the query only gets slower.
 fn log_failure(member: u64, problem: &Problem) {
     let why = &problem.detail;
     tracing::info!(member, why, "another node did not aggregate its files for SQL; reading them");
@@ -191,9 +193,9 @@ impl Sql {
                 let ended = tokio::time::timeout(time, sql.run_fragment(&asked, &sender)).await;
                 drop(held);
                 let ended = ended.unwrap_or_else(|_| Err("the fragment took too long".to_owned()));
-                // Nobody may be interested any more.
+                // The receiver may be gone already.
                 let _ = sender.send(ended.map(|()| None)).await;
-                // Its last frames still have to be fetched.
+                // The fragment's last frames still have to be fetched.
                 std::future::pending::<()>().await;
             };
             tokio::select! {

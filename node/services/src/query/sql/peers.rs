@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::Sql;
 
-/// Longest wait for another node. It answers each request at once, or says that there is more.
+/// Maximum wait for another node. It answers each request at once, or replies that there is more to
+/// come.
 const PEER_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
@@ -76,7 +77,7 @@ impl Sql {
     }
 
     /// # Errors
-    /// Why the other node does not answer.
+    /// The reason why the other node did not answer.
     pub(super) async fn ask_peer(
         &self,
         member: u64,

@@ -31,16 +31,16 @@ use crate::lake::current;
 
 /// Name of the program, in the same directory as this one.
 const PROGRAM: &str = "tallymesh-sql";
-/// Longest wait for the process to start.
+/// Maximum wait for the process to start.
 const START_TIME_MAX: Duration = Duration::from_secs(15);
 /// Maximum size of replies without rows, which are errors and descriptions.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of bytes of one answer in transit (HTTP/2 flow control).
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The same for all answers together. As there are at most 200, a slow reader does not hold up the
-/// others.
+/// Maximum number of bytes in transit for all answers together. There are at most 200 answers at a
+/// time, so a slow reader does not hold up the others.
 const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
-/// Longest part of an output line that is logged, in bytes.
+/// Maximum number of bytes that are logged of each output line.
 const LOG_LINE_BYTES_MAX: usize = 1_000;
 
 /// A query was not answered because the process exited.
@@ -307,7 +307,7 @@ impl Running {
     }
 
     fn report_exit(&self, status: Option<ExitStatus>) {
-        // The query that caused this has been answered with an error.
+        // In these cases, the query that caused the exit has already been answered with an error.
         let is_known = self.is_killed.load(Ordering::Relaxed)
             || status.is_some_and(|status| status.code() == Some(EXIT_OVERRUN));
         let is_alone = self.open.load(Ordering::Relaxed) == 1;

@@ -100,7 +100,7 @@ impl Authenticator {
         Ok(Caller { tenant: record.tenant.clone(), client, scopes: record.scopes, key: Some(key) })
     }
 
-    /// A caller without a key, for what is accessible to everybody.
+    /// Returns a caller without a key, for resources that are accessible to everybody.
     pub fn anonymous(&self, head: &RequestHead<'_>) -> Caller {
         Caller {
             tenant: Tenant::default(),

@@ -11,8 +11,8 @@ use tallymesh_protocol::dashboard::{DASHBOARDS, question};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::request::MetricQuery;
 
-/// Prefix of dashboard names among the `queries` of a key. Older builds take them for unknown
-/// ready-made queries, and refuse everything that the key asks.
+/// Prefix of dashboard names among the `queries` of a key. Older builds treat them as unknown
+/// ready-made queries, and refuse every query with that key.
 pub const DASHBOARD: &str = DASHBOARD_PREFIX;
 
 pub struct DashboardScope {
@@ -68,7 +68,7 @@ impl DashboardScope {
         self.names.iter().filter_map(read).collect()
     }
 
-    /// Whether a panel asks this query. `own` are the key's filters, which are part of every query.
+    /// Whether a panel runs this query. `own` are the key's filters, which are part of every query.
     pub fn asks(&self, query: &MetricQuery, own: &[Filter]) -> bool {
         self.dashboards().iter().any(|dashboard| dashboard.asks(query, own))
     }

@@ -35,7 +35,7 @@ const OWN: &str = "own";
 /// every request.
 const USE_STEP_MS: i64 = 60_000;
 const UNKNOWN: &str = "this key is not known, or was revoked";
-/// Longest interval between checks for expired keys.
+/// Maximum interval between checks for expired keys.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
 /// A valid key, with what it allows.
@@ -50,8 +50,8 @@ pub struct Grant {
     /// Last use, UTC milliseconds; 0 for never.
     used_ms: AtomicI64,
     ended: CancellationToken,
-    /// How long a signed token remains valid. The keyring ends expired keys, but does not know
-    /// tokens.
+    /// How long a signed token remains valid. The keyring ends the streams of expired keys, but
+    /// does not track tokens.
     lasts: Option<Duration>,
 }
 
@@ -130,7 +130,7 @@ impl Grant {
         is_it
     }
 
-    /// Records a request. The error is the time to wait if there are too many.
+    /// Records a request. If the key exceeds its rate, the error is the time to wait.
     fn used(&self, now_ms: i64, now: Duration) -> Result<(), Duration> {
         if now_ms - self.used_ms.load(Ordering::Relaxed) >= USE_STEP_MS {
             self.used_ms.store(now_ms, Ordering::Relaxed);
@@ -144,8 +144,9 @@ impl Grant {
         !(events.is_empty() && origins.is_empty())
     }
 
-    /// Why the key may not send this event. Keys of web pages are public, so they must not set
-    /// weights, with which a single event could count as a million.
+    /// Returns the reason why the key may not send this event, if there is one. Keys of web pages
+    /// are public, so they must not set weights, with which a single event could count as a
+    /// million.
     pub fn refuses(&self, event: &Event<'_>) -> Option<Rejection> {
         let Narrowing { events, origins, .. } = &self.record.narrowing;
         if !events.is_empty() && !events.iter().any(|name| *name == event.name) {

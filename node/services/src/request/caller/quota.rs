@@ -71,8 +71,8 @@ impl Quotas {
         }
     }
 
-    /// Admits a request with events. Their number is not known yet, so it is charged to the
-    /// requests that follow.
+    /// Admits a request with events. Their number is not known yet, so they are charged afterwards,
+    /// which affects the requests that follow.
     ///
     /// # Errors
     /// 429 with the limit, and how to raise it.

@@ -25,7 +25,7 @@ const ED25519_HEAD: [u8; 12] =
 
 #[derive(Deserialize)]
 struct Claims {
-    /// Expiry in seconds since 1970, as `nbf` is the start.
+    /// Expiry time, in seconds since 1970. `nbf` is the start of validity, in the same unit.
     exp: f64,
     #[serde(default)]
     nbf: f64,

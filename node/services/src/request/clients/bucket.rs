@@ -35,7 +35,7 @@ impl Bucket {
         self.tokens = (self.tokens + since * self.per_s as f64).min(self.full);
     }
 
-    /// Admits something with a cost as far as it is known.
+    /// Admits a request and charges the part of its cost that is already known.
     ///
     /// # Errors
     /// The time until the bucket is no longer overdrawn.

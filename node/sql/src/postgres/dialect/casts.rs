@@ -17,7 +17,7 @@ const TEXTS: [&str; 12] = [
 ];
 const WHOLE: [&str; 4] = ["oid", "xid", "cid", "tid"];
 
-/// Returns what a call of [`TABLE_NAME`] names.
+/// Returns the argument if the expression is a call of [`TABLE_NAME`].
 fn named_by(expr: &Expr) -> Option<&Expr> {
     let Expr::Function(function) = expr else { return None };
     let is_it = function

@@ -25,7 +25,8 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
                 &[times],
             )
         }
-        // Functions in the catalog are names here. In PostgreSQL, 0 means that there is none.
+        // The catalog here stores functions by name. In PostgreSQL, 0 means that there is no
+        // function.
         BinaryOperator::NotEq
             if ["typreceive", "typsend"].contains(&left.to_string().as_str())
                 && right.to_string() == "0" =>

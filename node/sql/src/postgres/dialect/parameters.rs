@@ -1,4 +1,4 @@
-//! Parameters of a statement: how many there are, and what it says about their types.
+//! Parameters of a statement: how many there are, and which types the statement implies for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

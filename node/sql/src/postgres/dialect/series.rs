@@ -20,7 +20,7 @@ fn read_step(arguments: &mut [FunctionArg]) {
     }
 }
 
-/// In `SELECT`, a series is a row for each value. DataFusion makes a list of it.
+/// In `SELECT`, a series must yield one row for each value, but DataFusion returns a list.
 pub fn as_rows(item: &mut SelectItem) {
     fn spread(expr: &mut Expr) -> bool {
         match expr {

@@ -1,4 +1,4 @@
-//! Subqueries over the catalog that stand where a value is expected.
+//! Subqueries over the catalog that are used as values.
 
 use datafusion::sql::sqlparser::ast::{Expr, GroupByExpr, Query, SelectItem, SetExpr, TableFactor};
 

@@ -285,7 +285,7 @@ fn float(value: f64, shown: impl std::fmt::Display, out: &mut Vec<u8>) -> std::i
     }
 }
 
-/// Counts whole days apart, as PostgreSQL does in the difference of two times.
+/// Moves whole days into the `days` field, as PostgreSQL does for the difference of two times.
 fn with_days(of: IntervalMonthDayNano) -> IntervalMonthDayNano {
     let day_nanos = DAY_MICROS * 1_000;
     let days = of.days + (of.nanoseconds / day_nanos) as i32;

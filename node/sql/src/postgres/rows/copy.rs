@@ -21,7 +21,7 @@ pub fn line<'v>(
     out.push(b'\n');
 }
 
-/// In CSV, quotes also tell a text from a null that is written the same way.
+/// Writes a CSV value. Quotes also distinguish a text from a null that is written the same way.
 fn quoted(format: &CopyText, value: &[u8], out: &mut Vec<u8>) {
     let is_special = |byte: &u8| matches!(byte, b'"' | b'\n' | b'\r') || *byte == format.delimiter;
     // A line with nothing but `\.` would end the data for some readers.

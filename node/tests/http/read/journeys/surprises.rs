@@ -62,7 +62,7 @@ async fn explanations_and_names_of_steps_say_only_what_is_known() {
     assert!(why.as_str().is_some_and(|why| why.starts_with("`c` did not come")), "{why}");
     assert_eq!(story.ask("funnel?steps=typo,b,a&order=any").await["status"], 404);
 
-    // Whoever came back on day 5 came back "on day 2 or later", however few days are shown.
+    // People who came back on day 5 count as "on day 2 or later", however few days are shown.
     let retention = story.ask("retention?start=a&return=c&mode=from&periods=2").await;
     assert_eq!(retention["mean"], json!([1.0, 1.0]), "{retention}");
 }
@@ -101,7 +101,7 @@ async fn placeholders_for_missing_ids_do_not_make_one_person_of_strangers() {
         ("b", 5, json!({"user_id": "bob", "anonymous_id": "fourth", "page": "/"})),
     ])
     .await;
-    // Rows are made in three ways: without properties, with them, and event by event.
+    // Rows are built in three ways: without properties, with properties, and event by event.
     for filter in ["", "&filter=page:/", "&filter=!value:1"] {
         assert_eq!(
             people(&story.ask(&format!("funnel?steps=a,b{filter}")).await),

@@ -1,4 +1,5 @@
-//! The Grafana dashboards of the project, queried like Grafana does it, over typical time ranges.
+//! The Grafana dashboards of the project, queried as Grafana queries them, over typical time
+//! ranges.
 
 use std::collections::BTreeMap;
 
@@ -274,7 +275,8 @@ async fn an_old_day_can_be_looked_into() {
         assert!(got.is_ok(), "{got:?}");
         got.body
     };
-    // Only hours are kept of this range; each is at one point, so the sum is correct.
+    // Only hourly windows are kept for this range. Each appears at exactly one point, so the sum is
+    // correct.
     let bars = ask("sum({__name__=\"*\"})").await;
     assert!(bars["warnings"][0].as_str().is_some_and(|w| w.contains("1h or more")), "{bars}");
     let points = bars["data"]["result"][0]["values"].as_array().expect("points");

@@ -138,7 +138,7 @@ async fn prometheus_ranges_of_any_length_are_answered() {
         assert!(got.is_ok(), "{pairs:?}: {got:?}");
         got.body
     };
-    // At a full hour nothing would have to be rounded.
+    // Half past the hour, because at a full hour nothing would have to be rounded.
     let half_past_ms = (now_ms - HOUR_MS / 2).div_euclid(HOUR_MS) * HOUR_MS + HOUR_MS / 2;
     let half_past = (half_past_ms / 1_000).to_string();
     for days in [90, 180, 365] {

@@ -23,14 +23,15 @@ async fn send(node: &TestNode, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// Asks often enough for the columns to be seen, cached and used, with each choice of names.
+/// Repeats each query until its columns have been seen, cached and read from the cache, for each
+/// choice of event names.
 async fn check(node: &TestNode, sent: u64, without: &str) {
     for names in [&NAMES[..], &NAMES[1..], &NAMES[1..2]] {
         let filter = match names.len() {
             3 => String::new(),
             _ => format!("where event in ('{}')", names.join("', '")),
         };
-        // The filter pairs two columns, which must be cut at the same rows.
+        // The filter combines two columns, so their batches must be split at the same rows.
         let sql = format!(
             "select count(user_id), (sum(value) filter (where user_id like '%7'))::int from events \
              {filter}"

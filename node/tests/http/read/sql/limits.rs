@@ -56,7 +56,7 @@ async fn whatever_is_asked_the_node_goes_on() {
         format!("with t0 as (select 1 as x), {} select count(*) from t29", doubled.join(", "));
     let all_at_once = "select count(*) from events a, events b, events c where a.event_id || \
                        b.event_id < c.event_id";
-    // Each with the expected status and a part of the message.
+    // Each query, with the expected status and a part of the message.
     let hostile = [
         (many("value = 1", 20_000), 422, "bytes"),
         (many("value = 1", 3_000), 422, "1000 operators"),

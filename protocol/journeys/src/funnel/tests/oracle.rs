@@ -13,7 +13,7 @@ fn is_between(funnel: &Funnel, way: usize, row: &Row) -> bool {
             .any(|kind| fits(row, STEPS_MAX + kind) && funnel.exclusions[kind].contains(&way))
 }
 
-/// Whether an event between two moments breaks the way.
+/// Whether an excluded event between two moments breaks the transition `way`.
 fn is_broken(funnel: &Funnel, rows: &[Row], way: usize, from_ms: i64, to_ms: i64) -> bool {
     rows.iter()
         .any(|row| from_ms < row.time_ms && row.time_ms < to_ms && is_between(funnel, way, row))
@@ -55,7 +55,7 @@ pub fn is_way(funnel: &Funnel, rows: &[Row], way: &[usize]) -> bool {
     fits(&rows[way[0]], 0) && funnel.entries.contains(&entry_ms) && (1..way.len()).all(follows)
 }
 
-/// Whether each row can have a step of its own.
+/// Whether each row can be assigned to a distinct step.
 fn steps_for(steps: usize, rows: &[Row], way: &[usize], taken: u32) -> bool {
     let Some((first, rest)) = way.split_first() else { return true };
     (0..steps).any(|step| {
@@ -84,7 +84,7 @@ fn all_ways(funnel: &Funnel, rows: &[Row], with_breaks: bool) -> Vec<Vec<usize>>
     ways
 }
 
-/// Every choice of rows with steps of their own, whatever their order.
+/// Returns every choice of rows that can be assigned to distinct steps, in any order.
 fn all_choices(funnel: &Funnel, rows: &[Row]) -> Vec<Vec<usize>> {
     let choice =
         |bits: u32| (0..rows.len()).filter(|row| bits & 1 << row != 0).collect::<Vec<usize>>();
@@ -94,13 +94,14 @@ fn all_choices(funnel: &Funnel, rows: &[Row]) -> Vec<Vec<usize>> {
         .collect()
 }
 
-/// How far somebody came, by the latest entry that leads there, and how it ended.
+/// Returns the number of steps that a person reached, the latest entry that leads that far, and how
+/// the way ended.
 pub fn best(funnel: &Funnel, rows: &[Row]) -> Option<(usize, i64, End)> {
     let is_any = funnel.order == Order::Any;
     let ways = if is_any { all_choices(funnel, rows) } else { all_ways(funnel, rows, true) };
     let (reached, entry_ms) = ways.iter().map(|way| (way.len(), rows[way[0]].time_ms)).max()?;
     let now = funnel.settled_ms;
-    // Something that happened now would be the next step.
+    // Whether an event that happened now could be the next step.
     let may_go_on = |way: &&Vec<usize>| {
         let last_ms = rows[way[way.len() - 1]].time_ms;
         way.len() < funnel.steps

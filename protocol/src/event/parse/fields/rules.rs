@@ -272,7 +272,7 @@ fn is_empty_array(token: Token, text: &str) -> bool {
     token.of(text)[1..].trim_ascii_start().starts_with(']')
 }
 
-/// Reads a time with any name. Null is `None`.
+/// Reads a time from a field with any name. Returns `None` for null.
 pub(crate) fn time(token: Token, text: &str, name: &str) -> Result<Option<i64>, Rejection> {
     let sent = match token.kind() {
         Kind::Absent | Kind::Null => return Ok(None),

@@ -10,7 +10,7 @@ use crate::event::parse::scan::Scanner;
 use crate::event::parse::token::Token;
 use crate::limits::JSON_DEPTH_MAX;
 
-/// More names are found faster by a pass over the members.
+/// Maximum number of names to search for. With more, one pass over all members is faster.
 const LOOKED_FOR_MAX: usize = 4;
 
 /// Names of properties, prepared for searching.
@@ -23,7 +23,7 @@ pub struct PropertyNames {
 
 impl PropertyNames {
     pub fn new(all: Vec<String>) -> Self {
-        // Such a name could be confused with the text between two strings.
+        // A name with one of these characters could be confused with the text between two strings.
         let is_plain = |name: &String| !name.contains(['"', ',', ':']);
         let quoted = |name: &String| Finder::new(&format!("\"{name}\"")).into_owned();
         let can_be_found = all.len() <= LOOKED_FOR_MAX && all.iter().all(is_plain);

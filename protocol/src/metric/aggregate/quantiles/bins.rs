@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use super::value_of_bin;
 use weights::by_ranks;
 
-/// Number of bins up to which a sorted list accepts new ones.
+/// Maximum number of bins that a sorted list may grow to.
 const LISTED_BINS_MAX: usize = 32;
 /// Largest range of bins that is stored as an array. It corresponds to a factor of 8 x 10^8 between
 /// the smallest and the largest value.
 const ARRAY_BINS_MAX: i64 = 1_024;
-/// A received list of bins becomes an array only if at least one in this many places would be used.
+/// A received list of bins becomes an array only if at least one in this many slots would be used.
 /// This bounds the memory by the size of the received data.
 const ARRAY_FILL_MIN: i64 = 4;
 /// Arrays grow in steps of this many bins.
@@ -78,8 +78,8 @@ impl Quantiles {
             list.iter().for_each(|&(bin, count)| counts[(i64::from(bin) - first) as usize] = count);
             Bins::Array { base: first as i32, counts }
         } else {
-            // It is usually merged into another one. If values are added to it, it changes its form
-            // when necessary.
+            // Such a list is usually just merged into other counts. If values are added to it, it
+            // changes its representation when necessary.
             Bins::List(list)
         };
         Self { bins, zeros, count, weights: None }
@@ -95,7 +95,7 @@ impl Quantiles {
         }
     }
 
-    /// Adds values by the weights of their events, in millionths.
+    /// Adds weighted values to a bin. `weight` is the total weight of their events, in millionths.
     pub fn add_weight(&mut self, bin: i32, weight: u128) {
         *self.weights.get_or_insert_default().entry(bin).or_default() += weight;
     }
@@ -138,7 +138,7 @@ impl Quantiles {
         }
     }
 
-    /// Adds a bin that has no place in the current form.
+    /// Adds a bin that does not fit into the current representation.
     #[cold]
     fn make_room(&mut self, bin: i32, count: u64) {
         let (first, last) =
@@ -357,7 +357,7 @@ mod tests {
         let narrow = |i: i32| (i * 37) % 90;
         let wide = |i: i32| (i * 7_919) % 73_000 - 30_000;
         let stretching = |i: i32| if i % 2 == 0 { i } else { -3 * i };
-        // Ranges that fit into one array with the narrow one, and that do not.
+        // One range that fits into the same array as the narrow one, and one that does not.
         let (beside, far) = (|i: i32| narrow(i) + 700, |i: i32| narrow(i) - 2_000);
         // Both signs in one array, and zeros.
         let around = |i: i32| narrow(i) - 45;

@@ -6,9 +6,9 @@ use crate::filter::Filter;
 use crate::limits::{FORMULA_BYTES_MAX, FORMULA_OPERANDS_MAX};
 use crate::query::request::{Aggregate, split_list};
 
-/// Nesting of parentheses and signs.
+/// Maximum nesting depth of parentheses and signs.
 const DEPTH_MAX: usize = 50;
-/// Longest name and unit, in bytes.
+/// Maximum length of a name or unit, in bytes.
 const NAME_BYTES_MAX: usize = 200;
 
 fn bad(detail: impl Into<String>) -> Problem {
@@ -19,7 +19,7 @@ fn is_of_name(c: char) -> bool {
     c.is_alphanumeric() || matches!(c, '_' | '.')
 }
 
-/// A name as in a formula, with quotation marks if it could be ambiguous.
+/// Formats a name as in a formula, with quotation marks if it could be ambiguous.
 pub(super) fn written(name: &str) -> String {
     let is_plain =
         name.starts_with(|c: char| c.is_alphabetic() || c == '_') && name.chars().all(is_of_name);
@@ -34,7 +34,7 @@ impl Formula {
     /// Parses a formula.
     ///
     /// # Errors
-    /// 422 saying what is expected where.
+    /// 422 with the position of the error and what was expected there.
     pub fn parse(text: &str, name: Option<&str>, unit: Option<&str>) -> Result<Self, Problem> {
         if text.len() > FORMULA_BYTES_MAX {
             return Err(bad(format!("a formula has at most {FORMULA_BYTES_MAX} bytes"))

@@ -76,7 +76,7 @@ impl CalendarUnit {
     /// The result is outside of the calendar.
     pub fn after(self, date: Date, count: i64) -> Result<Date, jiff::Error> {
         let span = match self {
-            // The case for most steps.
+            // A fast path for most steps.
             Self::Day if count == 1 => return date.tomorrow(),
             Self::Day => Span::new().try_days(count),
             Self::Week => Span::new().try_days(count.saturating_mul(7)),

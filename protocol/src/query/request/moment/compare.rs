@@ -17,7 +17,7 @@ pub enum Compare {
     },
 }
 
-/// Limit for the days or months that a comparison goes back.
+/// Maximum number of days or months that a comparison may go back.
 const COMPARE_BACK_MAX: u64 = 9_999;
 
 impl Compare {

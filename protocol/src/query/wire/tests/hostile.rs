@@ -101,7 +101,7 @@ proptest! {
     }
 }
 
-/// The error for an answer that was changed on its way.
+/// Changes a sample answer before it is encoded, and returns the decoder's reason for rejecting it.
 fn refused(change: impl FnOnce(&mut PartialAnswer)) -> &'static str {
     let mut sent = sample_answers();
     sent[0].1.as_mut().map(change).expect("an answer");

@@ -61,7 +61,7 @@ pub(super) fn sample_apart_query() -> ShardQuery {
     }
 }
 
-/// None of its sets has a random order.
+/// Returns fixed sample answers. None of their sets has a random order.
 pub(super) fn sample_answers() -> Vec<(ShardId, ShardResult)> {
     let hash = |i: u32| text_hash(&i.to_le_bytes());
     let mut few = Distinct::default();

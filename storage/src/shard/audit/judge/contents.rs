@@ -12,7 +12,7 @@ use crate::shard::audit::InMemory;
 use crate::shard::audit::recount::Recount;
 use crate::windows::{Content, Contents, Tally};
 
-/// The content that files and log have together for the days of a period.
+/// Returns the combined content of the files and the log for the days of a period.
 pub(crate) fn brought(
     memory: &InMemory,
     mut files: Contents,

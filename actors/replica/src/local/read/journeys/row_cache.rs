@@ -1,5 +1,5 @@
-//! Caches the rows that shards have made of their raw events. The least recently used ones are
-//! evicted. Remembers what was asked recently, so that its rows can be kept up to date.
+//! Caches the rows that shards have built from their raw events. The least recently used ones are
+//! evicted. Remembers recent queries, so that their rows can be kept up to date.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,12 +14,12 @@ use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::journeys::KnownRows;
 use tokio::sync::Mutex;
 
-/// Rows that nobody has asked for in this time are evicted.
+/// Rows that no query has used for this long are evicted.
 const IDLE_MAX: Duration = Duration::from_secs(6 * 3_600);
-/// Number of recent questions whose rows are kept up to date.
+/// Number of recent queries whose rows are kept up to date.
 const RECENT_MAX: usize = 8;
-/// Time range of the rows that are made although nobody has asked yet: seven whole days, and the
-/// one that has begun.
+/// Time range of the rows that are precomputed before any query arrives: seven whole days plus the
+/// current day.
 const EXPECTED_MS: i64 = 8 * DAY_MS;
 
 /// Shard, tenant, and the properties by which events are told apart.
@@ -33,16 +33,16 @@ pub struct CachedRows {
     kib: AtomicU32,
 }
 
-/// A question that will probably be asked again.
+/// A query that will probably be repeated.
 #[derive(Clone, Debug)]
 pub struct RecentQuestion {
     pub asked: RowsAsked,
-    /// When it was asked, UTC milliseconds. `None` if nobody has asked it yet.
+    /// When the query was last run, in UTC milliseconds. `None` if it has not been run yet.
     pub asked_ms: Option<i64>,
 }
 
 impl RecentQuestion {
-    /// The first question of most users: about all events of the last days.
+    /// Returns the query that most users run first: all events of the last few days.
     fn expected(now_ms: i64) -> Self {
         let asked = RowsAsked {
             tenant: Tenant::default().as_str().to_owned(),
@@ -61,7 +61,7 @@ impl RecentQuestion {
 
 pub struct RowCache {
     rows: Cache<Key, Arc<CachedRows>>,
-    /// The newest is last.
+    /// Recent queries, newest last.
     recent: parking_lot::Mutex<Vec<RecentQuestion>>,
 }
 
@@ -102,9 +102,9 @@ impl RowCache {
         self.bytes_max() / (2 * u64::from(shards.max(1)))
     }
 
-    /// Remembers a question. It replaces an earlier one that needs the same rows.
+    /// Remembers a query. It replaces an earlier one that needs the same rows.
     pub fn note(&self, asked: &RowsAsked, now_ms: i64) {
-        // The next question may be about other events.
+        // The next query may be about other events.
         let patterns = asked.patterns.iter().map(|part| Pattern { names: None, ..part.clone() });
         let asked = RowsAsked { patterns: patterns.collect(), known: None, ..asked.clone() };
         let mut recent = self.recent.lock();
@@ -115,7 +115,7 @@ impl RowCache {
         recent.push(RecentQuestion { asked, asked_ms: Some(now_ms) });
     }
 
-    /// The questions whose rows should be kept up to date.
+    /// Returns the queries whose rows should be kept up to date.
     pub fn recent(&self, now_ms: i64) -> Vec<RecentQuestion> {
         let mut recent = self.recent.lock();
         let is_recent = |asked_ms: i64| now_ms - asked_ms < IDLE_MAX.as_millis() as i64;
@@ -123,7 +123,8 @@ impl RowCache {
         let mut questions = recent.clone();
         drop(recent);
         for RecentQuestion { asked, asked_ms } in &mut questions {
-            // A question about the last days moves on with time, one about last year does not.
+            // The time range of a query about the last few days advances with time; that of a query
+            // about last year does not.
             if asked_ms.is_some_and(|asked_ms| asked.to_ms >= asked_ms - DAY_MS) {
                 asked.to_ms = asked.to_ms.max(now_ms);
             }

@@ -20,9 +20,9 @@ pub struct Email {
     subject: String,
     text: String,
     html: String,
-    /// Message id. The same if the mail is sent again, so that duplicates are recognized.
+    /// Message id. It stays the same if the mail is resent, so that duplicates are recognized.
     id: String,
-    /// Id of the first mail about the incident, unless this is it.
+    /// Id of the first mail about the incident; `None` if this is the first mail.
     first: Option<String>,
     at_ms: i64,
 }

@@ -80,7 +80,7 @@ pub(crate) fn event<'a>(
         device_type: dimension(Field::DeviceType, Field::Device),
         country_code: dimension(Field::CountryCode, Field::Country),
         value: data.value().unwrap_or_default().or(outer.value()?),
-        // Not the `weight` in `data`, which usually is that of a product.
+        // The `weight` in `data` is not used, because it usually is the weight of a product.
         weight: outer.weight()?,
         schema_version: dimension(Field::SchemaVersion, Field::SchemaVersion),
         properties,
