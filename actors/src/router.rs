@@ -30,7 +30,6 @@ pub use agreed::Agreed;
 pub use append::RequestNumber;
 pub use backup::capture::CapturedShard;
 pub use backup::restore::Restoring;
-pub use read::PartialResults;
 
 use agreed::AgreedCache;
 use append::RequestNumbers;

@@ -252,7 +252,7 @@ impl RunningNode {
         }
         let warnings = app.config.warnings().into_iter().map(|warning| warning.0);
         for warning in warnings.chain(app.config.drift(&app.router.agreed())) {
-            tracing::warn!("{warning}");
+            tracing::warn!("configuration: {warning}");
         }
         Ok(Self { app, server, kafka, postgres })
     }

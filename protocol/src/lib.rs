@@ -34,3 +34,4 @@ pub use log::{command, history, log_format, replay};
 pub use metric::{aggregate, cardinality, definition, key, weight};
 pub use query::sql;
 pub use settings::{completeness, hot, retention, sampling, schema, shard_settings};
+pub use tallymesh_journeys::varint;

@@ -18,6 +18,7 @@ pub use client::{ClientChange, items};
 
 use crate::limits::{PROFILE_BYTES_MAX, PROFILE_PROPERTIES_MAX};
 use crate::time::DAY_MS;
+use crate::varint;
 
 /// Stands for the time of the log entry that contains the change, so that clocks do not influence
 /// which value is newer.
@@ -87,8 +88,8 @@ impl Profile {
                 Value::Json(json) => (JSON, *json),
             };
             out.push(if *is_of_page { kind | OF_PAGE } else { kind });
-            put_number(&mut out, newest_ms.abs_diff(*said_ms));
-            put_number(&mut out, value.len() as u64);
+            varint::put(&mut out, newest_ms.abs_diff(*said_ms));
+            varint::put(&mut out, value.len() as u64);
             out.extend_from_slice(value.as_bytes());
         }
         Self(out.into())
@@ -259,7 +260,7 @@ fn take_property<'a>(rest: &mut &'a [u8], newest_ms: i64) -> Option<Property<'a>
     let (length, tail) = rest.split_first()?;
     let (name, tail) = tail.split_at_checked(usize::from(*length))?;
     let (kind, mut tail) = tail.split_first()?;
-    let (age_ms, length) = (take_number(&mut tail)?, take_number(&mut tail)?);
+    let (age_ms, length) = (varint::take(&mut tail)?, varint::take(&mut tail)?);
     let (value, tail) = tail.split_at_checked(usize::try_from(length).ok()?)?;
     let (name, value) = (std::str::from_utf8(name).ok()?, std::str::from_utf8(value).ok()?);
     let value = match kind & !OF_PAGE {
@@ -275,25 +276,4 @@ fn take_property<'a>(rest: &mut &'a [u8], newest_ms: i64) -> Option<Property<'a>
         said_ms: newest_ms.saturating_sub_unsigned(age_ms),
         is_of_page: kind & OF_PAGE != 0,
     })
-}
-
-fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let (byte, behind) = rest.split_first()?;
-        *rest = behind;
-        number |= u64::from(byte & 0x7f) << shift;
-        if *byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }

@@ -6,6 +6,7 @@
 pub mod ad_hoc;
 pub mod answer;
 pub mod audit;
+mod cursor;
 pub mod events;
 pub mod journeys;
 pub mod merge;

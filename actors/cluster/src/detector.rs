@@ -23,12 +23,13 @@ use tallymesh_peer::stall_clock::StallAwareClock;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::{Group, RaftReplica};
 use tallymesh_supervision::Context;
+use tokio::task::JoinSet;
 
 use failovers::Liveness;
 
+use super::Cluster;
 use super::messages::{self, Ask, Heartbeat};
 use super::meta::group::META;
-use super::{Cluster, Inner};
 
 /// How often a heartbeat is requested from each member.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -294,13 +295,20 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
 pub async fn run(cluster: Cluster, mut context: Context) {
     let detector = Arc::new(Mutex::new(FailureDetector::default()));
     let mut peers = cluster.inner.peers.watch();
+    // Campaigns end with this actor.
+    let mut campaigns = JoinSet::new();
     // Wakes when connections change, or after the interval.
     while context.wait(tokio::time::timeout(CHECK_INTERVAL, peers.changed())).await.is_some() {
-        check_groups(&cluster, &detector);
+        while campaigns.try_join_next().is_some() {}
+        check_groups(&cluster, &detector, &mut campaigns);
     }
 }
 
-fn check_groups(cluster: &Cluster, detector: &Arc<Mutex<FailureDetector>>) {
+fn check_groups(
+    cluster: &Cluster,
+    detector: &Arc<Mutex<FailureDetector>>,
+    campaigns: &mut JoinSet<()>,
+) {
     cluster.pause_heartbeats_if_disk_hangs();
     let (connected, now, state) = (cluster.connected(), cluster.now(), cluster.state());
     let me = cluster.inner.me;
@@ -323,7 +331,7 @@ fn check_groups(cluster: &Cluster, detector: &Arc<Mutex<FailureDetector>>) {
             .unwrap_or_default();
         let status = cluster.leader_status(shard, group.leader, &connected, now);
         if detector.lock().should_campaign(shard, &group, status, me, &connected, &order, now) {
-            campaign(cluster.inner.clone(), shard, group, detector.clone());
+            campaigns.spawn(campaign(cluster.clone(), shard, group, detector.clone()));
         }
     }
     if let Some(meta) = cluster.meta() {
@@ -335,64 +343,60 @@ fn check_groups(cluster: &Cluster, detector: &Arc<Mutex<FailureDetector>>) {
         if meta.stop_reason().is_none()
             && detector.lock().should_campaign(META, &group, status, me, &connected, &order, now)
         {
-            campaign(cluster.inner.clone(), META, group, detector.clone());
+            campaigns.spawn(campaign(cluster.clone(), META, group, detector.clone()));
         }
     }
 }
 
 /// Starts a campaign, but only if this node and enough other voters to form a majority have lost
 /// the leader.
-fn campaign(
-    inner: Arc<Inner>,
+async fn campaign(
+    cluster: Cluster,
     shard: ShardId,
     group: Group,
     detector: Arc<Mutex<FailureDetector>>,
 ) {
-    let cluster = Cluster { inner };
-    tokio::spawn(async move {
-        // A replica with a shorter log cannot win, and its terms would keep others from winning. It
-        // still campaigns once, which ends its lease on the old leader, so that it can vote for
-        // others.
-        let is_behind = group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE);
-        if is_behind
-            || cluster.is_leaving()
-            || cluster.is_transferring(shard)
-            || cluster.clock_offset().is_far_off()
-            || cluster.local().disk_hangs()
-            || cluster.has_diverged(shard, cluster.inner.me)
-            || !cluster.has_lost_leader(shard).await
-        {
-            return;
+    // A replica with a shorter log cannot win, and its terms would keep others from winning. It
+    // still campaigns once, which ends its lease on the old leader, so that it can vote for
+    // others.
+    let is_behind = group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE);
+    if is_behind
+        || cluster.is_leaving()
+        || cluster.is_transferring(shard)
+        || cluster.clock_offset().is_far_off()
+        || cluster.local().disk_hangs()
+        || cluster.has_diverged(shard, cluster.inner.me)
+        || !cluster.has_lost_leader(shard).await
+    {
+        return;
+    }
+    let others = group
+        .voters
+        .iter()
+        .copied()
+        .filter(|member| *member != cluster.inner.me && Some(*member) != group.leader);
+    let ask = Ask::LeaderLost { shard: shard.0 };
+    let answers = join_all(others.map(|member| cluster.ask_for::<bool>(member, ask.clone()))).await;
+    let agreed = answers.into_iter().flatten().filter(|lost| *lost).count();
+    if 2 * (agreed + 1) <= group.voters.len() {
+        return;
+    }
+    let Some(server) = cluster.server_of(shard) else { return };
+    let waited = detector.lock().leaderless_for(shard);
+    match server.voter().stand(waited).await {
+        Ok(()) => {
+            tracing::info!(
+                %shard,
+                lost = node_names(group.leader),
+                term = group.term,
+                "campaigning for leadership"
+            )
         }
-        let others = group
-            .voters
-            .iter()
-            .copied()
-            .filter(|member| *member != cluster.inner.me && Some(*member) != group.leader);
-        let ask = Ask::LeaderLost { shard: shard.0 };
-        let answers =
-            join_all(others.map(|member| cluster.ask_for::<bool>(member, ask.clone()))).await;
-        let agreed = answers.into_iter().flatten().filter(|lost| *lost).count();
-        if 2 * (agreed + 1) <= group.voters.len() {
-            return;
+        Err(held) => {
+            tracing::debug!(%shard, %held, "not campaigning for leadership");
+            detector.lock().defer(shard);
         }
-        let Some(server) = cluster.server_of(shard) else { return };
-        let waited = detector.lock().leaderless_for(shard);
-        match server.voter().stand(waited).await {
-            Ok(()) => {
-                tracing::info!(
-                    %shard,
-                    lost = node_names(group.leader),
-                    term = group.term,
-                    "campaigning for leadership"
-                )
-            }
-            Err(held) => {
-                tracing::debug!(%shard, %held, "not campaigning for leadership");
-                detector.lock().defer(shard);
-            }
-        }
-    });
+    }
 }
 
 #[cfg(test)]

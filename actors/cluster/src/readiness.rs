@@ -48,7 +48,7 @@ impl Cluster {
         if let Some(told) = told
             && self.inner.removal_notice.set(told.to_owned()).is_ok()
         {
-            tracing::error!("{told}");
+            tracing::error!(detail = told, "this node was removed from the cluster");
         }
     }
 

@@ -68,7 +68,7 @@ async fn resolve(address: &str, waiting: &channel::Sender<String>) -> SocketAddr
         let told =
             format!("this node's own address does not resolve yet ({address}: {why}); retrying");
         if !std::mem::replace(&mut has_said, true) {
-            tracing::warn!("{told}");
+            tracing::warn!(address, why, "this node's own address does not resolve yet; retrying");
         }
         waiting.send_replace(told);
         tokio::time::sleep(RESOLVE_INTERVAL).await;

@@ -88,7 +88,7 @@ impl ShardRouter {
         let Some(command) = engine.step(&self.inner.meta.state(), &seen, now_ms) else { return };
         log_decision(&command);
         if let Err(why) = self.decide(command).await {
-            tracing::info!(why, "could not change how many shards count hot events: trying again");
+            tracing::info!(why, "could not change how many shards count hot events; retrying");
         }
     }
 }
@@ -106,8 +106,7 @@ fn log_decision(command: &MetaCommand) {
         }
         MetaCommand::Widened { agreed_ms: None, .. } => {
             tracing::warn!(
-                "not all shards agreed to the new distribution of hot events in time: trying \
-                 again later"
+                "not all shards agreed to the new distribution of hot events in time; retrying later"
             );
         }
         _ => {}

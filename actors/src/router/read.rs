@@ -19,7 +19,7 @@ use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_peer::RpcKind;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::query::request::ShardQuery;
+use tallymesh_protocol::query::request::{Partial, ShardQuery};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::backoff::Backoff;
 use tallymesh_replica::local::read::ShardAnswers;
@@ -29,21 +29,12 @@ use tokio::time::Instant;
 use super::ShardRouter;
 use super::scatter::{Round, Rounds, is_unavailable, no_leader};
 
-/// What to do if a shard has no leader. This also decides how long to wait for one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartialResults {
-    /// The whole query fails, so it is worth waiting.
-    Fail,
-    /// The answer of the other shards is good enough.
-    Allow,
-}
-
-impl PartialResults {
-    const fn leader_wait(self) -> Duration {
-        match self {
-            Self::Fail => Duration::from_secs(5),
-            Self::Allow => Duration::from_millis(500),
-        }
+/// How long to wait for a shard that has no leader. If the whole query would fail, it is worth
+/// waiting.
+const fn leader_wait(partial: Partial) -> Duration {
+    match partial {
+        Partial::Fail => Duration::from_secs(5),
+        Partial::Allow => Duration::from_millis(500),
     }
 }
 
@@ -56,7 +47,7 @@ impl ShardRouter {
         &self,
         query: Arc<ShardQuery>,
         timeout: Duration,
-        partial: PartialResults,
+        partial: Partial,
     ) -> ShardAnswers {
         self.query_counted(query, timeout, partial, Arc::default()).await
     }
@@ -66,7 +57,7 @@ impl ShardRouter {
         &self,
         query: Arc<ShardQuery>,
         timeout: Duration,
-        partial: PartialResults,
+        partial: Partial,
         answered: Arc<AtomicU32>,
     ) -> ShardAnswers {
         let shards: Vec<ShardId> = (0..self.shards()).map(ShardId).collect();
@@ -85,11 +76,11 @@ impl ShardRouter {
         shards: Vec<ShardId>,
         query: Arc<ShardQuery>,
         timeout: Duration,
-        partial: PartialResults,
+        partial: Partial,
         answered: Arc<AtomicU32>,
     ) -> ShardAnswers {
         let (began, deadline) = (Instant::now(), Instant::now() + timeout);
-        let give_up = began + partial.leader_wait().min(timeout);
+        let give_up = began + leader_wait(partial).min(timeout);
         let requests = shards.into_iter().map(|shard| (shard, shard));
         let mut rounds =
             Rounds::<ShardId, ShardAnswer>::new(requests, Backoff::query(), give_up, deadline);

@@ -18,7 +18,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::event::batch::{NO_IDENTITY, NO_VALUE, ShardBatch};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId, event_hash, key_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
-use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery, Slice};
+use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
@@ -109,7 +109,7 @@ fn count_query() -> Arc<ShardQuery> {
 
 /// The number of events that a query finds in each shard.
 async fn counts(router: &ShardRouter) -> BTreeMap<u16, u64> {
-    let gathered = router.query(count_query(), TIMEOUT, PartialResults::Fail).await;
+    let gathered = router.query(count_query(), TIMEOUT, Partial::Fail).await;
     let count = |(shard, answer): (ShardId, ShardAnswer)| {
         let answer = answer.expect("answer");
         (shard.0, answer.with_cells_only().cells.iter().map(|c| c.values.count).sum())

@@ -349,10 +349,9 @@ impl Shared {
         }
         let started = self.clock.monotonic();
         let number = self.router.request_number();
-        let (mut shards, mut outcomes) =
-            self.append_in_rounds(number, parts, self.limits.append_timeout).await;
+        let mut outcomes = self.append_in_rounds(number, parts, self.limits.append_timeout).await;
         while let (Some(reencoder), Some(stale)) =
-            (&mut reencoder, reencoder::stale_shards(&shards, &outcomes))
+            (&mut reencoder, reencoder::stale_shards(&outcomes))
         {
             let left = || {
                 self.limits
@@ -365,16 +364,12 @@ impl Shared {
             if left().is_zero() {
                 break;
             }
-            let done = shards.into_iter().zip(outcomes).filter(|(shard, _)| !stale.contains(shard));
-            let (done_shards, done_outcomes): (Vec<_>, Vec<_>) = done.unzip();
-            let (retried_shards, retried_outcomes) =
-                self.append_in_rounds(number, parts, left()).await;
-            shards = done_shards.into_iter().chain(retried_shards).collect();
-            outcomes = done_outcomes.into_iter().chain(retried_outcomes).collect();
+            outcomes.retain(|(shard, _)| !stale.contains(shard));
+            outcomes.extend(self.append_in_rounds(number, parts, left()).await);
         }
         let now = self.clock.monotonic();
         self.metrics.appended(now, now.saturating_sub(started));
-        let appended = merge(&shards, outcomes);
+        let appended = merge(outcomes);
         // Metrics include what was appended even if another shard failed.
         let (Ok(counted) | Err((counted, _))) = &appended;
         self.metrics.events.add(counted.counted);
@@ -389,32 +384,25 @@ impl Shared {
         number: RequestNumber,
         parts: Vec<(ShardId, AlignedVec<16>)>,
         timeout: Duration,
-    ) -> (Vec<ShardId>, Vec<Result<AppendOutcome, AppendError>>) {
+    ) -> Vec<ShardOutcome> {
         let deadline = self.clock.monotonic() + timeout;
-        let (mut shards, mut outcomes) = (Vec::with_capacity(parts.len()), Vec::new());
+        let mut outcomes: Vec<ShardOutcome> = Vec::with_capacity(parts.len());
         for round in rounds(parts, self.limits.shard_queue_bytes_max) {
-            shards.extend(round.iter().map(|(shard, _)| *shard));
-            let failed =
-                outcomes.iter().find_map(|outcome: &Result<AppendOutcome, AppendError>| {
-                    outcome.as_ref().err().cloned()
-                });
-            match failed {
-                Some(error) => outcomes.extend(round.iter().map(|_| Err(error.clone()))),
-                None => outcomes.extend(
-                    self.router
-                        .append_as(
-                            number,
-                            as_bytes(round),
-                            deadline.saturating_sub(self.clock.monotonic()),
-                        )
-                        .await,
-                ),
-            }
+            let shards: Vec<ShardId> = round.iter().map(|(shard, _)| *shard).collect();
+            let left = deadline.saturating_sub(self.clock.monotonic());
+            let failed = outcomes.iter().find_map(|(_, outcome)| outcome.as_ref().err().cloned());
+            let of_round = match failed {
+                Some(error) => vec![Err(error); shards.len()],
+                None => self.router.append_as(number, as_bytes(round), left).await,
+            };
+            outcomes.extend(shards.into_iter().zip(of_round));
         }
-        (shards, outcomes)
+        outcomes
     }
 }
 
+/// The result of appending one batch, with its shard.
+type ShardOutcome = (ShardId, Result<AppendOutcome, AppendError>);
 type EncodedParts = Vec<(ShardId, AlignedVec<16>)>;
 
 /// Splits batches into rounds. A shard's queue takes a single batch of any size, but several only
@@ -485,19 +473,17 @@ fn refused(refused: Refused) -> Problem {
 }
 
 /// Merges the outcomes of all shards. On failure, also returns what was appended.
-fn merge(
-    shards: &[ShardId],
-    outcomes: Vec<Result<AppendOutcome, AppendError>>,
-) -> Result<AppendTotals, (AppendTotals, Problem)> {
+fn merge(outcomes: Vec<ShardOutcome>) -> Result<AppendTotals, (AppendTotals, Problem)> {
     let mut appended = AppendTotals::default();
     let mut failed = None;
     let mut failures = 0;
-    for (shard, outcome) in shards.iter().zip(outcomes) {
+    let shards = outcomes.len();
+    for (shard, outcome) in outcomes {
         match outcome {
             Ok(part) => {
                 appended.counted += u64::from(part.counted);
                 appended.duplicates += u64::from(part.duplicates);
-                appended.positions.push((*shard, part.index));
+                appended.positions.push((shard, part.index));
             }
             Err(error) => {
                 failures += 1;
@@ -510,8 +496,7 @@ fn merge(
         Problem::new(error.code(), error.to_string())
     } else {
         let detail = format!(
-            "{failures} of {} shards did not confirm ({error}); send the whole batch again",
-            shards.len()
+            "{failures} of {shards} shards did not confirm ({error}); send the whole batch again"
         );
         Problem::new(ErrorCode::PartlyDurable, detail)
     };

@@ -13,6 +13,7 @@ mod people;
 pub mod retention;
 mod run;
 pub mod sessions;
+pub mod varint;
 
 pub use blocks::{Blocks, ToJoin};
 pub use people::{Meaning, PERSON_ROWS_MAX, Packed, People, Source, Tally, users_of};

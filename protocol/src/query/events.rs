@@ -105,6 +105,22 @@ pub struct EventsAsked {
     pub limit: usize,
 }
 
+impl EventsAsked {
+    /// Selects all events of a tenant, for callers that scan them and need no page.
+    pub fn all(tenant: &str) -> Self {
+        Self {
+            tenant: tenant.to_owned(),
+            names: None,
+            filters: Vec::new(),
+            user: None,
+            search: None,
+            from_ms: i64::MIN,
+            before: Place { time_ms: i64::MAX, shard: 0, number: 0 },
+            limit: 0,
+        }
+    }
+}
+
 /// A stored event. Fields that it was sent without are absent.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EventRecord {

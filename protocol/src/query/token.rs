@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::{ErrorCode, Problem};
 use crate::hash::ShardId;
 use crate::limits::SHARDS_MAX;
+use crate::varint;
 
 /// Version 1 had neither cluster nor checksum.
 const VERSION: u8 = 2;
@@ -63,8 +64,8 @@ impl WriteToken {
         bytes.extend_from_slice(&self.cluster.to_le_bytes());
         let mut before = 0;
         for (shard, index) in &self.positions {
-            put_number(&mut bytes, u64::from(shard.0 - before));
-            put_number(&mut bytes, *index);
+            varint::put(&mut bytes, u64::from(shard.0 - before));
+            varint::put(&mut bytes, *index);
             before = shard.0;
         }
         bytes.extend_from_slice(&checksum(&bytes));
@@ -101,39 +102,18 @@ fn read(text: &str) -> Option<WriteToken> {
     let mut positions: Vec<(ShardId, u64)> = Vec::new();
     while !rest.is_empty() {
         let before = positions.last().map_or(0, |(shard, _)| u64::from(shard.0));
-        let gap = take_number(&mut rest)?;
+        let gap = varint::take(&mut rest)?;
         let shard = u16::try_from(before.checked_add(gap)?).ok()?;
         if !positions.is_empty() && gap == 0 {
             return None;
         }
-        positions.push((ShardId(shard), take_number(&mut rest)?));
+        positions.push((ShardId(shard), varint::take(&mut rest)?));
     }
     Some(WriteToken { cluster: u64::from_le_bytes(*cluster), positions })
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     (xxh3_64(bytes) as u32).to_le_bytes()
-}
-
-fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0u64;
-    for (i, &byte) in bytes.iter().take(NUMBER_BYTES_MAX).enumerate() {
-        let part = u64::from(byte & 0x7f);
-        number |= part.checked_shl(7 * i as u32).filter(|shifted| shifted >> (7 * i) == part)?;
-        if byte < 0x80 {
-            *bytes = &bytes[i + 1..];
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

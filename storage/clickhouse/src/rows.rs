@@ -3,8 +3,9 @@
 use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::hash::{ShardId, key_hash};
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, KeyView, encode_key};
+use tallymesh_protocol::varint;
 
-use crate::states::{put_distinct, put_quantiles, put_varint};
+use crate::states::{put_distinct, put_quantiles};
 
 /// The columns, in the order in which they are written.
 pub const COLUMNS: &str = "tenant, metric, kind, time, key, shard, source, device_type, \
@@ -55,7 +56,7 @@ pub struct Row<'a> {
 }
 
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
-    put_varint(out, text.len() as u64);
+    varint::put(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
 }
 
@@ -83,7 +84,7 @@ impl Row<'_> {
             }
         }
         usual.into_iter().for_each(|value| put_nullable(out, value));
-        put_varint(out, own.len() as u64);
+        varint::put(out, own.len() as u64);
         own.into_iter()
             .flat_map(|(name, value)| [name, value])
             .for_each(|text| put_text(out, text));

@@ -3,6 +3,7 @@
 
 use tallymesh_protocol::aggregate::{Distinct, Members, Quantiles, key_of_bin};
 use tallymesh_protocol::limits::HLL_LG_K;
+use tallymesh_protocol::varint;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 /// Type of the column that [`put_distinct`] fills.
@@ -28,14 +29,6 @@ const GAMMA: f64 = 1.01 / 0.99;
 /// ClickHouse's encoding of a store without bins.
 const EMPTY_STORE: [u8; 8] = [0x0c, 0x00, 0xfe, 0xff, 0xff, 0xff, 0x0f, 0x02];
 
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
 /// A hash for which ClickHouse computes our register: the lowest 13 bits of the slot, as many
 /// zeroes as the value requires, a one, and the rest of the coupon.
 fn key_of(coupon: u32) -> u64 {
@@ -55,7 +48,7 @@ pub fn put_distinct(out: &mut Vec<u8>, set: &Distinct) {
             keys.sort_unstable();
             keys.dedup();
             out.push(if keys.len() <= LISTED_KEYS_MAX { 1 } else { 2 });
-            put_varint(out, keys.len() as u64);
+            varint::put(out, keys.len() as u64);
             keys.iter().for_each(|key| out.extend_from_slice(&key.to_le_bytes()));
         }
         Members::Registers(registers) => {
@@ -120,12 +113,12 @@ fn put_store(out: &mut Vec<u8>, bins: impl ExactSizeIterator<Item = (i32, f64)>)
         return out.extend_from_slice(&EMPTY_STORE);
     }
     out.push(4);
-    put_varint(out, bins.len() as u64);
+    varint::put(out, bins.len() as u64);
     let mut last = 0;
     for (bin, count) in bins {
         let key = i64::from(key_of_bin(bin));
         let step = key - std::mem::replace(&mut last, key);
-        put_varint(out, (step << 1 ^ step >> 63) as u64);
+        varint::put(out, (step << 1 ^ step >> 63) as u64);
         out.extend_from_slice(&count.to_le_bytes());
     }
 }

@@ -15,7 +15,7 @@ use tallymesh_journeys::{Meaning, Run, RunBuilder, Source, person_of};
 use tallymesh_protocol::event::raw::RawText;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, Place, TextsRead};
+use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, TextsRead};
 use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, RowsAsked};
 
 use super::ids::{self, Id, Placeholders};
@@ -67,20 +67,6 @@ fn new_number() -> u64 {
     RandomState::new().hash_one(()) | 1
 }
 
-/// A query for all events of a tenant.
-fn everything(tenant: &str) -> EventsAsked {
-    EventsAsked {
-        tenant: tenant.to_owned(),
-        names: None,
-        filters: Vec::new(),
-        user: None,
-        search: None,
-        from_ms: i64::MIN,
-        before: Place { time_ms: i64::MAX, shard: 0, number: 0 },
-        limit: 0,
-    }
-}
-
 impl KnownRows {
     /// Creates an empty cache. Events with different values in `properties` are different kinds.
     pub fn new(tenant: &str, properties: &[String]) -> Self {
@@ -99,7 +85,7 @@ impl KnownRows {
     /// runs are ranges of event numbers, not of time.
     pub fn pins(&self, asked: &RowsAsked) -> EventsAsked {
         let names = asked.events(true).names;
-        EventsAsked { names, ..everything(&self.tenant) }
+        EventsAsked { names, ..EventsAsked::all(&self.tenant) }
     }
 
     /// Memory of the cached rows.
@@ -397,7 +383,7 @@ impl Maker<'_> {
         numbers: &Range<u64>,
         run: &mut RunBuilder,
     ) -> Result<(), ScanStopped> {
-        let asked = everything(&self.known.tenant);
+        let asked = EventsAsked::all(&self.known.tenant);
         let (names, mut said) =
             (EventMatcher::new(&asked), Said::new(&asked, &self.known.properties));
         let (kinds, is_varied, keys) = (&mut self.known.kinds, &mut self.is_varied, self.keys);
@@ -411,7 +397,7 @@ impl Maker<'_> {
 
     /// Computes a run for each open history file.
     fn take_in(&mut self, open: &HashMap<String, Arc<dyn OpenRaw>>) -> Result<(), ScanStopped> {
-        let asked = everything(&self.known.tenant);
+        let asked = EventsAsked::all(&self.known.tenant);
         let properties = self.known.properties.clone();
         let texts = TextsRead { ids: false, people: true, sessions: true, dimensions: true };
         let looked = Looked { texts, properties: Some(&properties), filters: &[] };

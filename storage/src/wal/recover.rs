@@ -338,7 +338,7 @@ fn report(recovered: &Recovered) {
             path = %torn.path.display(),
             offset = torn.offset,
             bytes = torn.bytes,
-            "removed an unfinished write from the end of the log"
+            "removed an unfinished write from the end of the log; it was never acknowledged"
         );
     }
     for damage in &recovered.damage {

@@ -15,6 +15,7 @@ use tallymesh_replica::local::save_now;
 use tallymesh_replica::raft::peers::SnapshotFetch;
 use tallymesh_replica::raft::{Blocking, Group, RaftReplica};
 use tallymesh_supervision::Context;
+use tokio::task::JoinSet;
 
 use super::compare::{Difference, ReplicaChecksums, Verdict, compare};
 use crate::Cluster;
@@ -55,8 +56,9 @@ impl Attempts {
 /// Keeps comparing replicas, also during a repair, because the result decides which replica may
 /// lead.
 pub async fn run_comparison(cluster: Cluster, mut context: Context) {
+    let mut checksums = JoinSet::new();
     while context.pause(COMPARE_INTERVAL).await
-        && context.wait(cluster.compare_replicas()).await.is_some()
+        && context.wait(cluster.compare_replicas(&mut checksums)).await.is_some()
     {}
 }
 
@@ -104,7 +106,7 @@ async fn repair_replica(
     tracing::warn!(
         %shard,
         from = node_names([from]),
-        "this node's copy of a shard is wrong: rebuilding it from another one"
+        "this node's replica of a shard is wrong: rebuilding it from another one"
     );
     // Fetch while the replica is still open: the group may need its vote.
     let Some(fetched) = context.wait(cluster.fetch_snapshot(shard, from)).await else { return };
@@ -128,11 +130,11 @@ async fn repair_replica(
                 .unequal
                 .write()
                 .retain(|of, difference| *of != shard || difference.index != DAMAGED);
-            tracing::info!(%shard, "rebuilt this node's copy of a shard");
+            tracing::info!(%shard, "rebuilt this node's replica of a shard");
         }
         Err(error) => {
             tracing::error!(
-                %shard, error, "could not rebuild this node's wrong copy of a shard; retrying"
+                %shard, error, "could not rebuild this node's wrong replica of a shard; retrying"
             )
         }
     }
@@ -153,7 +155,7 @@ impl Cluster {
         right.remove(&self.inner.me);
         let mut unequal = self.inner.unequal.write();
         if !right.is_empty() && !unequal.contains_key(&shard) {
-            tracing::error!(%shard, "this node has damaged files of a shard: rebuilding its copy");
+            tracing::error!(%shard, "this node has damaged files of a shard: rebuilding its replica");
             unequal.insert(shard, Difference { index: DAMAGED, right, odd });
         }
     }
@@ -180,11 +182,12 @@ impl Cluster {
         self.replicas().into_iter().filter_map(checksums).collect()
     }
 
-    async fn compare_replicas(&self) {
+    async fn compare_replicas(&self, checksums: &mut JoinSet<()>) {
         let replicas = self.replicas();
         let snapshots: Vec<_> = replicas.iter().map(|(_, replica)| replica.snapshots()).collect();
+        while checksums.try_join_next().is_some() {}
         // This may take a long time, and nothing waits for the result.
-        tokio::spawn(async move {
+        checksums.spawn(async move {
             for of_shard in snapshots {
                 of_shard.daily_checksum().enable();
                 of_shard.daily_checksum().compute(Blocking::Threads).await;
@@ -234,7 +237,7 @@ impl Cluster {
                 if unequal.get(&shard).is_some_and(|difference| difference.is_over(&equal, members))
                 {
                     unequal.remove(&shard);
-                    tracing::info!(%shard, "the copies of a shard are equal again");
+                    tracing::info!(%shard, "the replicas of a shard are equal again");
                 }
             }
             Verdict::Differ(difference) => {
@@ -247,7 +250,7 @@ impl Cluster {
                     } else {
                         "a majority agrees, and the others are rebuilt"
                     };
-                    tracing::error!(%shard, nodes, index, "copies of the shard differ: {why}");
+                    tracing::error!(%shard, nodes, index, "replicas of the shard differ: {why}");
                 }
             }
         }

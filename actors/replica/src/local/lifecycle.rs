@@ -276,7 +276,7 @@ impl LocalShards {
             Ok(Ok(())) => None,
             Ok(Err(error)) => {
                 tracing::info!(
-                    %shard, error, "could not update the shard's settings: trying again"
+                    %shard, error, "could not update the shard's settings; retrying"
                 );
                 None
             }

@@ -86,23 +86,6 @@ fn report(found: &Recovered) {
         bytes = found.bytes,
         "log opened"
     );
-    if let Some(torn) = &found.torn {
-        tracing::warn!(
-            path = %torn.path.display(),
-            offset = torn.offset,
-            bytes = torn.bytes,
-            "removed incomplete writes from the end of the log; they were never acknowledged"
-        );
-    }
-    for damage in &found.damage {
-        let error = damage.error();
-        tracing::error!(
-            %error,
-            stopped = ?damage.groups,
-            unknown_too = damage.stops_unknown_groups,
-            "the log is damaged"
-        );
-    }
 }
 
 impl LocalShards {

@@ -53,7 +53,7 @@ impl ShardRouter {
         }
         if self.cluster().is_none() {
             if let Err(error) = self.inner.meta.restart_alone_if_ended().await {
-                tracing::error!(error, "could not restart the metadata group: trying again");
+                tracing::error!(error, "could not restart the metadata group; retrying");
             }
             // Save now, because an unsaved decision would keep the shared log of all shards from
             // being truncated.

@@ -9,6 +9,7 @@ use tallymesh_cluster::messages::{self, Ask};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::events::{EventsAsked, FoundEvents};
+use tallymesh_protocol::query::request::Partial;
 use tallymesh_replica::local::unavailable;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::KeptFile;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use super::super::ShardRouter;
 use super::super::scatter::{Leader, retry_until_led};
-use super::PartialResults;
+use super::leader_wait;
 
 type Found = Result<FoundEvents, Problem>;
 
@@ -27,10 +28,10 @@ impl ShardRouter {
         &self,
         asked: &EventsAsked,
         timeout: Duration,
-        partial: PartialResults,
+        partial: Partial,
     ) -> Vec<(ShardId, Found)> {
         let until = Instant::now() + timeout;
-        let give_up = Instant::now() + partial.leader_wait().min(timeout);
+        let give_up = Instant::now() + leader_wait(partial).min(timeout);
         let ask = |shard: u16| async move {
             let shard = ShardId(shard);
             (shard, retry_until_led(give_up, || self.find_in(shard, asked, until)).await)

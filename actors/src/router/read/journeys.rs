@@ -14,6 +14,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::journeys::{
     FoundRows, Gathering, ROW_BYTES, RowsAsked, TheirRuns, decode_rows,
 };
+use tallymesh_protocol::query::request::Partial;
 use tallymesh_protocol::time::MINUTE_MS;
 use tallymesh_replica::local::read::journeys::RowsBudget;
 use tallymesh_replica::local::{timed_out, unavailable};
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 
 use super::super::scatter::{Leader, retry_until_led};
 use super::super::{Inner, ShardRouter};
-use super::PartialResults;
+use super::leader_wait;
 
 type Found = Result<FoundRows, Problem>;
 
@@ -78,10 +79,10 @@ impl ShardRouter {
         &self,
         asked: &RowsAsked,
         timeout: Duration,
-        partial: PartialResults,
+        partial: Partial,
     ) -> Vec<(ShardId, Found)> {
         let until = Instant::now() + timeout;
-        let give_up = Instant::now() + partial.leader_wait().min(timeout);
+        let give_up = Instant::now() + leader_wait(partial).min(timeout);
         let (asked, budget) = (Arc::new(asked.clone()), RowsBudget::of_answer());
         let ask = |shard: u16| {
             let (shard, asked, budget) = (ShardId(shard), asked.clone(), budget.clone());

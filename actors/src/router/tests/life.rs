@@ -363,7 +363,7 @@ async fn damaged_shard_stops_with_file_and_offset_and_the_others_continue() {
         }
     };
     assert!(outcomes.iter().enumerate().all(as_expected), "{outcomes:?}");
-    let gathered = router.query(count_query(), TIMEOUT, PartialResults::Fail).await;
+    let gathered = router.query(count_query(), TIMEOUT, Partial::Fail).await;
     assert_eq!(
         gathered
             .answers
@@ -572,7 +572,7 @@ async fn unreadable_dedup_run_stops_its_shard_and_nothing_is_counted_twice() {
         status[0].stopped.is_some() && status[1].stopped.is_none() && !router.is_ready(),
         "{status:?}"
     );
-    let answers = router.query(count_query(), TIMEOUT, PartialResults::Fail).await.answers;
+    let answers = router.query(count_query(), TIMEOUT, Partial::Fail).await.answers;
     let answered: Vec<(u16, bool)> =
         answers.iter().map(|(shard, answer)| (shard.0, answer.is_ok())).collect();
     assert_eq!(answered, [(0, false), (1, true)], "{answers:?}");
@@ -604,8 +604,7 @@ async fn query_time_out_is_reported_for_every_shard() {
         .acquire_many_owned(router.local().query_permits().available_permits() as u32)
         .await
         .expect("permits");
-    let gathered =
-        router.query(count_query(), Duration::from_millis(20), PartialResults::Fail).await;
+    let gathered = router.query(count_query(), Duration::from_millis(20), Partial::Fail).await;
     assert_eq!(gathered.answers.len(), usize::from(SHARDS));
     let timed_out =
         |answer: &ShardAnswer| answer.as_ref().is_err_and(|p| p.code == ErrorCode::QueryTimeout);

@@ -524,16 +524,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
         return Ok(same);
     }
     let today_ms = Grain::Day.floor(app.now_ms());
-    let which = EventsAsked {
-        tenant: caller.tenant.as_str().to_owned(),
-        names: None,
-        filters: Vec::new(),
-        user: None,
-        search: None,
-        from_ms: i64::MIN,
-        before: Place { time_ms: i64::MAX, shard: 0, number: 0 },
-        limit: 0,
-    };
+    let which = EventsAsked::all(caller.tenant.as_str());
     let back = EventDeletion {
         which,
         events: 0,

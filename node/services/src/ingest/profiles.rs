@@ -320,8 +320,8 @@ impl Shared {
                 self.reject_over_budget(tenant, *shard, part, indexes, refusals).await;
             }
         }
-        let shards: Vec<ShardId> = bytes.iter().map(|(shard, _)| *shard).collect();
-        let appended = merge(&shards, outcomes).map_err(|(_, problem)| problem)?;
+        let outcomes = bytes.iter().map(|(shard, _)| *shard).zip(outcomes).collect();
+        let appended = merge(outcomes).map_err(|(_, problem)| problem)?;
         Ok((appended.counted, appended.duplicates))
     }
 

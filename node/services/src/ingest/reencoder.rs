@@ -88,15 +88,12 @@ fn judged(
 /// request: each of these shards refused all its batches as outdated, and all other batches were
 /// appended. Otherwise returns `None`.
 pub fn stale_shards(
-    shards: &[ShardId],
-    outcomes: &[Result<AppendOutcome, AppendError>],
+    outcomes: &[(ShardId, Result<AppendOutcome, AppendError>)],
 ) -> Option<Vec<ShardId>> {
     let is_stale = |outcome: &Result<AppendOutcome, AppendError>| {
         matches!(outcome, Err(AppendError::Stale { .. }))
     };
-    let of = |wanted: bool| {
-        shards.iter().zip(outcomes).filter(move |(_, outcome)| is_stale(outcome) == wanted)
-    };
+    let of = |wanted: bool| outcomes.iter().filter(move |(_, outcome)| is_stale(outcome) == wanted);
     let mut stale: Vec<ShardId> = of(true).map(|(shard, _)| *shard).collect();
     stale.sort_unstable();
     stale.dedup();
@@ -122,11 +119,11 @@ mod tests {
             (vec![(1, lost(1)), (2, stale(2))], None),
             (vec![(1, lost(1))], None),
         ] {
-            let (shards, outcomes): (Vec<ShardId>, Vec<_>) =
-                outcomes.into_iter().map(|(shard, o)| (ShardId(shard), o)).unzip();
+            let outcomes: Vec<_> =
+                outcomes.into_iter().map(|(shard, o)| (ShardId(shard), o)).collect();
             let made_again =
                 made_again.map(|shards| shards.into_iter().map(ShardId).collect::<Vec<_>>());
-            assert_eq!(stale_shards(&shards, &outcomes), made_again, "{outcomes:?}");
+            assert_eq!(stale_shards(&outcomes), made_again, "{outcomes:?}");
         }
     }
 }

@@ -8,7 +8,8 @@ const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(4)];
 
 #[test]
 fn totals_of_shards_are_added() {
-    let merged = merge(&SHARDS, vec![ok(3, 1, 10), ok(2, 0, 11)]).expect("durable");
+    let merged =
+        merge(vec![(SHARDS[0], ok(3, 1, 10)), (SHARDS[1], ok(2, 0, 11))]).expect("durable");
     assert_eq!(
         (merged.counted, merged.duplicates, merged.positions),
         (5, 1, vec![(ShardId(1), 10), (ShardId(4), 11)])
@@ -28,7 +29,8 @@ fn a_failed_shard_decides_the_response_but_appended_events_are_counted() {
         (vec![ok(3, 0, 1), stopped()], ErrorCode::PartlyDurable, 3),
         (vec![timeout(), ok(4, 0, 1)], ErrorCode::PartlyDurable, 4),
     ] {
-        let (appended, problem) = merge(&SHARDS, outcomes).expect_err("failed");
+        let (appended, problem) =
+            merge(SHARDS.into_iter().zip(outcomes).collect()).expect_err("failed");
         assert_eq!((problem.code, appended.counted), (code, counted));
         assert!(problem.retry_after_ms.is_some() && problem.code.is_retryable());
     }

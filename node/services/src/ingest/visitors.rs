@@ -129,7 +129,7 @@ impl Visitors {
     /// Logs once that visitors seem to be hidden behind a proxy.
     pub fn log_new_finding(&self) {
         if let Some(finding) = self.proxies.lock().new_finding() {
-            tracing::warn!("{finding}");
+            tracing::warn!(detail = finding, "visitors seem to be behind a proxy");
         }
     }
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tallymesh_actors::PartialResults;
 use tallymesh_cluster::meta::audit::AuditLog;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
@@ -19,7 +18,7 @@ use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{Counted, PreparedQuery};
 use tallymesh_protocol::query::request::{
-    DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, TimeRange,
+    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, TimeRange,
 };
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
@@ -212,12 +211,8 @@ impl Run {
             cells_max: ANSWER_CELLS_MAX,
             apart: None,
         };
-        let gathered = self
-            .service()
-            .shared
-            .router
-            .query(Arc::new(query), self.left(), PartialResults::Allow)
-            .await;
+        let gathered =
+            self.service().shared.router.query(Arc::new(query), self.left(), Partial::Allow).await;
         let of_shard = |answer: PartialAnswer| -> u64 {
             answer.with_cells_only().cells.iter().map(|cell| cell.values.count).sum()
         };

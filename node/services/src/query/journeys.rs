@@ -30,7 +30,6 @@ use tallymesh_protocol::tenant::Tenant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::merge_on_drop::MergeOnDrop;
-use super::run::partial_results;
 use super::{OVERTIME, QueryService, Run, late};
 use crate::request::caller::Caller;
 
@@ -215,7 +214,7 @@ impl Run {
         let router = &self.service().shared.router;
         let shards = u32::from(router.shards());
         self.progress.asked.fetch_add(shards, Ordering::Relaxed);
-        let answers = router.gather_rows(asked, self.left(), partial_results(partial)).await;
+        let answers = router.gather_rows(asked, self.left(), partial).await;
         self.progress.answered.fetch_add(
             answers.iter().filter(|(_, found)| found.is_ok()).count() as u32,
             Ordering::Relaxed,

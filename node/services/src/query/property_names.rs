@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use serde_json::value::RawValue;
-use tallymesh_actors::PartialResults;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::Answer;
 use tallymesh_protocol::query::events::{EventsAsked, FoundEvent, Place};
 use tallymesh_protocol::query::prepared::PreparedQuery;
-use tallymesh_protocol::query::request::MetricSelector;
+use tallymesh_protocol::query::request::{MetricSelector, Partial};
 
 use super::Run;
 
@@ -99,12 +98,8 @@ impl Run {
     /// Finds matching events. `None` if the search was incomplete.
     async fn found(&self, asked: &EventsAsked) -> Option<Vec<FoundEvent>> {
         let mut all = Vec::new();
-        for (_, found) in self
-            .service()
-            .shared
-            .router
-            .find_events(asked, self.left(), PartialResults::Allow)
-            .await
+        for (_, found) in
+            self.service().shared.router.find_events(asked, self.left(), Partial::Allow).await
         {
             let found = found.ok()?;
             if found.events.is_empty() && found.rest.is_some() {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tallymesh_actors::PartialResults;
 use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -248,7 +247,7 @@ impl Run {
                 .query_counted(
                     range.shard_query.clone(),
                     self.left(),
-                    partial_results(prepared.query.partial),
+                    prepared.query.partial,
                     answered,
                 )
                 .await;
@@ -316,9 +315,7 @@ impl Run {
         let router = &self.service.shared.router;
         let shards = u32::from(router.shards());
         self.progress.asked.fetch_add(shards, Ordering::Relaxed);
-        let answers = router
-            .find_events(&prepared.asked, self.left(), partial_results(prepared.partial))
-            .await;
+        let answers = router.find_events(&prepared.asked, self.left(), prepared.partial).await;
         self.progress.answered.fetch_add(
             answers.iter().filter(|(_, found)| found.is_ok()).count() as u32,
             Ordering::Relaxed,
@@ -361,11 +358,4 @@ async fn offload<T: Send + 'static>(
     done.map_err(|e| {
         Problem::new(ErrorCode::Internal, format!("merging the answer was aborted: {e}"))
     })?
-}
-
-pub(super) fn partial_results(partial: Partial) -> PartialResults {
-    match partial {
-        Partial::Fail => PartialResults::Fail,
-        Partial::Allow => PartialResults::Allow,
-    }
 }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_actors::{PartialResults, ShardRouter};
+use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::request::{
-    DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
+    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
 use tallymesh_protocol::tenant::Tenant;
@@ -95,9 +95,7 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
 /// Returns events by bucket, and whether some may be missing.
 async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
     let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
-    for (_, answer) in
-        router.query(Arc::new(query), ANSWER_TIME_MAX, PartialResults::Fail).await.answers
-    {
+    for (_, answer) in router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers {
         let answer = answer?.with_cells_only();
         is_cut |= answer.is_cut;
         answer.cells.iter().for_each(|cell| events[cell.bucket as usize] += cell.values.count);

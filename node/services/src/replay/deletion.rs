@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallymesh_actors::{PartialResults, ShardRouter};
+use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -15,7 +15,7 @@ use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::events::EventsAsked;
 use tallymesh_protocol::query::request::{
-    DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
+    DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::{Days, stretches_of};
 use tallymesh_protocol::tenant::Tenant;
@@ -96,9 +96,7 @@ async fn count_within(
         apart: None,
     };
     let mut by_day = ByDay::new();
-    for (_, answer) in
-        router.query(Arc::new(query), COUNT_TIME_MAX, PartialResults::Fail).await.answers
-    {
+    for (_, answer) in router.query(Arc::new(query), COUNT_TIME_MAX, Partial::Fail).await.answers {
         let answer = answer?.with_cells_only();
         for cell in &answer.cells {
             let name =

@@ -4,6 +4,7 @@
 //! byte. The people, the rows and the links follow.
 
 use super::{KeptLink, PADDING, PARTS, PERSON_BYTES, Run, TIME_BITS};
+use crate::varint;
 
 const WORDS: usize = 9;
 const LINK_BYTES: usize = 24;
@@ -24,7 +25,7 @@ impl Run {
         let mut before = [0; 3];
         for part in 0..PARTS {
             let end = self.ends.get(part).copied().unwrap_or(before);
-            (0..3).for_each(|of| put(out, end[of] - before[of]));
+            (0..3).for_each(|of| varint::put(out, u64::from(end[of] - before[of])));
             before = end;
         }
         out.extend_from_slice(&self.people[..people as usize * PERSON_BYTES]);
@@ -67,7 +68,7 @@ impl Run {
         let mut end = [0u32; 3];
         for _ in 0..PARTS {
             for of in &mut end {
-                *of = of.checked_add(number(bytes)?)?;
+                *of = of.checked_add(u32::try_from(varint::take(bytes)?).ok()?)?;
             }
             run.ends.push(end);
         }
@@ -106,24 +107,4 @@ fn take<'b>(bytes: &mut &'b [u8], length: usize) -> Option<&'b [u8]> {
     let (taken, rest) = bytes.split_at_checked(length)?;
     *bytes = rest;
     Some(taken)
-}
-
-fn put(out: &mut Vec<u8>, mut number: u32) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn number(bytes: &mut &[u8]) -> Option<u32> {
-    let mut number = 0u32;
-    for shift in (0..32).step_by(7) {
-        let byte = take(bytes, 1)?[0];
-        number |= u32::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }

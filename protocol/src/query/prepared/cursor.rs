@@ -5,13 +5,11 @@
 //! not signed, because it allows nothing that the query itself does not: its content is validated
 //! like any other parameter.
 
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::error::{ErrorCode, Problem};
+use crate::error::Problem;
 use crate::query::GroupKey;
+use crate::query::cursor;
 use crate::query::merge::PagePosition;
 use crate::query::request::TimeRange;
 
@@ -37,9 +35,7 @@ pub(crate) fn encode(fingerprint: u64, range: TimeRange, position: &PagePosition
         group: position.group.clone(),
         value: position.value.map(f64::to_bits),
     };
-    let mut bytes = serde_json::to_vec(&fields).unwrap_or_default();
-    bytes.extend_from_slice(&xxh3_64_with_seed(&bytes, fingerprint).to_le_bytes());
-    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+    cursor::encode(fingerprint, &fields)
 }
 
 /// Decodes a cursor.
@@ -47,23 +43,11 @@ pub(crate) fn encode(fingerprint: u64, range: TimeRange, position: &PagePosition
 /// # Errors
 /// 422 for anything that [`encode`] did not create for this query.
 pub(crate) fn decode(fingerprint: u64, text: &str) -> Result<(TimeRange, PagePosition), Problem> {
-    read(fingerprint, text).ok_or_else(|| {
-        let detail = "the cursor does not belong to this query: send the one of the last page, \
-                      with the same parameters, or leave it out";
-        Problem::new(ErrorCode::BadParameter, detail).field("cursor")
-    })
+    read(fingerprint, text).ok_or_else(cursor::invalid)
 }
 
 fn read(fingerprint: u64, text: &str) -> Option<(TimeRange, PagePosition)> {
-    if text.len() > CURSOR_BYTES_MAX {
-        return None;
-    }
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
-    let (json, checksum) = bytes.split_last_chunk::<8>()?;
-    if xxh3_64_with_seed(json, fingerprint) != u64::from_le_bytes(*checksum) {
-        return None;
-    }
-    let fields: Fields = serde_json::from_slice(json).ok()?;
+    let fields: Fields = cursor::decode(fingerprint, text, CURSOR_BYTES_MAX)?;
     let range = TimeRange { from_ms: fields.from, to_ms: fields.to };
     // Anyone can compute the checksum, so the range must be checked.
     if !range.is_possible() {

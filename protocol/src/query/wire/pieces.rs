@@ -6,6 +6,7 @@ use super::WireError;
 use crate::aggregate::{Accumulator, Distinct, Quantiles, Registers, bin_of};
 use crate::limits::ANSWER_EXACT_ENTRIES_MAX;
 use crate::query::answer::Cell;
+use crate::varint;
 
 /// Limit for the sum of weights, in millionths, so that adding up many shards cannot overflow.
 pub(super) const WEIGHTS_MAX: u128 = 1 << 96;
@@ -139,7 +140,7 @@ fn take_bins(mut piece: &[u8], mut take: impl FnMut(i32, &mut &[u8]) -> Option<(
     let bin_max = i64::from(bin_of(f64::MAX));
     let mut last = None;
     while !piece.is_empty() {
-        let step = take_number(&mut piece)?;
+        let step = varint::take(&mut piece)?;
         let bin = match last {
             None => (step >> 1) as i64 ^ -((step & 1) as i64),
             Some(last) => {
@@ -160,15 +161,15 @@ impl WireQuantiles {
         let (start, weighted_start) = (self.bins.len(), self.weighted_bins.len());
         let mut last = None;
         for (bin, count) in quantiles.bins().filter(|(_, count)| *count > 0) {
-            put_number(&mut self.bins, step_to(bin, &mut last));
-            put_number(&mut self.bins, count);
+            varint::put(&mut self.bins, step_to(bin, &mut last));
+            varint::put(&mut self.bins, count);
         }
         self.cells.put(cell, start, self.bins.len());
         last = None;
         for (bin, weight) in quantiles.weights() {
-            put_number(&mut self.weighted_bins, step_to(bin, &mut last));
-            put_number(&mut self.weighted_bins, (weight >> 64) as u64);
-            put_number(&mut self.weighted_bins, weight as u64);
+            varint::put(&mut self.weighted_bins, step_to(bin, &mut last));
+            varint::put(&mut self.weighted_bins, (weight >> 64) as u64);
+            varint::put(&mut self.weighted_bins, weight as u64);
         }
         self.weighted_cells.put(cell, weighted_start, self.weighted_bins.len());
     }
@@ -190,7 +191,7 @@ impl ArchivedWireQuantiles {
         self.cells.each(&self.bins, cells, |values, piece| {
             list.clear();
             let read = take_bins(piece, |bin, rest| {
-                let count = take_number(rest).filter(|count| *count > 0)?;
+                let count = varint::take(rest).filter(|count| *count > 0)?;
                 total = total.saturating_add(count);
                 list.push((bin, count));
                 Some(())
@@ -203,7 +204,7 @@ impl ArchivedWireQuantiles {
         })?;
         self.weighted_cells.each(&self.weighted_bins, cells, |values, piece| {
             let read = take_bins(piece, |bin, rest| {
-                let (high, low) = (take_number(rest)?, take_number(rest)?);
+                let (high, low) = (varint::take(rest)?, varint::take(rest)?);
                 let weight = u128::from(high) << 64 | u128::from(low);
                 values.quantiles.add_weight(
                     bin,
@@ -215,31 +216,6 @@ impl ArchivedWireQuantiles {
         })?;
         Ok(total)
     }
-}
-
-fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    let mut number = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, tail) = rest.split_first()?;
-        *rest = tail;
-        let bits = u64::from(byte & 0x7f);
-        if bits << shift >> shift != bits {
-            return None;
-        }
-        number |= bits << shift;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

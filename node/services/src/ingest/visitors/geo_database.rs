@@ -85,7 +85,7 @@ impl GeoDatabase {
                      {error}",
                     self.path.display()
                 );
-                tracing::error!("{warning}");
+                tracing::error!(detail = warning, "cannot use the database of places");
                 state.warning = Some(warning);
             }
         }

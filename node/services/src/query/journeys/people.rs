@@ -8,7 +8,6 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery, QueryRange};
 
-use super::super::run::partial_results;
 use super::Run;
 
 impl Run {
@@ -24,9 +23,7 @@ impl Run {
         let (query, partial) = (range.shard_query.clone(), prepared.query.partial);
         let router = &self.service().shared.router;
         // Shards are still asked for their watermarks, and whether they know the event name.
-        let mut told = router
-            .query(Arc::new(query.about_shards()), self.left(), partial_results(partial))
-            .await;
+        let mut told = router.query(Arc::new(query.about_shards()), self.left(), partial).await;
         // A comparison with the previous month has no rows to read for the 31st if that month is
         // shorter.
         if let Some(asked) = query.people_asked() {

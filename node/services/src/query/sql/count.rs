@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use tallymesh_actors::PartialResults;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::definition::DefinitionSet;
@@ -20,7 +19,7 @@ use tallymesh_protocol::query::events::{EventsAsked, Place};
 use tallymesh_protocol::query::merge::Merger;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::request::{
-    DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice, TimeRange,
+    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice, TimeRange,
 };
 use tallymesh_protocol::query::sql::Count;
 use tallymesh_protocol::query::wire::{ShardResult, encode_answers};
@@ -319,7 +318,7 @@ impl Sql {
         let queries: Vec<Arc<ShardQuery>> =
             parts.iter().map(|part| Arc::new(part.query.clone())).collect();
         let gathered = join_all(
-            queries.into_iter().map(|query| self.router.query(query, left, PartialResults::Fail)),
+            queries.into_iter().map(|query| self.router.query(query, left, Partial::Fail)),
         )
         .await;
         let answers = gathered.into_iter().map(|gathered| gathered.answers).collect();
