@@ -66,7 +66,7 @@ pub struct Addresses {
 pub struct FleetOptions {
     pub nodes: usize,
     /// Number of nodes that bootstrap the cluster; the others join it. By default, all nodes do.
-    pub founders: Option<usize>,
+    pub initial_members: Option<usize>,
     pub shards: u16,
     /// The setting `cluster.replication`.
     pub replication: String,
@@ -92,7 +92,7 @@ impl FleetOptions {
     pub fn new(nodes: usize, binary: PathBuf) -> Self {
         Self {
             nodes,
-            founders: None,
+            initial_members: None,
             shards: 16,
             replication: "auto".to_owned(),
             tls: false,
@@ -355,12 +355,14 @@ fn make_node(
         own.http.to_string().into(),
     ]);
     if options.nodes > 1 {
-        let founders = options.founders.unwrap_or(options.nodes);
-        let founders: Vec<String> =
-            addresses[..founders].iter().map(|founder| founder.advertise.to_string()).collect();
+        let initial_members = options.initial_members.unwrap_or(options.nodes);
+        let initial_members: Vec<String> = addresses[..initial_members]
+            .iter()
+            .map(|initial_member| initial_member.advertise.to_string())
+            .collect();
         args.extend(["--peer".into(), own.peer.to_string().into()]);
         args.extend(["--advertise".into(), own.advertise.to_string().into()]);
-        args.extend(["--join".into(), founders.join(",").into()]);
+        args.extend(["--join".into(), initial_members.join(",").into()]);
         let common = [
             format!("cluster.replication={}", options.replication),
             format!("peer.cookie={COOKIE}"),

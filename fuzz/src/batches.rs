@@ -45,7 +45,7 @@ pub fn run(data: &[u8]) {
         is_moved: options & 2 == 2,
         is_saved: options & 4 == 4,
         settings: settings(options >> 3 & 3),
-        stamp_ms: STAMPS_MS[usize::from(options >> 5 & 3)],
+        log_time_ms: STAMPS_MS[usize::from(options >> 5 & 3)],
     };
     let bytes = aligned(input.rest());
     if options & 1 == 1 {
@@ -70,7 +70,7 @@ struct Around {
     is_moved: bool,
     is_saved: bool,
     settings: ShardSettings,
-    stamp_ms: i64,
+    log_time_ms: i64,
 }
 
 fn settings(choice: u8) -> ShardSettings {
@@ -157,13 +157,13 @@ fn command(bytes: &AlignedVec<16>, is_moved: bool) {
     if let CommandBody::Batches(batches) = &view.body {
         assert_eq!(parts.map(|p| p.len()), Some(batches.len()));
     }
-    let tick = encode_tick(one.stamp_ms().saturating_add(400 * DAY_MS));
+    let tick = encode_tick(one.log_time_ms().saturating_add(400 * DAY_MS));
     assert_eq!(apply(&mut one, 2, &tick, false), apply(&mut other, 2, &tick, true));
     assert_eq!(one.checksum(), other.checksum());
 }
 
 fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
-    let Around { is_moved, is_saved, stamp_ms, .. } = *around;
+    let Around { is_moved, is_saved, log_time_ms, .. } = *around;
     if ProfileChanges::parse(bytes).is_some() {
         // No events, and nothing to count.
         return;
@@ -172,11 +172,11 @@ fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
     let (mut state, mut replica) = (ShardState::new(OPTIONS), ShardState::new(OPTIONS));
     for shard in [&mut state, &mut replica] {
         assert!(
-            apply(shard, 1, &encode_configure(stamp_ms.min(STAMP_MS), &around.settings), false)
+            apply(shard, 1, &encode_configure(log_time_ms.min(STAMP_MS), &around.settings), false)
                 .is_some()
         );
     }
-    let entry = encode_batches(stamp_ms, &[bytes.as_slice()]);
+    let entry = encode_batches(log_time_ms, &[bytes.as_slice()]);
     let applied = apply_one(&mut state, 2, &entry, is_moved);
     let Ok(batch) = checked else {
         // It does not matter which of several errors is found first.
@@ -197,7 +197,7 @@ fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
         panic!("checked bytes deserialize")
     };
     // This replica gets the same columns, encoded again.
-    let entry = encode_batches(stamp_ms, &[plain.encode()]);
+    let entry = encode_batches(log_time_ms, &[plain.encode()]);
     let of_replica = apply_one(&mut replica, 2, &entry, !is_moved);
     assert_eq!(applied, of_replica);
     assert_eq!(state.checksum(), replica.checksum());
@@ -266,7 +266,7 @@ fn settle(one: &mut ShardState, other: &mut ShardState) {
         let Some(due_ms) = [one.due_ms(), other.due_ms()].into_iter().flatten().min() else {
             return;
         };
-        let tick = encode_tick(due_ms.max(one.stamp_ms()));
+        let tick = encode_tick(due_ms.max(one.log_time_ms()));
         let index = one.applied_index() + 1;
         assert!(
             apply(one, index, &tick, false).is_some() && apply(other, index, &tick, true).is_some()

@@ -97,8 +97,8 @@ impl Dedup {
 
     /// Sets the arrival time of the following inserts. Time never goes back, and a longer horizon
     /// does not bring back what was already forgotten.
-    pub fn advance(&mut self, stamp_ms: i64, horizon_ms: u64) {
-        let second = u32::try_from((stamp_ms.max(0) as u64) / 1_000).unwrap_or(u32::MAX).max(1);
+    pub fn advance(&mut self, log_time_ms: i64, horizon_ms: u64) {
+        let second = u32::try_from((log_time_ms.max(0) as u64) / 1_000).unwrap_or(u32::MAX).max(1);
         self.now_second = self.now_second.max(second);
         let horizon = u32::try_from(horizon_ms.div_ceil(1_000)).unwrap_or(u32::MAX);
         self.floor_second = self.floor_second.max(self.now_second.saturating_sub(horizon));

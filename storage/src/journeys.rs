@@ -22,8 +22,8 @@ use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::encode_dimension;
 use tallymesh_protocol::query::GroupKey;
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, TextsRead};
-use tallymesh_protocol::query::journeys::{FoundRows, Kind, Named, Others, RowsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
+use tallymesh_protocol::query::journeys::{FoundRows, Kind, Named, Others, ShardRowsQuery};
 
 use crate::raw::{OpenRaw, PinnedRaw};
 use crate::windows::ScanStopped;
@@ -111,7 +111,7 @@ impl Groups {
 /// See [`GatherStopped`].
 pub fn gather(
     pinned: PinnedRaw,
-    asked: &RowsAsked,
+    asked: &ShardRowsQuery,
     keys: &IdentityKeys,
     open: &std::collections::HashMap<String, Arc<dyn OpenRaw>>,
     should_stop: &dyn Fn() -> bool,
@@ -122,11 +122,11 @@ pub fn gather(
         return Err(GatherStopped::TooMuch(scanned_bytes));
     }
     let every = asked.events(false);
-    let with = |own: &[Filter]| EventsAsked {
+    let with = |own: &[Filter]| ShardEventsQuery {
         filters: asked.filters.iter().chain(own).cloned().collect(),
         ..every.clone()
     };
-    let questions: Vec<EventsAsked> =
+    let questions: Vec<ShardEventsQuery> =
         asked.patterns.iter().map(|pattern| with(&pattern.filters)).collect();
     let mut looks: Vec<Look<'_>> = Vec::with_capacity(questions.len());
     for (pattern, question) in asked.patterns.iter().zip(&questions) {

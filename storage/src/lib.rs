@@ -8,7 +8,7 @@
 //!
 //! # Terms
 //!
-//! - **Log time** (`stamp`): the time of a log entry, from the leader's clock, in UTC milliseconds.
+//! - **Log time**: the time of a log entry, from the leader's clock, in UTC milliseconds.
 //!   It never goes back, and it is the only time that the state of a shard depends on.
 //! - **Event time**: when an event happened. It decides which windows count the event.
 //! - **Grain**: the length of a window: a minute, an hour or a day.

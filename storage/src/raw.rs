@@ -33,7 +33,7 @@ pub(crate) use find::Done;
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
 pub use held::HeldRaw;
 pub use leaving::{Each, LeavingRaw};
-pub use part::Kept;
+pub use part::BatchToStore;
 pub(crate) use part::RawPart;
 pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
 pub use since::RawSince;
@@ -144,27 +144,33 @@ impl RawStore {
     }
 
     /// Starts storing events. Earlier events were only counted.
-    pub fn begin(&mut self, stamp_ms: i64) {
-        self.since_ms = Some(stamp_ms);
+    pub fn begin(&mut self, log_time_ms: i64) {
+        self.since_ms = Some(log_time_ms);
     }
 
     /// Records that events arrived without their content, because the receiving node did not know
     /// yet that raw events are stored.
     #[cold]
-    pub fn miss(&mut self, stamp_ms: i64) {
-        self.since_ms = self.since_ms.max(Some(stamp_ms.saturating_add(1)));
+    pub fn miss(&mut self, log_time_ms: i64) {
+        self.since_ms = self.since_ms.max(Some(log_time_ms.saturating_add(1)));
     }
 
     /// Stores the events of a batch. `skipped` has the positions of duplicates, `counted` is the
     /// number of the other events.
-    pub fn keep(&mut self, stamp_ms: i64, batch: Kept<'_>, skipped: Vec<u32>, counted: u32) {
+    pub fn keep(
+        &mut self,
+        log_time_ms: i64,
+        batch: BatchToStore<'_>,
+        skipped: Vec<u32>,
+        counted: u32,
+    ) {
         if counted == 0 {
             return;
         }
-        self.began_ms.get_or_insert(stamp_ms);
+        self.began_ms.get_or_insert(log_time_ms);
         let held =
             self.pool.store(batch.bytes).unwrap_or_else(|| batch.command.slice_ref(batch.bytes));
-        let part = RawPart::new(self.next, counted, stamp_ms, skipped, batch.batch, held);
+        let part = RawPart::new(self.next, counted, log_time_ms, skipped, batch.batch, held);
         self.next += u64::from(counted);
         self.recent_bytes += part.bytes();
         self.recent.push_back(Arc::new(part));
@@ -172,13 +178,18 @@ impl RawStore {
 
     /// Advances the time and deletes expired events. `at_once` is set after a change of the
     /// settings. Returns the time before which everything has to be deleted now, if that changed.
-    pub fn advance(&mut self, stamp_ms: i64, kept_ms: Option<u64>, at_once: bool) -> Option<i64> {
-        self.own.now_ms = stamp_ms;
+    pub fn advance(
+        &mut self,
+        log_time_ms: i64,
+        kept_ms: Option<u64>,
+        at_once: bool,
+    ) -> Option<i64> {
+        self.own.now_ms = log_time_ms;
         let gone_ms = match kept_ms {
             None => return None,
             // A retention of 0 also covers what has just arrived.
-            Some(0) => stamp_ms.saturating_add(1),
-            Some(kept_ms) => stamp_ms.saturating_sub_unsigned(kept_ms),
+            Some(0) => log_time_ms.saturating_add(1),
+            Some(kept_ms) => log_time_ms.saturating_sub_unsigned(kept_ms),
         };
         let was_ms = self.gone_ms.unwrap_or(i64::MIN);
         if self.next == 0 || gone_ms <= was_ms {
@@ -231,16 +242,16 @@ impl RawStore {
     }
 
     /// Deletes events: from now on no query finds them.
-    pub fn take_back(&mut self, stamp_ms: i64, numbers: &Numbers) {
+    pub fn take_back(&mut self, log_time_ms: i64, numbers: &Numbers) {
         Arc::make_mut(&mut self.taken).join(numbers);
-        self.taken_ms = stamp_ms;
+        self.taken_ms = log_time_ms;
         // Cached rows may have been computed from these events.
         self.identity = Arc::default();
     }
 
     /// Records that windows still count the events that were just deleted.
-    pub fn keep_counts(&mut self, stamp_ms: i64) {
-        self.forgot_ms = Some(stamp_ms.saturating_add(1));
+    pub fn keep_counts(&mut self, log_time_ms: i64) {
+        self.forgot_ms = Some(log_time_ms.saturating_add(1));
     }
 
     /// Events that arrived before this time may be counted in windows although they were deleted,
@@ -256,10 +267,10 @@ impl RawStore {
 
     /// Forgets the numbers of deleted events once they are no longer needed. `is_clean` says that
     /// no history file has any of these events.
-    pub fn forget_taken(&mut self, stamp_ms: i64, is_clean: bool) {
+    pub fn forget_taken(&mut self, log_time_ms: i64, is_clean: bool) {
         let is_over = is_clean
             && self.first >= self.taken.end()
-            && stamp_ms >= self.taken_ms.saturating_add(TAKEN_KNOWN_MS);
+            && log_time_ms >= self.taken_ms.saturating_add(TAKEN_KNOWN_MS);
         if !self.taken.is_empty() && is_over {
             (self.taken, self.taken_ms) = Default::default();
         }

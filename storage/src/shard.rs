@@ -35,7 +35,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 
 pub use apply::requests;
 pub use apply::running_checksum::Mark;
-pub use apply::{Applied, ApplyError, PartCounts, PartError};
+pub use apply::{ApplyError, EntryOutcome, PartCounts, PartError};
 pub use late::{LateChanges, LateWindows, MetricMark};
 pub use query::{PinnedQuery, QueryFailed};
 pub use snapshot::backup;
@@ -66,7 +66,7 @@ pub struct ShardState {
     /// Log index of the last applied entry; 0 before the first.
     applied_index: u64,
     /// Newest log time applied, UTC milliseconds. It never goes back.
-    stamp_ms: i64,
+    log_time_ms: i64,
     counters: Counters,
     running_checksum: RunningChecksum,
     keys: KeyTable,
@@ -121,7 +121,7 @@ pub struct MetricInfo {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ShardStats {
     pub applied_index: u64,
-    pub stamp_ms: i64,
+    pub log_time_ms: i64,
     pub watermark_ms: i64,
     pub counters: Counters,
     pub keys: u64,
@@ -170,7 +170,7 @@ impl ShardState {
             settings,
             whole_since: WholeSince::ALWAYS,
             applied_index: 0,
-            stamp_ms: i64::MIN,
+            log_time_ms: i64::MIN,
             counters: Counters::default(),
             running_checksum: RunningChecksum::default(),
             keys: KeyTable::default(),
@@ -200,8 +200,8 @@ impl ShardState {
     }
 
     /// Newest log time applied, UTC milliseconds; `i64::MIN` before the first.
-    pub fn stamp_ms(&self) -> i64 {
-        self.stamp_ms
+    pub fn log_time_ms(&self) -> i64 {
+        self.log_time_ms
     }
 
     /// Log index of the newest snapshot that is known to be durable.
@@ -223,13 +223,13 @@ impl ShardState {
 
     /// Event time up to which all events that arrived in time are counted, UTC milliseconds.
     pub fn watermark_ms(&self) -> i64 {
-        self.watermark_at_ms(self.stamp_ms)
+        self.watermark_at_ms(self.log_time_ms)
     }
 
-    /// The watermark for callers who know that the log time has reached `stamp_ms`. This lets the
-    /// watermark advance while no events arrive.
-    pub fn watermark_at_ms(&self, stamp_ms: i64) -> i64 {
-        self.windows.watermark_ms(stamp_ms.max(self.stamp_ms))
+    /// The watermark for callers who know that the log time has reached `log_time_ms`. This lets
+    /// the watermark advance while no events arrive.
+    pub fn watermark_at_ms(&self, log_time_ms: i64) -> i64 {
+        self.windows.watermark_ms(log_time_ms.max(self.log_time_ms))
     }
 
     /// Log time from which a tick would seal, roll up or compact windows. `None` while only new
@@ -303,7 +303,7 @@ impl ShardState {
     pub fn stats(&self) -> ShardStats {
         ShardStats {
             applied_index: self.applied_index,
-            stamp_ms: self.stamp_ms,
+            log_time_ms: self.log_time_ms,
             watermark_ms: self.watermark_ms(),
             counters: self.counters,
             keys: self.keys.known() as u64,

@@ -186,11 +186,11 @@ struct CachedRows {
 }
 
 impl ActiveHour {
-    fn new(hour_ms: i64, stamp_ms: i64, rows: Vec<OpenRow>, weights: Vec<u64>) -> Self {
+    fn new(hour_ms: i64, log_time_ms: i64, rows: Vec<OpenRow>, weights: Vec<u64>) -> Self {
         let (offset_min_ms, offset_max_ms) = (u32::MAX, 0);
         let mut hour = Self {
             hour_ms,
-            last_write_ms: stamp_ms,
+            last_write_ms: log_time_ms,
             rows,
             weights,
             offset_min_ms,
@@ -269,7 +269,7 @@ pub const fn dropped_before_ms(grain: Grain, kept_from_ms: i64) -> i64 {
 pub struct WindowStore {
     settings: WindowSettings,
     /// Newest log time seen.
-    stamp_ms: i64,
+    log_time_ms: i64,
     /// Lower bound of the watermark: its value when the lateness setting last changed.
     watermark_min_ms: i64,
     active_hours: Vec<ActiveHour>,
@@ -302,7 +302,7 @@ impl WindowStore {
         let totals_budget = Arc::new(block::totals::Budget::new(TOTALS_BYTES_MAX));
         Self {
             settings,
-            stamp_ms: i64::MIN,
+            log_time_ms: i64::MIN,
             watermark_min_ms: i64::MIN,
             active_hours: Vec::new(),
             active_hour_of: BTreeMap::new(),
@@ -322,22 +322,22 @@ impl WindowStore {
     }
 
     pub fn set_settings(&mut self, settings: WindowSettings) {
-        if self.stamp_ms > i64::MIN {
-            self.watermark_min_ms = self.watermark_ms(self.stamp_ms);
+        if self.log_time_ms > i64::MIN {
+            self.watermark_min_ms = self.watermark_ms(self.log_time_ms);
         }
         self.settings = settings;
         self.idle_check_ms = i64::MIN;
         self.queue_partitions();
     }
 
-    /// Adds a row that arrived at `stamp_ms`. Always inlined, because a call per row, with the row
-    /// passed through memory, would take longer than the work itself.
+    /// Adds a row that arrived at `log_time_ms`. Always inlined, because a call per row, with the
+    /// row passed through memory, would take longer than the work itself.
     #[inline(always)]
-    pub fn append(&mut self, stamp_ms: i64, row: Row) {
+    pub fn append(&mut self, log_time_ms: i64, row: Row) {
         let time_ms = row.time_ms.clamp(-TIME_MS_MAX, TIME_MS_MAX);
         let hour_ms = Grain::Hour.floor(time_ms);
         if self.active_hours.get(self.current).is_none_or(|t| t.hour_ms != hour_ms) {
-            self.switch_hour(hour_ms, stamp_ms);
+            self.switch_hour(hour_ms, log_time_ms);
         }
         let hour = &mut self.active_hours[self.current];
         let offset_ms = (time_ms - hour_ms) as u32;
@@ -348,7 +348,7 @@ impl WindowStore {
         }
         hour.offset_min_ms = hour.offset_min_ms.min(offset_ms);
         hour.offset_max_ms = hour.offset_max_ms.max(offset_ms);
-        hour.last_write_ms = hour.last_write_ms.max(stamp_ms);
+        hour.last_write_ms = hour.last_write_ms.max(log_time_ms);
         self.open_rows += 1;
         if hour.rows.len() >= SEAL_ROWS {
             self.some_full = true;
@@ -362,7 +362,7 @@ impl WindowStore {
     }
 
     #[cold]
-    fn switch_hour(&mut self, hour_ms: i64, stamp_ms: i64) {
+    fn switch_hour(&mut self, hour_ms: i64, log_time_ms: i64) {
         if let Some(&hour) = self.active_hour_of.get(&hour_ms) {
             self.current = hour;
             return;
@@ -370,24 +370,24 @@ impl WindowStore {
         self.current = self.active_hours.len();
         self.active_hour_of.insert(hour_ms, self.current);
         let rows = self.spare_rows.pop().unwrap_or_default();
-        self.active_hours.push(ActiveHour::new(hour_ms, stamp_ms, rows, Vec::new()));
+        self.active_hours.push(ActiveHour::new(hour_ms, log_time_ms, rows, Vec::new()));
         self.idle_check_ms =
-            self.idle_check_ms.min(stamp_ms.saturating_add(self.settings.lateness_ms));
+            self.idle_check_ms.min(log_time_ms.saturating_add(self.settings.lateness_ms));
     }
 
     /// The watermark at a log time: the event time up to which all events that arrived in time are
     /// counted, UTC milliseconds. It is `lateness` behind the log time and never goes back. Late
     /// rows before it reopen their windows and are reported separately.
-    pub fn watermark_ms(&self, stamp_ms: i64) -> i64 {
+    pub fn watermark_ms(&self, log_time_ms: i64) -> i64 {
         Grain::Minute
-            .floor(stamp_ms.saturating_sub(self.settings.lateness_ms).max(-TIME_MS_MAX))
+            .floor(log_time_ms.saturating_sub(self.settings.lateness_ms).max(-TIME_MS_MAX))
             .max(self.watermark_min_ms)
     }
 
     /// Event time before which windows of a grain are expired, UTC milliseconds. `None` if they are
     /// kept for ever.
     pub fn expired_before_ms(&self, grain: Grain) -> Option<i64> {
-        self.settings.retention_ms(grain).map(|kept_ms| self.stamp_ms.saturating_sub(kept_ms))
+        self.settings.retention_ms(grain).map(|kept_ms| self.log_time_ms.saturating_sub(kept_ms))
     }
 
     /// The days (their start, UTC milliseconds) with windows of a grain.
@@ -409,7 +409,7 @@ impl WindowStore {
     /// or the end of a retention can cause work.
     pub fn due_ms(&self) -> Option<i64> {
         if self.some_full || !self.compaction_queue.is_empty() {
-            return Some(self.stamp_ms);
+            return Some(self.log_time_ms);
         }
         let roll_up_ms = self.roll_up_queue.first().map_or(i64::MAX, |&(due_ms, ..)| due_ms);
         Some(self.idle_check_ms.min(roll_up_ms)).filter(|&due_ms| due_ms < i64::MAX)

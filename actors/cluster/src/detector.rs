@@ -218,7 +218,7 @@ impl Cluster {
         if member == self.inner.me {
             return Liveness::Responding;
         }
-        match self.inner.leaders.last_beat(member) {
+        match self.inner.leaders.last_heartbeat(member) {
             _ if !connected.contains(&member) => Liveness::Unreachable,
             Some(at) if now.saturating_sub(at) > HEARTBEAT_AGE_MAX => Liveness::SilentSince(at),
             Some(_) | None => Liveness::Responding,
@@ -314,7 +314,7 @@ fn check_groups(
     let me = cluster.inner.me;
     for (shard, replica) in cluster.replicas() {
         let group = replica.group();
-        cluster.note_lead(shard, group.leads.then_some(group.term));
+        cluster.note_leadership(shard, group.leads.then_some(group.term));
         let liveness = |member| cluster.liveness_of(member, &connected, now);
         cluster.inner.failovers.write().observe(
             shard,
@@ -336,7 +336,7 @@ fn check_groups(
     }
     if let Some(meta) = cluster.meta() {
         let group = RaftReplica::group_of(&meta.raft());
-        cluster.note_lead(META, group.leads.then_some(group.term));
+        cluster.note_leadership(META, group.leads.then_some(group.term));
         let status = cluster.leader_status(META, group.leader, &connected, now);
         let order: Vec<u64> = group.voters.iter().copied().collect();
         // A stopped replica cannot campaign.
@@ -383,7 +383,7 @@ async fn campaign(
     }
     let Some(server) = cluster.server_of(shard) else { return };
     let waited = detector.lock().leaderless_for(shard);
-    match server.voter().stand(waited).await {
+    match server.voter().campaign(waited).await {
         Ok(()) => {
             tracing::info!(
                 %shard,

@@ -197,7 +197,7 @@ impl Cluster {
                     // leader is lost, and another campaign would disturb the election under way.
                     self.note_transfer(shard, TRANSFER_TIMEOUT);
                 }
-                if self.replica(shard).is_none_or(|replica| replica.may_stand())
+                if self.replica(shard).is_none_or(|replica| replica.may_campaign())
                     && !self.has_diverged(shard, self.me())
                 {
                     // Fails if the group has stopped, which elects nobody.

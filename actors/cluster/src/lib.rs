@@ -363,7 +363,7 @@ impl Cluster {
     }
 
     /// Notes in which term this node leads the shard, if it does.
-    fn note_lead(&self, shard: ShardId, led_in_term: Option<u64>) {
+    fn note_leadership(&self, shard: ShardId, led_in_term: Option<u64>) {
         let known = self.inner.leading.read().get(&shard).map(|(term, _)| *term);
         if known != led_in_term {
             let mut leading = self.inner.leading.write();

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_peer::{Refusal, RefusalCode};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::SHARDS_MAX;
-use tallymesh_protocol::query::events::EventsAsked;
-use tallymesh_protocol::query::journeys::RowsAsked;
+use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 
@@ -105,10 +105,10 @@ pub enum Ask {
     Changes { shard: u16, since: u64 },
     /// Searches the events of a shard. Answered by
     /// [`tallymesh_protocol::query::events::FoundEvents`] or a problem.
-    Events { shard: u16, asked: Box<EventsAsked> },
+    Events { shard: u16, asked: Box<ShardEventsQuery> },
     /// Asks for the events of a shard, ordered by person. Answered by
     /// [rows](tallymesh_protocol::query::journeys::encode_rows) or a problem.
-    Journeys { shard: u16, asked: Box<RowsAsked> },
+    Journeys { shard: u16, asked: Box<ShardRowsQuery> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
     /// A request to the receiver's [`super::services::TableRequest`], which defines both the text

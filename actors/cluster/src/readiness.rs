@@ -217,7 +217,7 @@ impl Cluster {
                     .of(shard.0, self.now())
                     .filter(|heard| heard.leader == member);
                 connected.contains(&member)
-                    && self.inner.leaders.last_beat(member).is_some_and(is_recent)
+                    && self.inner.leaders.last_heartbeat(member).is_some_and(is_recent)
                     && !self.inner.leaders.has_stalled_disk(member, self.now())
                     && heard.is_none_or(|heard| heard.lead.has_majority)
             }

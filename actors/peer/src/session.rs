@@ -101,7 +101,7 @@ impl Session {
             asked
         };
         let question = match asked {
-            Ok(request) => Question { session: Arc::downgrade(self), request },
+            Ok(request) => PendingCall { session: Arc::downgrade(self), request },
             Err(error) => return future::ready(Err(error)).boxed(),
         };
         async move {
@@ -250,12 +250,12 @@ impl Inner {
 }
 
 /// Cancels its request when dropped.
-struct Question {
+struct PendingCall {
     session: Weak<Session>,
     request: u64,
 }
 
-impl Drop for Question {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         if let Some(session) = self.session.upgrade() {
             session.cancel(self.request);

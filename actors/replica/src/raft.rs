@@ -15,7 +15,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use log::codec::{SnapshotTail, first_log_id};
+pub use log::codec::{SnapshotPosition, first_log_id};
 pub use log::end::LogEnd;
 pub use log::store::{DurableIndex, LogStore};
 pub use replica::{Group, Leadership, OpenReplica, RaftReplica, config, lead_alone};
@@ -29,7 +29,7 @@ pub use stop::StopReason;
 use crate::replicator::PartOutcome;
 pub use alone::Alone;
 pub use blocking::Blocking;
-pub use log::tombstone::{Remains, VoteThreshold};
+pub use log::tombstone::{ClosedReplica, VoteThreshold};
 
 /// Type configuration for `openraft`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -56,7 +56,7 @@ impl ShardParts {
     /// # Errors
     /// Why it may not have been applied, as text for operators.
     pub async fn propose(&self, command: impl FnOnce(i64) -> Bytes) -> Result<(), String> {
-        let last = self.state.read().state.stamp_ms();
+        let last = self.state.read().state.log_time_ms();
         let time_ms = LogClock::new(last).next_ms(self.clock.wall_ms(), self.clock.monotonic());
         self.replica.propose(command(time_ms)).await.map(drop).map_err(|e| e.to_string())
     }

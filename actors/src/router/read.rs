@@ -49,11 +49,11 @@ impl ShardRouter {
         timeout: Duration,
         partial: Partial,
     ) -> ShardAnswers {
-        self.query_counted(query, timeout, partial, Arc::default()).await
+        self.query_with_progress(query, timeout, partial, Arc::default()).await
     }
 
     /// Like [`Self::query`]. Counts the shards in `answered` as their answers arrive.
-    pub async fn query_counted(
+    pub async fn query_with_progress(
         &self,
         query: Arc<ShardQuery>,
         timeout: Duration,

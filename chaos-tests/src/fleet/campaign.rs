@@ -22,7 +22,7 @@ use super::load::writers::WriterOptions;
 use super::load::{Load, SEND_TIME_MAX, What, probes, readers, stream, writers};
 use super::nemesis::plan::{Kind, Outlines, Step, plan};
 use super::nemesis::{self, Fault};
-use super::node::http::{Asked, Http};
+use super::node::http::{Http, HttpOutcome};
 use super::report::gaps::rounded;
 use super::report::{Material, Report, StoreReport};
 use super::store::Store;
@@ -252,7 +252,7 @@ pub async fn during(
         })
         .await;
         anyhow::ensure!(
-            matches!(asked, Asked::Answered(_)),
+            matches!(asked, HttpOutcome::Answered(_)),
             "the settings were not changed: {asked:?}"
         );
     }

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use super::load::Load;
 use super::load::stream::NAMES;
 use super::node::Node;
-use super::node::http::Asked;
+use super::node::http::HttpOutcome;
 use super::store::Store;
 use super::verify::truth::{Truth, compare};
 use super::wall_clock::step_time;
@@ -203,7 +203,7 @@ async fn snapshot(fleet: &Fleet, node: &Node, table: &str) -> Result<Snapshot, S
         .http
         .ask(node, &format!("/iceberg/v1/namespaces/default/tables/{table}"), &[], LOOK_TIME_MAX)
         .await;
-    let Asked::Answered(answer) = asked else { return Err(format!("{asked:?}")) };
+    let HttpOutcome::Answered(answer) = asked else { return Err(format!("{asked:?}")) };
     let newest = answer["metadata"]["snapshots"]
         .as_array()
         .and_then(|snapshots| snapshots.last())

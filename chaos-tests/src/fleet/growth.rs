@@ -85,7 +85,7 @@ pub const GROWS_ONE_IN: u64 = 4;
 /// It is not ready in time.
 pub async fn start_alone(options: FleetOptions) -> Result<Fleet> {
     // The other nodes join it later.
-    let fleet = Fleet::prepare(FleetOptions { founders: Some(1), ..options }).await?;
+    let fleet = Fleet::prepare(FleetOptions { initial_members: Some(1), ..options }).await?;
     let first = &fleet.nodes[0];
     first
         .set_start_options(StartOptions { without: PEER_FLAGS.to_vec(), ..StartOptions::default() })

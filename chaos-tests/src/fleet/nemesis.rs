@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::Fleet;
 use super::load::Load;
-use super::node::http::{Asked, Http};
+use super::node::http::{Http, HttpOutcome};
 use super::node::{Life, Node};
 use super::proxy::links::{LinkState, Way, between};
 use crate::patience::Patience;
@@ -315,7 +315,7 @@ async fn mended(fleet: &Fleet) -> Result<()> {
     let node = &fleet.nodes[0];
     let until = fleet.until("no file of history is damaged", WHOLE_WITHIN, async || {
         let begun = fleet.http.post(node, "/v1/audit", &Value::Null, AUDIT_TIME_MAX).await;
-        if !matches!(begun, Asked::Answered(_)) {
+        if !matches!(begun, HttpOutcome::Answered(_)) {
             return Err(format!("an audit was asked for: {begun:?}"));
         }
         loop {
@@ -346,7 +346,7 @@ async fn drain(load: &Load, victim: usize, undo: bool) -> Result<()> {
     })
     .await
     {
-        Asked::Answered(_) => Ok(()),
+        HttpOutcome::Answered(_) => Ok(()),
         other => anyhow::bail!("{} was asked {body}: {other:?}", via.name),
     }
 }
@@ -392,10 +392,11 @@ async fn move_shard(load: &Load, step: &Step) -> Result<()> {
             patience.is_over().await,
         );
         match asked {
-            Asked::Answered(_) => break to,
+            HttpOutcome::Answered(_) => break to,
             // The cluster itself has just moved the shard.
-            Asked::Problem(_, detail) if detail.contains("has changed meanwhile") && !is_over => {}
-            Asked::Problem(429 | 503 | 504, _) if !is_over => {}
+            HttpOutcome::Problem(_, detail)
+                if detail.contains("has changed meanwhile") && !is_over => {}
+            HttpOutcome::Problem(429 | 503 | 504, _) if !is_over => {}
             other => anyhow::bail!("{} was asked {body}: {other:?}", via.name),
         }
         load.pause(OPERATOR_LOOK).await;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::node::Life;
-use super::node::http::Asked;
+use super::node::http::HttpOutcome;
 use super::{Findings, Fleet};
 
 const READY_EVERY: Duration = Duration::from_millis(200);
@@ -106,7 +106,7 @@ impl Watch {
             }
             ticks.tick().await;
             let process = &self.fleet.nodes[node];
-            if let Asked::Answered(cluster) =
+            if let HttpOutcome::Answered(cluster) =
                 self.fleet.http.ask(process, "/v1/cluster", &[], LOOK_TIME_MAX).await
             {
                 self.findings.check(

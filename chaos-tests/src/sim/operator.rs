@@ -247,7 +247,7 @@ async fn guard(world: Arc<World>) {
                     let (its_world, losses, shard, id) =
                         (world.clone(), running.losses.clone(), *shard, node.id);
                     world.spawn(node.id, async move {
-                        if let Err(held) = voter.stand(lost_for).await {
+                        if let Err(held) = voter.campaign(lost_for).await {
                             its_world.note(format_args!("n{id} s{shard} does not stand: {held}"));
                             losses.lock().defer(shard);
                         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Body, Http, Sent};
+use tallymesh_chaos_tests::fleet::node::http::{Body, Http, HttpOutcome, Sent};
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
@@ -65,7 +65,7 @@ async fn next_mail(receiver: &TcpListener) -> Result<(String, BufReader<TcpStrea
 
 async fn put(fleet: &Fleet, path: &str, body: &Value) -> Result<()> {
     match Http::again(async || fleet.http.put(&fleet.nodes[0], path, body, TIME_MAX).await).await {
-        Asked::Answered(_) => Ok(()),
+        HttpOutcome::Answered(_) => Ok(()),
         other => anyhow::bail!("{path}: {other:?}"),
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::Fleet;
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::Asked;
+use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 
 use crate::test_cluster::PATIENCE;
 
@@ -17,7 +17,7 @@ use crate::test_cluster::PATIENCE;
 async fn post(fleet: &Fleet, node: usize, path: &str, body: &Value) -> Result<Value> {
     let answered = async {
         for node in (0..fleet.nodes.len()).cycle().skip(node) {
-            if let Asked::Answered(answer) =
+            if let HttpOutcome::Answered(answer) =
                 fleet.http.post(&fleet.nodes[node], path, body, SEND_TIME_MAX).await
             {
                 return Ok(answer);

@@ -9,7 +9,7 @@ use tallymesh_chaos_tests::fleet::campaign::CampaignOptions;
 use tallymesh_chaos_tests::fleet::load::ledger::{Ledger, Place};
 use tallymesh_chaos_tests::fleet::load::stream::{Batch, DEFINITIONS, Request, Shape};
 use tallymesh_chaos_tests::fleet::load::{Load, What, writers};
-use tallymesh_chaos_tests::fleet::node::http::Asked;
+use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 use tallymesh_chaos_tests::fleet::verify::truth::Truth;
 use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
@@ -44,8 +44,8 @@ pub fn options(nodes: usize) -> Result<FleetOptions> {
     Ok(options)
 }
 
-/// A campaign on three nodes with a light load. It runs in a debug build beside other tests, on what
-/// may be two slow processors; with the usual load it would spend minutes on catching up.
+/// A campaign on three nodes with a light load. It runs in a debug build beside other tests, on
+/// what may be two slow processors; with the usual load it would spend minutes on catching up.
 pub fn light_campaign(seed: u64) -> Result<CampaignOptions> {
     let mut options = CampaignOptions::new(3, seed, binary()?);
     (options.fleet.shards, options.writers) = (SHARDS, 3);
@@ -107,7 +107,7 @@ impl TestCluster {
     }
 
     /// Counts all events through one node.
-    pub async fn count(&self, node: usize, partial: &str) -> Asked {
+    pub async fn count(&self, node: usize, partial: &str) -> HttpOutcome {
         let mut query = vec![("metric", "*"), ("partial", partial), ("timeout_ms", "3000")];
         query.extend(ALL_TIME);
         self.fleet.http.ask(&self.fleet.nodes[node], "/v1/query", &query, COUNT_TIME_MAX).await

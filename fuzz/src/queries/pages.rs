@@ -91,25 +91,31 @@ fn page(
     let query = MetricQuery::parse(&QueryParams::from_pairs(named.chain(filters).chain(paging))?)?;
     let prepared =
         PreparedQuery::new(query, "default", &DEFINITIONS, setting.retention, setting.now_ms)?;
-    let gather = |leg: &QueryRange, seed: u64| {
+    let gather = |query_range: &QueryRange, seed: u64| {
         prepared.gather(
             SHARDS,
             (0..SHARDS)
-                .map(|shard| (ShardId(shard as u16), Ok(cells(leg, seed + u64::from(shard)))))
+                .map(|shard| {
+                    (ShardId(shard as u16), Ok(cells(query_range, seed + u64::from(shard))))
+                })
                 .collect(),
         )
     };
     let current = gather(&prepared.current, seed)?;
-    let earlier = prepared.earlier.as_ref().map(|leg| gather(leg, seed ^ 0xffff)).transpose()?;
+    let earlier = prepared
+        .earlier
+        .as_ref()
+        .map(|query_range| gather(query_range, seed ^ 0xffff))
+        .transpose()?;
     let answer = prepared.answer(current, earlier, 0, 0)?;
     Ok((prepared.range, answer))
 }
 
 /// A random answer of a shard. It has few groups, so that the shards have some in common, and few
 /// values, so that rows tie.
-fn cells(leg: &QueryRange, seed: u64) -> PartialAnswer {
+fn cells(query_range: &QueryRange, seed: u64) -> PartialAnswer {
     let mut random = Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let dimensions = leg.shard_query.group_by.len();
+    let dimensions = query_range.shard_query.group_by.len();
     let mut groups: Vec<Vec<Option<String>>> = Vec::new();
     for _ in 0..1 + random.below(5) {
         let values = [None, Some(""), Some("a"), Some("é\"\\,"), Some("b")];
@@ -123,7 +129,7 @@ fn cells(leg: &QueryRange, seed: u64) -> PartialAnswer {
     let wants = Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
     let mut cells = Vec::new();
     for group in 0..groups.len() as u32 {
-        for bucket in 0..leg.plan.scan.buckets {
+        for bucket in 0..query_range.plan.scan.buckets {
             if random.below(3) == 0 {
                 continue;
             }
@@ -133,7 +139,7 @@ fn cells(leg: &QueryRange, seed: u64) -> PartialAnswer {
                     [None, Some(0.0), Some(-1.5), Some(f64::MAX), Some(2.0)][random.below(5)];
                 values.add(
                     wants,
-                    leg.plan.range.from_ms,
+                    query_range.plan.range.from_ms,
                     random.below(9) as u64,
                     random.below(3) as u64,
                     random.below(3) as u64,
@@ -147,7 +153,7 @@ fn cells(leg: &QueryRange, seed: u64) -> PartialAnswer {
         groups,
         cells,
         metric_known: true,
-        watermark_ms: leg.plan.range.to_ms,
+        watermark_ms: query_range.plan.range.to_ms,
         applied_index: 1,
         ..PartialAnswer::default()
     }

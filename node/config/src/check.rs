@@ -106,30 +106,37 @@ impl Config {
                 ),
             );
         }
-        let founders = &self.cluster.join;
-        if !founders.is_empty() && self.peer.addr.is_empty() {
+        let initial_members = &self.cluster.join;
+        if !initial_members.is_empty() && self.peer.addr.is_empty() {
             return invalid(
                 "peer.addr",
                 "is empty, but there are nodes to join: give this node a peer port with --peer",
             );
         }
-        if founders.len() > INITIAL_MEMBERS_MAX {
+        if initial_members.len() > INITIAL_MEMBERS_MAX {
             return invalid(
                 "cluster.join",
-                format!("lists {} nodes; choose at most {INITIAL_MEMBERS_MAX}", founders.len()),
+                format!(
+                    "lists {} nodes; choose at most {INITIAL_MEMBERS_MAX}",
+                    initial_members.len()
+                ),
             );
         }
         let is_address = |text: &String| {
             text.rsplit_once(':')
                 .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
-        if let Some(founder) = founders.iter().find(|founder| !is_address(founder)) {
+        if let Some(initial_member) =
+            initial_members.iter().find(|initial_member| !is_address(initial_member))
+        {
             return invalid(
                 "cluster.join",
-                format!("`{founder}` is not an address; write for example \"10.0.0.1:7071\""),
+                format!(
+                    "`{initial_member}` is not an address; write for example \"10.0.0.1:7071\""
+                ),
             );
         }
-        if self.cluster.bootstrap_expect > 0 && founders.is_empty() {
+        if self.cluster.bootstrap_expect > 0 && initial_members.is_empty() {
             return invalid(
                 "cluster.bootstrap_expect",
                 "is set, but cluster.join is empty: name the address of the other nodes with \
@@ -149,8 +156,10 @@ impl Config {
             // A node that joins a cluster uses that cluster's value, so only founding nodes are
             // checked.
             let founds = self.cluster.bootstrap_expect > 0
-                || founders.is_empty()
-                || founders.iter().any(|founder| founder == self.peer.advertised());
+                || initial_members.is_empty()
+                || initial_members
+                    .iter()
+                    .any(|initial_member| initial_member == self.peer.advertised());
             let nodes = self.founding_nodes();
             if copies == 0 || copies > REPLICATION_MAX || (founds && usize::from(copies) > nodes) {
                 let most = nodes.min(usize::from(REPLICATION_MAX));

@@ -12,7 +12,7 @@ use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::weight::events_of;
 
 pub use self::resolve::{Dimension, Fetch, Resolved, dimensions, resolve};
-pub use self::windows::{Kept, kept, presence, windows};
+pub use self::windows::{StoredRange, kept, presence, windows};
 use crate::Failure;
 use crate::evaluate::Series;
 use crate::expression::Leaf;

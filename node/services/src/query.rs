@@ -40,7 +40,7 @@ use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::MetricMark;
 
 pub use self::cache::AnswerCache;
-use self::cache::Question;
+use self::cache::CacheKey;
 use self::coverage::CoverageCache;
 pub use self::gate::Gate;
 pub use self::run::{CellsQuery, Run};
@@ -264,15 +264,15 @@ impl QueryService {
         };
         let retention =
             Retention { events: agreed.settings().keeps_raw() && may_read_events, ..kept };
-        let is_being_made =
+        let is_being_replayed =
             |metric: &str| replay::order::is_incomplete(agreed.state(), &caller.tenant, metric);
-        let prepared = PreparedQuery::while_made(
+        let prepared = PreparedQuery::with_replays(
             query,
             caller.tenant.as_str(),
             definitions,
             retention,
             now_ms,
-            &is_being_made,
+            &is_being_replayed,
         );
         Ok(Arc::new(prepared.map_err(|problem| caller.redact(self.at_this_node(problem)))?))
     }
@@ -379,7 +379,7 @@ impl QueryService {
         now_ms: i64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
-        let question = Question::new(caller.tenant.clone(), kind, prepared, agreed, now_ms);
+        let question = CacheKey::new(caller.tenant.clone(), kind, prepared, agreed, now_ms);
         // A composite answer covers more metrics than `prepared` names.
         let metrics = match kind {
             SINGLE if prepared.parts().is_empty() => marks_of(prepared),

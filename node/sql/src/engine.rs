@@ -31,7 +31,7 @@ use datafusion::prelude::{SQLOptions, SessionConfig};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{Asked, EXIT_OVERRUN, Setup, Table};
+use tallymesh_protocol::sql::{EXIT_OVERRUN, Setup, SqlStatement, Table};
 use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
@@ -176,7 +176,7 @@ impl Engine {
     }
 
     /// The session of one statement: its tables, and its share of the memory.
-    fn session(&self, asked: &Asked, scans: &Arc<Scans>) -> Result<SessionState> {
+    fn session(&self, asked: &SqlStatement, scans: &Arc<Scans>) -> Result<SessionState> {
         let store = Store::new(self.node.clone(), asked.number);
         let (tables, mut known) = (MemorySchemaProvider::new(), Vec::new());
         let fragment = asked.fragment.clone().map(Arc::new);
@@ -231,7 +231,7 @@ impl Engine {
     }
 
     /// Plans a statement. This is CPU-bound, never yields, and may never finish.
-    fn plan(&self, asked: &Asked) -> Result<Planned, Problem> {
+    fn plan(&self, asked: &SqlStatement) -> Result<Planned, Problem> {
         budget::check(&asked.sql)?;
         let names = Arc::new(self.names(&asked.tables));
         let scans = Arc::new(Scans::default());
@@ -282,7 +282,7 @@ impl Engine {
 
     /// Plans within [`PLAN_TIME_MAX`]. A plan that never ends cannot be stopped, so the process
     /// exits, after the client has been told.
-    async fn plan_in_time(self: Arc<Self>, asked: Arc<Asked>) -> Result<Planned, Problem> {
+    async fn plan_in_time(self: Arc<Self>, asked: Arc<SqlStatement>) -> Result<Planned, Problem> {
         let plan = tokio::task::spawn_blocking(move || self.plan(&asked));
         // The timeout runs in a separate task, so that it also applies if the client has
         // disconnected.
@@ -325,7 +325,7 @@ impl Engine {
 
     /// # Errors
     /// The statement is invalid, or exceeds a limit.
-    pub async fn answer(self: Arc<Self>, asked: Asked) -> Result<Vec<u8>, Problem> {
+    pub async fn answer(self: Arc<Self>, asked: SqlStatement) -> Result<Vec<u8>, Problem> {
         let until = Instant::now() + Duration::from_millis(asked.time_ms);
         let asked = Arc::new(asked);
         let mut planned = self.plan_in_time(asked.clone()).await?;
@@ -361,7 +361,7 @@ impl Engine {
     /// This build produces a different plan for the statement.
     pub async fn fragment(
         self: Arc<Self>,
-        asked: Asked,
+        asked: SqlStatement,
     ) -> Result<BoxStream<'static, Result<Bytes, Problem>>, Problem> {
         let Planned { plan, state, names, .. } = self.plan_in_time(Arc::new(asked)).await?;
         let started = async {
@@ -378,7 +378,7 @@ impl Engine {
 }
 
 impl Planned {
-    async fn run(&self, asked: &Asked) -> Result<Vec<u8>> {
+    async fn run(&self, asked: &SqlStatement) -> Result<Vec<u8>> {
         let Self { plan, output, state, scans, shape, .. } = self;
         if let Some(client) = asked.client.as_ref().filter(|client| client.is_described) {
             return postgres::described(plan, *output != Output::Rows, client, shape);
@@ -399,7 +399,11 @@ impl Planned {
     }
 }
 
-fn explained(plan: &Arc<dyn ExecutionPlan>, scans: &Scans, asked: &Asked) -> Result<Vec<u8>> {
+fn explained(
+    plan: &Arc<dyn ExecutionPlan>,
+    scans: &Scans,
+    asked: &SqlStatement,
+) -> Result<Vec<u8>> {
     let schema = Arc::new(Schema::new(vec![Field::new("plan", DataType::Utf8, false)]));
     let lines = RecordBatch::try_new(
         schema.clone(),
@@ -416,7 +420,7 @@ fn explained(plan: &Arc<dyn ExecutionPlan>, scans: &Scans, asked: &Asked) -> Res
 async fn rows(
     plan: Arc<dyn ExecutionPlan>,
     state: &SessionState,
-    asked: &Asked,
+    asked: &SqlStatement,
 ) -> Result<Vec<u8>> {
     let mut batches = execute_stream(plan, state.task_ctx())?;
     let mut answer = Answer::new(asked.format, &batches.schema())?;

@@ -35,7 +35,7 @@ use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder, cast, ident};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use datafusion::sql::parser::Statement;
 use futures::StreamExt;
-use tallymesh_protocol::sql::{Asked, PgClient};
+use tallymesh_protocol::sql::{PgClient, SqlStatement};
 use tokio::runtime::Handle;
 
 use crate::output::answer::ANSWER_BYTES_MAX;
@@ -209,7 +209,7 @@ pub fn explained(lines: &RecordBatch, client: &PgClient) -> Result<Vec<u8>> {
 pub async fn answered(
     plan: Arc<dyn ExecutionPlan>,
     state: &SessionState,
-    asked: &Asked,
+    asked: &SqlStatement,
     client: &PgClient,
     shape: &Shape,
 ) -> Result<Vec<u8>> {

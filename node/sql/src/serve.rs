@@ -13,7 +13,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{ASK, Asked, DESCRIBE, DROPPED_MAX, Table};
+use tallymesh_protocol::sql::{ASK, DESCRIBE, DROPPED_MAX, SqlStatement, Table};
 use tokio::net::UnixStream;
 
 use crate::engine::Engine;
@@ -64,7 +64,7 @@ async fn answer(engine: Arc<Engine>, request: Request<Incoming>) -> Result<Body,
         request.into_body().collect().await.map_err(|error| invalid(error.to_string()))?.to_bytes();
     match path.as_str() {
         ASK => {
-            let asked: Asked =
+            let asked: SqlStatement =
                 serde_json::from_slice(&body).map_err(|error| invalid(error.to_string()))?;
             if asked.fragment.is_none() {
                 return engine.answer(asked).await.map(whole);

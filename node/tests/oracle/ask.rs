@@ -89,14 +89,15 @@ impl Expected<'_> {
         [Some(&self.current), self.earlier.as_ref()]
             .into_iter()
             .flatten()
-            .all(|leg| leg.reading.from >= leg.kept_from)
+            .all(|query_range| query_range.reading.from >= query_range.kept_from)
     }
 
     pub fn groups(&self) -> BTreeSet<&Group> {
-        let legs = [Some(&self.current), self.earlier.as_ref()];
-        legs.into_iter()
+        let query_ranges = [Some(&self.current), self.earlier.as_ref()];
+        query_ranges
+            .into_iter()
             .flatten()
-            .flat_map(|leg| leg.cells.keys().map(|(_, group)| group))
+            .flat_map(|query_range| query_range.cells.keys().map(|(_, group)| group))
             .collect()
     }
 }
@@ -219,8 +220,8 @@ impl Ask {
             }
             found => found?,
         };
-        let current = self.leg(model, kept, reading, width);
-        let earlier = earlier.map(|reading| self.leg(model, kept, reading, width));
+        let current = self.query_range(model, kept, reading, width);
+        let earlier = earlier.map(|reading| self.query_range(model, kept, reading, width));
         if model.metric(&self.metric).is_none()
             && self.metric != "*"
             && !model.facts.iter().any(|f| f.name == self.metric)
@@ -257,7 +258,7 @@ impl Ask {
         }
     }
 
-    fn leg<'m>(
+    fn query_range<'m>(
         &self,
         model: &'m Model,
         kept: Kept,

@@ -132,10 +132,10 @@ impl<'a, 'm> Checker<'a, 'm> {
     }
 
     fn row(&mut self, place: &(usize, Group), row: &Value, errors: &Value) {
-        let leg = &self.expected.current;
+        let query_range = &self.expected.current;
         let in_future = row["time"].as_str().is_some_and(|time| time > self.now.as_str());
-        self.values(leg, place, &row["values"], errors, in_future, "");
-        self.covers(leg, place, row, "");
+        self.values(query_range, place, &row["values"], errors, in_future, "");
+        self.covers(query_range, place, row, "");
         let Some(earlier) = &self.expected.earlier else {
             if row.get("compare").is_some() {
                 self.wrong(format!("a comparison that was not asked for: {row}"));
@@ -156,8 +156,8 @@ impl<'a, 'm> Checker<'a, 'm> {
     }
 
     /// A row states its time range if and only if that differs from the requested one.
-    fn covers(&mut self, leg: &Leg<'m>, place: &(usize, Group), row: &Value, prefix: &str) {
-        let read = leg.reading.steps[place.0].1.filter(|_| leg.reading.rounded);
+    fn covers(&mut self, query_range: &Leg<'m>, place: &(usize, Group), row: &Value, prefix: &str) {
+        let read = query_range.reading.steps[place.0].1.filter(|_| query_range.reading.rounded);
         let right = read
             .map_or(Value::Null, |(from, to)| json!({"from": rfc3339(from), "to": rfc3339(to)}));
         if row["covers"] != right {
@@ -167,7 +167,7 @@ impl<'a, 'm> Checker<'a, 'm> {
 
     fn values(
         &mut self,
-        leg: &Leg<'m>,
+        query_range: &Leg<'m>,
         place: &(usize, Group),
         values: &Value,
         errors: &Value,
@@ -178,7 +178,7 @@ impl<'a, 'm> Checker<'a, 'm> {
         if named != self.ask.aggregates.len() {
             self.wrong(format!("{:?} asked, answered {values}", self.ask.aggregates));
         }
-        let Some((begins, _)) = leg.reading.steps[place.0].1 else {
+        let Some((begins, _)) = query_range.reading.steps[place.0].1 else {
             if values.as_object().is_none_or(|values| values.values().any(|value| !value.is_null()))
             {
                 self.wrong(format!(
@@ -188,12 +188,12 @@ impl<'a, 'm> Checker<'a, 'm> {
             }
             return;
         };
-        if begins < leg.kept_from {
+        if begins < query_range.kept_from {
             return;
         }
         for aggregate in &self.ask.aggregates {
             let got = &values[aggregate];
-            let wrong = match leg.cells.get(place) {
+            let wrong = match query_range.cells.get(place) {
                 Some(cell) => value(aggregate, cell, got, errors),
                 None => self.blank(aggregate, got, in_future),
             };
@@ -225,21 +225,21 @@ impl<'a, 'm> Checker<'a, 'm> {
     }
 
     fn receipt(&mut self, receipt: &Value) {
-        let leg = &self.expected.current;
+        let query_range = &self.expected.current;
         let expected = [
             ("complete", Value::from(self.expected.complete())),
-            ("from", rfc3339(leg.reading.from).into()),
-            ("to", rfc3339(leg.reading.to).into()),
+            ("from", rfc3339(query_range.reading.from).into()),
+            ("to", rfc3339(query_range.reading.to).into()),
             (
                 "rounded",
-                [Some(leg), self.expected.earlier.as_ref()]
+                [Some(query_range), self.expected.earlier.as_ref()]
                     .into_iter()
                     .flatten()
-                    .any(|leg| leg.reading.rounded)
+                    .any(|query_range| query_range.reading.rounded)
                     .into(),
             ),
             ("compared", self.expected.earlier.as_ref().map_or(Value::Null, compared)),
-            ("grain", leg.grain.into()),
+            ("grain", query_range.grain.into()),
             ("sampled", 1.0.into()),
             ("cache_age_ms", Value::Null),
         ];
@@ -251,13 +251,13 @@ impl<'a, 'm> Checker<'a, 'm> {
         if receipt["shards"]["asked"] != receipt["shards"]["answered"] {
             self.wrong(format!("receipt: {}", receipt["shards"]));
         }
-        let legs = || {
-            [Some(leg), self.expected.earlier.as_ref()]
+        let query_ranges = || {
+            [Some(query_range), self.expected.earlier.as_ref()]
                 .into_iter()
                 .flatten()
                 .flat_map(|l| l.cells.values())
         };
-        let most = |of: fn(&Cell<'_>) -> usize| legs().map(of).max().unwrap_or(0);
+        let most = |of: fn(&Cell<'_>) -> usize| query_ranges().map(of).max().unwrap_or(0);
         let (users, sessions) = (most(|c| c.users.len()), most(|c| c.sessions.len()));
         let mut stated = 0;
         for aggregate in self.ask.aggregates.clone() {
@@ -327,8 +327,8 @@ impl<'a, 'm> Checker<'a, 'm> {
     }
 }
 
-fn compared(leg: &Leg<'_>) -> Value {
-    json!({"from": rfc3339(leg.reading.from), "to": rfc3339(leg.reading.to)})
+fn compared(query_range: &Leg<'_>) -> Value {
+    json!({"from": rfc3339(query_range.reading.from), "to": rfc3339(query_range.reading.to)})
 }
 
 /// Checks one value. `None` if it is right.

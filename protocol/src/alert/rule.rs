@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use super::condition::{Condition, number, unusual};
 use super::span::Span;
 use super::watched::funnel::Followed;
-use super::watched::{Asked, Watched, five_minutes, one_or_several};
+use super::watched::{Watched, WatchedQueries, five_minutes, one_or_several};
 use super::{Terms, bad};
 use crate::error::Problem;
 use crate::query::request::{Aggregate, MetricQuery};
@@ -148,7 +148,7 @@ impl Rule {
     /// 422 naming the field, and what to write instead.
     pub fn terms(&self) -> Result<Terms, Problem> {
         let condition = self.condition()?;
-        let Asked { query, per, expression, followed } = self.query.asked(condition)?;
+        let WatchedQueries { query, per, expression, followed } = self.query.asked(condition)?;
         let [aggregate] = query.aggregates.as_slice() else {
             return Err(bad(
                 "agg",

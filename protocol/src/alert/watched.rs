@@ -109,7 +109,7 @@ pub fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<
 }
 
 /// The data that a rule observes, in the form of queries.
-pub(super) struct Asked {
+pub(super) struct WatchedQueries {
     pub query: MetricQuery,
     pub per: Option<MetricQuery>,
     pub expression: Option<String>,
@@ -121,14 +121,14 @@ impl Watched {
     ///
     /// # Errors
     /// 422 naming the field, and what to write instead.
-    pub(super) fn asked(&self, condition: Condition) -> Result<Asked, Problem> {
+    pub(super) fn asked(&self, condition: Condition) -> Result<WatchedQueries, Problem> {
         let Self { metric, agg, formula, promql, per, group_by, filter, tz, .. } = self;
         if !self.funnel.is_empty() {
             let followed = Some(Followed::of(self, condition)?);
             // These queries are not sent; they only name the two numbers of the share.
             let [query, per] =
                 ["*", "*"].map(|metric| MetricQuery::new(metric, Period::Since { from_ms: 0 }));
-            return Ok(Asked { query, per: Some(per), expression: None, followed });
+            return Ok(WatchedQueries { query, per: Some(per), expression: None, followed });
         }
         if self.window.is_some() {
             return Err(bad("window", "`window` is only for a `funnel`; use `over` instead"));
@@ -161,7 +161,7 @@ impl Watched {
                               combinations `formula`";
                 return Err(bad("metric", detail));
             }
-            return Ok(Asked { query, per, expression: None, followed: None });
+            return Ok(WatchedQueries { query, per, expression: None, followed: None });
         }
         let others = [
             ("metric", !metric.is_empty()),
@@ -187,7 +187,7 @@ impl Watched {
                     .flat_map(|figure| &figure.aggregates)
                     .all(|aggregate| aggregate.has_zero() && *aggregate != Aggregate::Sum)
             {
-                return Ok(Asked {
+                return Ok(WatchedQueries {
                     query: part.clone(),
                     per: Some(whole.clone()),
                     expression: None,
@@ -195,10 +195,10 @@ impl Watched {
                 });
             }
         }
-        Ok(Asked { query, per: None, expression: None, followed: None })
+        Ok(WatchedQueries { query, per: None, expression: None, followed: None })
     }
 
-    fn expression(&self, condition: Condition) -> Result<Asked, Problem> {
+    fn expression(&self, condition: Condition) -> Result<WatchedQueries, Problem> {
         let Self { metric, agg, formula, promql, over, per, group_by, filter, tz, .. } = self;
         let others = [
             ("metric", !metric.is_empty()),
@@ -230,7 +230,7 @@ impl Watched {
         }
         // This query is not sent.
         let query = MetricQuery::new("*", Period::Since { from_ms: 0 });
-        Ok(Asked { query, per: None, expression: Some(promql.clone()), followed: None })
+        Ok(WatchedQueries { query, per: None, expression: Some(promql.clone()), followed: None })
     }
 }
 

@@ -1,9 +1,9 @@
 //! The commands in the log of a shard. They are versioned, and read in place.
 //!
-//! A command contains everything that the state of a shard depends on, including the time: `stamp`
-//! is the log time, from the leader's clock.
+//! A command contains everything that the state of a shard depends on, including the time:
+//! `log_time` is the log time, from the leader's clock.
 //!
-//! Layout, little-endian: magic `TMCM`, version `u16`, kind `u16`, stamp `i64` (16 bytes). Then,
+//! Layout, little-endian: magic `TMCM`, version `u16`, kind `u16`, log time `i64` (16 bytes). Then,
 //! depending on the kind:
 //!
 //! - `Batches`: a `u32` count and 12 zero bytes; for each part a `u32` length, 4 zero bytes, the
@@ -57,7 +57,7 @@ pub struct PartView<'a> {
 pub struct CommandView<'a> {
     /// Log time: the leader's clock in UTC milliseconds. It never goes back within the log of a
     /// shard.
-    pub stamp_ms: i64,
+    pub log_time_ms: i64,
     pub body: CommandBody<'a>,
 }
 
@@ -73,27 +73,27 @@ pub enum CommandError {
     Layout(String),
 }
 
-fn header(version: u16, kind: u16, stamp_ms: i64, capacity: usize) -> AlignedVec<ALIGN> {
+fn header(version: u16, kind: u16, log_time_ms: i64, capacity: usize) -> AlignedVec<ALIGN> {
     let mut out = AlignedVec::with_capacity(16 + capacity);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&kind.to_le_bytes());
-    out.extend_from_slice(&stamp_ms.to_le_bytes());
+    out.extend_from_slice(&log_time_ms.to_le_bytes());
     out
 }
 
 /// Like [`encode_requests`], for parts that will not be repeated.
-pub fn encode_batches<P: AsRef<[u8]>>(stamp_ms: i64, parts: &[P]) -> Bytes {
-    encode(stamp_ms, parts.iter().map(|part| (0, part.as_ref())))
+pub fn encode_batches<P: AsRef<[u8]>>(log_time_ms: i64, parts: &[P]) -> Bytes {
+    encode(log_time_ms, parts.iter().map(|part| (0, part.as_ref())))
 }
 
 /// Combines the batches of several requests into one entry (group commit).
-pub fn encode_requests<P: AsRef<[u8]>>(stamp_ms: i64, parts: &[(u64, P)]) -> Bytes {
-    encode(stamp_ms, parts.iter().map(|(request, part)| (*request, part.as_ref())))
+pub fn encode_requests<P: AsRef<[u8]>>(log_time_ms: i64, parts: &[(u64, P)]) -> Bytes {
+    encode(log_time_ms, parts.iter().map(|(request, part)| (*request, part.as_ref())))
 }
 
 fn encode<'a>(
-    stamp_ms: i64,
+    log_time_ms: i64,
     parts: impl ExactSizeIterator<Item = (u64, &'a [u8])> + Clone,
 ) -> Bytes {
     debug_assert!(parts.len() <= ENTRY_PARTS_MAX);
@@ -108,7 +108,7 @@ fn encode<'a>(
     } else {
         VERSION_PLAIN
     };
-    let mut out = header(version, 1, stamp_ms, size);
+    let mut out = header(version, 1, log_time_ms, size);
     out.extend_from_slice(&(parts.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 12]);
     for (request, part) in parts {
@@ -121,16 +121,16 @@ fn encode<'a>(
     Bytes::from_owner(out)
 }
 
-pub fn encode_tick(stamp_ms: i64) -> Bytes {
-    Bytes::from_owner(header(VERSION_PLAIN, 2, stamp_ms, 0))
+pub fn encode_tick(log_time_ms: i64) -> Bytes {
+    Bytes::from_owner(header(VERSION_PLAIN, 2, log_time_ms, 0))
 }
 
-pub fn encode_configure(stamp_ms: i64, settings: &ShardSettings) -> Bytes {
+pub fn encode_configure(log_time_ms: i64, settings: &ShardSettings) -> Bytes {
     let json = serde_json::to_vec(settings).unwrap_or_default();
     let mut out = header(
         if settings.keeps_raw() { FORMAT_RAW } else { VERSION_PLAIN },
         3,
-        stamp_ms,
+        log_time_ms,
         json.len(),
     );
     out.extend_from_slice(&json);
@@ -139,7 +139,7 @@ pub fn encode_configure(stamp_ms: i64, settings: &ShardSettings) -> Bytes {
 
 /// Encodes a history entry. `contents` are the contents of its files, in order.
 pub fn encode_history<B: AsRef<[u8]>>(
-    stamp_ms: i64,
+    log_time_ms: i64,
     entry: &HistoryEntry,
     contents: &[B],
 ) -> Bytes {
@@ -153,7 +153,7 @@ pub fn encode_history<B: AsRef<[u8]>>(
     let json = serde_json::to_vec(entry).unwrap_or_default();
     let size =
         ALIGN + json.len() + contents.iter().map(|content| content.as_ref().len()).sum::<usize>();
-    let mut out = header(entry.what.format(), 4, stamp_ms, size);
+    let mut out = header(entry.what.format(), 4, log_time_ms, size);
     out.extend_from_slice(&(json.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 12]);
     out.extend_from_slice(&json);
@@ -162,12 +162,12 @@ pub fn encode_history<B: AsRef<[u8]>>(
 }
 
 /// Encodes a replay entry. `batch` is empty if it has none.
-pub fn encode_replay(stamp_ms: i64, entry: &ReplayEntry, batch: &[u8]) -> Bytes {
+pub fn encode_replay(log_time_ms: i64, entry: &ReplayEntry, batch: &[u8]) -> Bytes {
     let json = serde_json::to_vec(entry).unwrap_or_default();
     let mut out = header(
         entry.format(),
         5,
-        stamp_ms,
+        log_time_ms,
         ALIGN + json.len().next_multiple_of(ALIGN) + batch.len(),
     );
     out.extend_from_slice(&(json.len() as u32).to_le_bytes());
@@ -194,8 +194,8 @@ impl<'a> CommandView<'a> {
         if !(VERSION_MIN..=FORMAT).contains(&version) {
             return Err(CommandError::Version(version));
         }
-        let mut stamp = [0; 8];
-        stamp.copy_from_slice(&header[8..]);
+        let mut log_time = [0; 8];
+        log_time.copy_from_slice(&header[8..]);
         let body = match u16::from_le_bytes([header[6], header[7]]) {
             1 => {
                 let count = take_head(&mut rest).ok_or_else(|| short("the part count"))?.0 as usize;
@@ -246,7 +246,7 @@ impl<'a> CommandView<'a> {
             }
             other => return Err(CommandError::Layout(format!("kind {other}"))),
         };
-        Ok(Self { stamp_ms: i64::from_le_bytes(stamp), body })
+        Ok(Self { log_time_ms: i64::from_le_bytes(log_time), body })
     }
 }
 
@@ -290,7 +290,7 @@ mod tests {
         let parts: [&[u8]; 3] = [b"one", &[7; 40], b""];
         let bytes = encode_batches(-5, &parts);
         let view = CommandView::parse(&bytes).expect("own encoding");
-        assert_eq!(view.stamp_ms, -5);
+        assert_eq!(view.log_time_ms, -5);
         let CommandBody::Batches(read) = view.body else { panic!("batches") };
         assert_eq!(read, parts.map(|batch| PartView { request: 0, batch }));
         assert!(read.iter().all(|p| (p.batch.as_ptr() as usize).is_multiple_of(ALIGN)));

@@ -1,5 +1,5 @@
 //! Queries for single events:
-//! `EventsQuery -> EventsAsked -> FoundEvents of each shard -> EventsPage`, newest first.
+//! `EventsQuery -> ShardEventsQuery -> FoundEvents of each shard -> EventsPage`, newest first.
 //!
 //! A shard searches from the newest event on until it has a page, or has read so much that other
 //! requests should get their turn, and then reports how far it came. The page ends where the first
@@ -91,7 +91,7 @@ pub struct Place {
 
 /// The query for one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventsAsked {
+pub struct ShardEventsQuery {
     pub tenant: String,
     /// Names of events; `None` for all.
     pub names: Option<BTreeSet<String>>,
@@ -105,7 +105,7 @@ pub struct EventsAsked {
     pub limit: usize,
 }
 
-impl EventsAsked {
+impl ShardEventsQuery {
     /// Selects all events of a tenant, for callers that scan them and need no page.
     pub fn all(tenant: &str) -> Self {
         Self {
@@ -366,7 +366,7 @@ impl EventsQuery {
             Some(cursor) => cursor::decode(fingerprint, cursor)?,
         };
         let (tenant, user) = (tenant.to_owned(), self.user.clone());
-        let asked = EventsAsked {
+        let asked = ShardEventsQuery {
             tenant,
             names,
             filters,
@@ -382,7 +382,7 @@ impl EventsQuery {
     }
 }
 
-impl EventsAsked {
+impl ShardEventsQuery {
     /// Returns the time and event number before which a shard searches.
     pub fn before_in(&self, shard: u16) -> (i64, u64) {
         let Place { time_ms, shard: of, number } = self.before;
@@ -397,7 +397,7 @@ impl EventsAsked {
 /// A query, prepared at a certain time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedEvents {
-    pub asked: EventsAsked,
+    pub asked: ShardEventsQuery,
     range: TimeRange,
     fingerprint: u64,
     pub partial: Partial,

@@ -30,7 +30,7 @@ pub use explain::{
     ids_of,
 };
 pub use funnel::{FUNNEL_PARAMETERS, FunnelAnswer, FunnelQuery, PreparedFunnel};
-pub use gather::{FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, RowsAsked};
+pub use gather::{FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, ShardRowsQuery};
 pub use kinds::{KindSaid, Meant};
 pub use paths::{PATH_PARAMETERS, PathsAnswer, PathsQuery};
 pub use receipt::{GatheredRows, JourneyReceipt};

@@ -3,8 +3,8 @@
 //! Windows are stored in UTC with three grains, each with its own retention. A step in some time
 //! zone is read as the coarsest windows that fit into it: days inside, hours and minutes at its
 //! edges. Where finer grains are already deleted, an edge moves to the nearest border between
-//! stored windows (`Kept::nearest`). The same moment always moves to the same border, so adjacent
-//! ranges neither share nor miss an event. [`QueryPlan::rounded`] reports such a move.
+//! stored windows (`StoredFrom::nearest`). The same moment always moves to the same border, so
+//! adjacent ranges neither share nor miss an event. [`QueryPlan::rounded`] reports such a move.
 
 mod earlier;
 mod steps;
@@ -94,7 +94,7 @@ pub fn plan(
     retention: Retention,
     now_ms: i64,
 ) -> Result<QueryPlan, Problem> {
-    let kept = Kept::new(retention, now_ms);
+    let kept = StoredFrom::new(retention, now_ms);
     let covered = kept.cover(range)?;
     let (width, cut) = match step {
         Step::None => (None, Cut::whole(covered)),
@@ -122,18 +122,18 @@ pub fn plan(
 /// windows, so that adjacent ranges neither share nor miss an event. Both edges can move to the
 /// same border, if the range contains no complete stored window.
 pub fn nearest_kept(range: TimeRange, retention: Retention, now_ms: i64) -> TimeRange {
-    Kept::new(retention, now_ms).nearest_range(range)
+    StoredFrom::new(retention, now_ms).nearest_range(range)
 }
 
 /// Time from which minute windows are stored.
 pub fn minutes_from(retention: Retention, now_ms: i64) -> i64 {
-    Kept::new(retention, now_ms).minute_from
+    StoredFrom::new(retention, now_ms).minute_from
 }
 
 /// Returns the shortest range of complete stored windows that contains the given range. It is meant
 /// for callers that must not miss anything and do not need an exact count.
 pub fn kept_around(range: TimeRange, retention: Retention, now_ms: i64) -> TimeRange {
-    let kept = Kept::new(retention, now_ms);
+    let kept = StoredFrom::new(retention, now_ms);
     TimeRange {
         from_ms: kept.finest_at(range.from_ms).floor(range.from_ms),
         to_ms: kept.finest_at(range.to_ms).ceil(range.to_ms),
@@ -151,7 +151,7 @@ pub fn plan_windows(
     retention: Retention,
     now_ms: i64,
 ) -> Result<QueryPlan, Problem> {
-    let kept = Kept::new(retention, now_ms);
+    let kept = StoredFrom::new(retention, now_ms);
     // At the same border, ends are sorted before starts.
     let mut borders: Vec<(i64, i32)> =
         windows.iter().flat_map(|w| [(w.from_ms, 1), (w.to_ms, -1)]).collect();
@@ -218,7 +218,7 @@ fn auto(
     range: TimeRange,
     covered: TimeRange,
     zone: &Zone,
-    kept: &Kept,
+    kept: &StoredFrom,
 ) -> Result<(StepWidth, Cut), Problem> {
     // `auto` never chooses weeks or months.
     let fine_enough = StepWidth::ALL
@@ -247,7 +247,7 @@ fn steps(
     covered: TimeRange,
     width: StepWidth,
     zone: &Zone,
-    kept: &Kept,
+    kept: &StoredFrom,
 ) -> Result<Cut, Problem> {
     let too_many = |width: StepWidth| range.length_ms() / width.ms() >= POINTS_PER_GROUP_MAX as i64;
     let cut = |width: StepWidth| -> Result<Result<Cut, i64>, Problem> {
@@ -298,7 +298,7 @@ fn unavailable(code: ErrorCode, detail: String, fits: Option<StepWidth>) -> Prob
 
 /// Time from which each grain is stored. Shards delete minutes by whole hours and hours by whole
 /// days, so these times are aligned to the next coarser grain.
-struct Kept {
+struct StoredFrom {
     minute_from: i64,
     hour_from: i64,
     day_from: i64,
@@ -306,7 +306,7 @@ struct Kept {
     running_ms: i64,
 }
 
-impl Kept {
+impl StoredFrom {
     fn new(retention: Retention, now_ms: i64) -> Self {
         let from = |kept_ms: Option<u64>, whole_since: Option<i64>, drops_by: Grain| {
             let by_age = kept_ms

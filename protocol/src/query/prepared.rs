@@ -92,7 +92,7 @@ impl QueryRange {
     }
 
     /// Adds steps before those of the plan.
-    fn led(self, Lead { scan, steps }: Lead) -> Self {
+    fn led(self, LeadIn { scan, steps }: LeadIn) -> Self {
         let shard_query = ShardQuery { plan: scan, ..ShardQuery::clone(&self.shard_query) };
         Self { shard_query: Arc::new(shard_query), lead: steps, ..self }
     }
@@ -130,7 +130,7 @@ impl PreparedQuery {
         retention: Retention,
         now_ms: i64,
     ) -> Result<Self, Problem> {
-        Self::while_made(query, tenant, definitions, retention, now_ms, &|_| false)
+        Self::with_replays(query, tenant, definitions, retention, now_ms, &|_| false)
     }
 
     /// Like [`Self::new`], while the windows of some metrics are being computed. Queries for these
@@ -138,19 +138,19 @@ impl PreparedQuery {
     ///
     /// # Errors
     /// As [`Self::new`].
-    pub fn while_made(
+    pub fn with_replays(
         query: MetricQuery,
         tenant: &str,
         definitions: &DefinitionSet,
         retention: Retention,
         now_ms: i64,
-        is_being_made: &dyn Fn(&str) -> bool,
+        is_being_replayed: &dyn Fn(&str) -> bool,
     ) -> Result<Self, Problem> {
         // With `as_of_ms`, a range that extends to now ends at that earlier moment.
         let now_ms = query.as_of_ms.map_or(now_ms, |as_of_ms| as_of_ms.min(now_ms));
         if query.formula.is_some() {
             let part = |part: MetricQuery| {
-                Self::while_made(part, tenant, definitions, retention, now_ms, is_being_made)
+                Self::with_replays(part, tenant, definitions, retention, now_ms, is_being_replayed)
                     .map(Arc::new)
                     .map_err(in_formula)
             };
@@ -165,15 +165,15 @@ impl PreparedQuery {
             Some(cursor) => cursor::decode(query.fingerprint(), cursor)
                 .map(|(range, position)| (range, Some(position)))?,
         };
-        let resolved = if retention.events && !query.counts_people() && is_being_made(&query.metric)
-        {
-            Resolved::of_events(&query, definitions)
-        } else if retention.events {
-            Resolved::with_events(&query, definitions)?
-        } else {
-            Resolved::of(&query, definitions)?
-        };
-        let leg = |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant);
+        let resolved =
+            if retention.events && !query.counts_people() && is_being_replayed(&query.metric) {
+                Resolved::of_events(&query, definitions)
+            } else if retention.events {
+                Resolved::with_events(&query, definitions)?
+            } else {
+                Resolved::of(&query, definitions)?
+            };
+        let query_range = |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant);
         let plans = |step: Step| -> Result<_, Problem> {
             let current = plan(range, step, &query.zone, retention, now_ms)?;
             let before = match query.running {
@@ -213,15 +213,15 @@ impl PreparedQuery {
         };
         let (current, before) = current;
         let (current, earlier) = match before {
-            None => (leg(current), earlier.map(leg)),
+            None => (query_range(current), earlier.map(query_range)),
             // The additional steps are read together with the others, and removed from the answer.
             Some(before) => {
                 let shown = current.starts.len();
                 let earlier = earlier.map(|earlier| {
-                    let lead = Lead::of(&earlier, shown);
-                    leg(earlier.without(lead.steps)).led(lead)
+                    let lead = LeadIn::of(&earlier, shown);
+                    query_range(earlier.without(lead.steps)).led(lead)
                 });
-                (leg(current).led(Lead::of(&before, shown)), earlier)
+                (query_range(current).led(LeadIn::of(&before, shown)), earlier)
             }
         };
         let group_names = resolved.group_names;
@@ -320,7 +320,7 @@ impl PreparedQuery {
 
     /// The same query, with these groups separately and all others combined.
     pub fn telling_apart(&self, groups: &[GroupKey]) -> Self {
-        let earlier = self.earlier.as_ref().map(|leg| leg.telling_apart(groups));
+        let earlier = self.earlier.as_ref().map(|query_range| query_range.telling_apart(groups));
         Self { current: self.current.telling_apart(groups), earlier, ..self.clone() }
     }
 
@@ -453,25 +453,27 @@ impl PreparedQuery {
                 merged.groups.push(vec![None; group_names.len()]);
             }
         }
-        let covers = |gathered: &Gathered, leg: &QueryRange| {
+        let covers = |gathered: &Gathered, query_range: &QueryRange| {
             gathered.shards.answered == gathered.shards.asked
                 && !gathered.is_cut
-                && !leg.plan.reaches_expired
+                && !query_range.plan.reaches_expired
         };
         if let Some(running) = self.query.running {
-            let legs = [
+            let query_ranges = [
                 (Some(&mut current), Some(&self.current)),
                 (earlier.as_mut(), self.earlier.as_ref()),
             ];
-            for (gathered, leg) in legs.into_iter().filter_map(|(gathered, leg)| gathered.zip(leg))
+            for (gathered, query_range) in query_ranges
+                .into_iter()
+                .filter_map(|(gathered, query_range)| gathered.zip(query_range))
             {
-                let begun = leg.lead
-                    + leg.plan.starts.partition_point(|start| *start <= self.now_ms) as u32;
-                let is_complete = covers(gathered, leg);
+                let begun = query_range.lead
+                    + query_range.plan.starts.partition_point(|start| *start <= self.now_ms) as u32;
+                let is_complete = covers(gathered, query_range);
                 gathered.merged = std::mem::take(&mut gathered.merged).run(
                     running,
                     &self.query.aggregates,
-                    leg.lead,
+                    query_range.lead,
                     begun,
                     is_complete,
                 )?;
@@ -481,7 +483,7 @@ impl PreparedQuery {
             && earlier
                 .as_ref()
                 .zip(self.earlier.as_ref())
-                .is_none_or(|(gathered, leg)| covers(gathered, leg));
+                .is_none_or(|(gathered, query_range)| covers(gathered, query_range));
         let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
         let covers =
             if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
@@ -527,8 +529,11 @@ impl PreparedQuery {
                 from: rfc3339(range.from_ms),
                 to: rfc3339(range.to_ms),
                 rounded: self.current.plan.rounded
-                    || self.earlier.as_ref().is_some_and(|leg| leg.plan.rounded),
-                compared: self.earlier.as_ref().map(|leg| Covered::of(leg.plan.range)),
+                    || self.earlier.as_ref().is_some_and(|query_range| query_range.plan.rounded),
+                compared: self
+                    .earlier
+                    .as_ref()
+                    .map(|query_range| Covered::of(query_range.plan.range)),
                 shards: current.shards,
                 late_open: None,
                 watermark: current.merged.watermark_ms.filter(|_| !is_blank).map(rfc3339),
@@ -562,13 +567,13 @@ pub fn in_formula(problem: Problem) -> Problem {
 }
 
 /// Additional steps before those of the answer, for moving averages.
-struct Lead {
+struct LeadIn {
     /// The slices including these steps.
     scan: ScanPlan,
     steps: u32,
 }
 
-impl Lead {
+impl LeadIn {
     /// Creates the lead from all steps of a plan except the last `shown`, which belong to the
     /// answer.
     fn of(plan: &QueryPlan, shown: usize) -> Self {
@@ -588,13 +593,13 @@ fn covered(plan: &QueryPlan) -> Vec<Option<TimeRange>> {
     steps
 }
 
-fn earlier_steps(leg: &QueryRange) -> Vec<EarlierStep> {
+fn earlier_steps(query_range: &QueryRange) -> Vec<EarlierStep> {
     let step = |(start_ms, covers): (&i64, Option<TimeRange>)| EarlierStep {
         start_ms: *start_ms,
         covers,
-        is_rounded: leg.plan.rounded,
+        is_rounded: query_range.plan.rounded,
     };
-    leg.plan.starts.iter().zip(covered(&leg.plan)).map(step).collect()
+    query_range.plan.starts.iter().zip(covered(&query_range.plan)).map(step).collect()
 }
 
 /// 422: the answer would have more rows than allowed.

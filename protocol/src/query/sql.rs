@@ -1,7 +1,7 @@
-//! Messages between a node and its SQL process, as JSON. The node sends [`Asked`]. While the
+//! Messages between a node and its SQL process, as JSON. The node sends [`SqlStatement`]. While the
 //! process works on it, it requests the files of tables from the node ([`Find`], [`Read`]). Both
-//! sides always belong to the same build, so the messages have no version. Only an [`Asked`] with a
-//! [`Fragment`] may come from another build, which is refused unless its plan is the same.
+//! sides always belong to the same build, so the messages have no version. Only a [`SqlStatement`]
+//! with a [`Fragment`] may come from another build, which is refused unless its plan is the same.
 
 pub mod text;
 
@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Path at which the process answers [`Asked`]. The next constant is the path for its description
-/// (`Described`).
+/// Path at which the process answers [`SqlStatement`]. The next constant is the path for its
+/// description (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
 /// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`] and [`Fetch`].
@@ -108,7 +108,7 @@ pub enum Format {
 
 /// An SQL statement with its limits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct SqlStatement {
     /// Identifies the statement when the process requests files.
     pub number: u64,
     /// Cache scope, which is the same for all statements of a tenant. Only statements with the same
@@ -217,12 +217,12 @@ pub struct Find {
 pub struct Found {
     pub files: Vec<File>,
     /// Only for tables of events, whose files may still contain expired events.
-    pub kept: Option<Kept>,
+    pub kept: Option<RetainedSince>,
 }
 
 /// Retention cut-offs, UTC milliseconds: events that arrived before these times have expired.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct RetainedSince {
     pub since_ms: i64,
     /// Cut-offs by event name, for events with their own retention.
     pub events: BTreeMap<String, i64>,

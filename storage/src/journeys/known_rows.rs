@@ -15,8 +15,8 @@ use tallymesh_journeys::{Meaning, Run, RunBuilder, Source, person_of};
 use tallymesh_protocol::event::raw::RawText;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, TextsRead};
-use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, RowsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
+use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, ShardRowsQuery};
 
 use super::ids::{self, Id, Placeholders};
 use super::kinds::Kinds;
@@ -57,7 +57,7 @@ struct Known {
 }
 
 impl Known {
-    fn is_of(&self, asked: &RowsAsked) -> bool {
+    fn is_of(&self, asked: &ShardRowsQuery) -> bool {
         self.run.is_of(asked.from_ms, asked.to_ms)
     }
 }
@@ -83,9 +83,9 @@ impl KnownRows {
 
     /// The events to pin before calling [`Self::find`]. The whole time range is included, because
     /// runs are ranges of event numbers, not of time.
-    pub fn pins(&self, asked: &RowsAsked) -> EventsAsked {
+    pub fn pins(&self, asked: &ShardRowsQuery) -> ShardEventsQuery {
         let names = asked.events(true).names;
-        EventsAsked { names, ..EventsAsked::all(&self.tenant) }
+        ShardEventsQuery { names, ..ShardEventsQuery::all(&self.tenant) }
     }
 
     /// Memory of the cached rows.
@@ -100,7 +100,7 @@ impl KnownRows {
     }
 
     /// Returns the history files that must be read to answer a query.
-    pub fn missing(&mut self, pinned: &PinnedRaw, asked: &RowsAsked) -> Vec<Arc<KeptFile>> {
+    pub fn missing(&mut self, pinned: &PinnedRaw, asked: &ShardRowsQuery) -> Vec<Arc<KeptFile>> {
         self.forget(pinned);
         let is_missing = |kept: &&Arc<KeptFile>| {
             let file = &kept.file;
@@ -136,7 +136,7 @@ impl KnownRows {
     }
 
     /// Returns the ranges of event numbers that a query needs and that are not cached.
-    fn gaps(&self, pinned: &PinnedRaw, asked: &RowsAsked) -> Vec<Range<u64>> {
+    fn gaps(&self, pinned: &PinnedRaw, asked: &ShardRowsQuery) -> Vec<Range<u64>> {
         let there = pinned.numbers();
         let in_memory =
             pinned.entries().map(|file| file.end).max().unwrap_or(there.start).max(there.start);
@@ -171,7 +171,7 @@ impl KnownRows {
     pub fn find(
         &mut self,
         pinned: &PinnedRaw,
-        asked: &RowsAsked,
+        asked: &ShardRowsQuery,
         keys: &IdentityKeys,
         open: &HashMap<String, Arc<dyn OpenRaw>>,
         should_stop: &dyn Fn() -> bool,
@@ -383,7 +383,7 @@ impl Maker<'_> {
         numbers: &Range<u64>,
         run: &mut RunBuilder,
     ) -> Result<(), ScanStopped> {
-        let asked = EventsAsked::all(&self.known.tenant);
+        let asked = ShardEventsQuery::all(&self.known.tenant);
         let (names, mut said) =
             (EventMatcher::new(&asked), Said::new(&asked, &self.known.properties));
         let (kinds, is_varied, keys) = (&mut self.known.kinds, &mut self.is_varied, self.keys);
@@ -397,7 +397,7 @@ impl Maker<'_> {
 
     /// Computes a run for each open history file.
     fn take_in(&mut self, open: &HashMap<String, Arc<dyn OpenRaw>>) -> Result<(), ScanStopped> {
-        let asked = EventsAsked::all(&self.known.tenant);
+        let asked = ShardEventsQuery::all(&self.known.tenant);
         let properties = self.known.properties.clone();
         let texts = TextsRead { ids: false, people: true, sessions: true, dimensions: true };
         let looked = Looked { texts, properties: Some(&properties), filters: &[] };
@@ -442,7 +442,7 @@ struct Said<'q> {
 }
 
 impl<'q> Said<'q> {
-    fn new(asked: &'q EventsAsked, properties: &[String]) -> Self {
+    fn new(asked: &'q ShardEventsQuery, properties: &[String]) -> Self {
         let fields: Vec<&str> =
             DEFAULT_DIMENSIONS.into_iter().chain(properties.iter().map(String::as_str)).collect();
         Self { matcher: EventMatcher::reading(asked, &fields), fields: fields.len() }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::query::events::{
-    EventMatcher, EventRecord, EventsAsked, FoundEvent, FoundEvents, PAGE_BYTES_MAX,
-    SCAN_BYTES_MAX, TextsRead,
+    EventMatcher, EventRecord, FoundEvent, FoundEvents, PAGE_BYTES_MAX, SCAN_BYTES_MAX,
+    ShardEventsQuery, TextsRead,
 };
 use tallymesh_protocol::replay::deleted::Numbers;
 
@@ -128,7 +128,7 @@ impl RawStore {
     /// this.
     pub fn pin(
         &self,
-        asked: &EventsAsked,
+        asked: &ShardEventsQuery,
         left: &[Arc<KeptFile>],
         now_ms: Option<i64>,
     ) -> PinnedRaw {
@@ -169,7 +169,7 @@ impl RawStore {
 
 /// A page of results that is being filled.
 struct Page<'q> {
-    asked: &'q EventsAsked,
+    asked: &'q ShardEventsQuery,
     matcher: EventMatcher<'q>,
     before: (i64, u64),
     /// Results by time and number.
@@ -287,7 +287,7 @@ impl PinnedRaw {
     /// fetched first.
     pub fn read(
         &self,
-        asked: &EventsAsked,
+        asked: &ShardEventsQuery,
         open: RawOpener<'_>,
         should_stop: &dyn Fn() -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
@@ -337,7 +337,7 @@ impl PinnedRaw {
     }
 
     /// Everything that has to be read, each with its newest event time and size, newest first.
-    fn sources(&self, asked: &EventsAsked) -> Result<Vec<(i64, u64, Source)>, FindStopped> {
+    fn sources(&self, asked: &ShardEventsQuery) -> Result<Vec<(i64, u64, Source)>, FindStopped> {
         let mut sources: Vec<(i64, u64, Source)> = self
             .parts
             .iter()
@@ -372,7 +372,7 @@ impl PinnedRaw {
     /// See [`FindStopped`]. After fetching missing files, search again.
     pub fn find(
         &self,
-        asked: &EventsAsked,
+        asked: &ShardEventsQuery,
         shard: u16,
         open: RawOpener<'_>,
         should_stop: &dyn Fn() -> bool,
@@ -454,7 +454,7 @@ impl PinnedRaw {
     }
 
     /// Whether an event from a file has not been deleted or expired.
-    fn is_kept(&self, asked: &EventsAsked, raw: &RawEvent<'_>) -> bool {
+    fn is_kept(&self, asked: &ShardEventsQuery, raw: &RawEvent<'_>) -> bool {
         let is_past = raw.received_ms < self.gone_ms
             || self.own.is_gone(&asked.tenant, &raw.event.name, raw.received_ms);
         !is_past && !self.taken.has(raw.number)

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::retention::{FOREVER, OwnRetention};
 use tallymesh_protocol::time::HOUR_MS;
 
@@ -38,7 +38,7 @@ impl OwnRaw {
     }
 
     /// Events that match the query and arrived before this time may be expired, UTC milliseconds.
-    pub fn since_ms(&self, asked: &EventsAsked) -> Option<i64> {
+    pub fn since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
         let own = self.times.as_ref()?;
         let least = match &asked.names {
             Some(names) => names.iter().map(|name| own.of(&asked.tenant, name).raw).min()?,

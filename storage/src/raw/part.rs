@@ -11,7 +11,7 @@ use crate::windows::ScanStopped;
 
 /// A batch to store: its encoded bytes, the command that contains them, and the checked view of it.
 #[derive(Clone, Copy)]
-pub struct Kept<'a> {
+pub struct BatchToStore<'a> {
     pub command: &'a Bytes,
     pub bytes: &'a [u8],
     pub batch: &'a ArchivedShardBatch,

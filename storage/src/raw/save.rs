@@ -171,7 +171,7 @@ impl RawStore {
 
     /// Loads the state from a manifest. Files are mapped and only read when they are needed; one
     /// that cannot be mapped does not stop the shard from counting.
-    pub fn load(manifest: &RawManifest, files: &dyn ImmutableFiles, stamp_ms: i64) -> Self {
+    pub fn load(manifest: &RawManifest, files: &dyn ImmutableFiles, log_time_ms: i64) -> Self {
         let open = |entry: &RawFileRef| {
             Arc::new(RawFile { entry: entry.clone(), content: map(&entry.file, files) })
         };
@@ -193,7 +193,7 @@ impl RawStore {
             began_ms: *began_ms,
             gone_ms: *gone_ms,
             since_ms: *since_ms,
-            own: OwnRaw { times: own.clone(), now_ms: stamp_ms },
+            own: OwnRaw { times: own.clone(), now_ms: log_time_ms },
             taken: taken.clone(),
             taken_ms: *taken_ms,
             forgot_ms: *forgot_ms,

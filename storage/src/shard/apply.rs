@@ -19,7 +19,7 @@ use super::late::LateRows;
 use super::{ShardState, window_settings};
 use crate::dedup::{INSERT_CHUNK, SeenCold};
 use crate::profiles::ProfilesApplied;
-use crate::raw::Kept;
+use crate::raw::BatchToStore;
 use crate::windows::Row;
 use crate::{StorageError, fail_point};
 use requests::RequestKey;
@@ -30,7 +30,7 @@ pub(super) const EVENT_TIME_MS_MAX: i64 = 4_000_000 * DAY_MS;
 
 /// Outcome of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct EntryOutcome {
     /// One outcome for each part of a `Batches` command, in order. None of the events of a refused
     /// part was counted, so they must not be acknowledged.
     pub parts: Vec<Result<PartCounts, PartError>>,
@@ -94,7 +94,7 @@ impl ShardState {
     ///
     /// # Errors
     /// See [`Self::apply_entry`].
-    pub fn apply(&mut self, index: u64, command: &[u8]) -> Result<Applied, ApplyError> {
+    pub fn apply(&mut self, index: u64, command: &[u8]) -> Result<EntryOutcome, ApplyError> {
         self.apply_entry(index, &aligned(command))
     }
 
@@ -103,7 +103,7 @@ impl ShardState {
     ///
     /// # Errors
     /// See [`ApplyError`]. A replica that gets one cannot continue.
-    pub fn apply_entry(&mut self, index: u64, command: &Bytes) -> Result<Applied, ApplyError> {
+    pub fn apply_entry(&mut self, index: u64, command: &Bytes) -> Result<EntryOutcome, ApplyError> {
         self.check_order(index)?;
         // Batches are read in place and must be aligned. Whether they are depends on the allocation
         // and must not influence the result.
@@ -116,13 +116,13 @@ impl ShardState {
         };
         let view =
             CommandView::parse(command).map_err(|source| ApplyError::Command { index, source })?;
-        self.stamp_ms = self.stamp_ms.max(view.stamp_ms);
-        self.dedup.advance(self.stamp_ms, self.settings.dedup_horizon_ms);
-        self.requests.advance(self.stamp_ms);
-        self.profiles.advance(self.stamp_ms);
+        self.log_time_ms = self.log_time_ms.max(view.log_time_ms);
+        self.dedup.advance(self.log_time_ms, self.settings.dedup_horizon_ms);
+        self.requests.advance(self.log_time_ms);
+        self.profiles.advance(self.log_time_ms);
         self.expire_raw(false);
         self.changes.begin(index, self.watermark_ms());
-        let mut applied = Applied::default();
+        let mut applied = EntryOutcome::default();
         match view.body {
             CommandBody::Batches(parts) => {
                 let looked_up =
@@ -137,11 +137,11 @@ impl ShardState {
             CommandBody::History(entry, contents) => self.move_history(&entry, contents),
             CommandBody::Replay(entry, batch) => self.replay(index, entry, batch),
         }
-        self.windows.tick(self.stamp_ms);
-        self.replays.tick(self.stamp_ms);
+        self.windows.tick(self.log_time_ms);
+        self.replays.tick(self.log_time_ms);
         self.end_changes();
         self.applied_index = index;
-        self.running_checksum.step(index, self.stamp_ms, command, &self.counters);
+        self.running_checksum.step(index, self.log_time_ms, command, &self.counters);
         Ok(applied)
     }
 
@@ -153,7 +153,7 @@ impl ShardState {
     pub fn skip(&mut self, index: u64) -> Result<(), ApplyError> {
         self.check_order(index)?;
         self.applied_index = index;
-        self.running_checksum.step(index, self.stamp_ms, &[], &self.counters);
+        self.running_checksum.step(index, self.log_time_ms, &[], &self.counters);
         Ok(())
     }
 
@@ -172,10 +172,11 @@ impl ShardState {
         self.replays.set_settings(window_settings(&settings));
         // The first settings cannot leave gaps, because no earlier retention has deleted windows.
         if self.settings.definitions_version > 0 {
-            self.whole_since = self.whole_since.changed(&self.settings, &settings, self.stamp_ms);
+            self.whole_since =
+                self.whole_since.changed(&self.settings, &settings, self.log_time_ms);
         }
         if settings.keeps_raw() && !self.settings.keeps_raw() && self.counters.events > 0 {
-            self.raw.begin(self.stamp_ms);
+            self.raw.begin(self.log_time_ms);
         }
         self.settings = settings;
         self.expire_raw(true);
@@ -183,7 +184,7 @@ impl ShardState {
 
     fn expire_raw(&mut self, at_once: bool) {
         if let Some(gone_ms) =
-            self.raw.advance(self.stamp_ms, self.settings.retention_raw_ms, at_once)
+            self.raw.advance(self.log_time_ms, self.settings.retention_raw_ms, at_once)
         {
             self.raw.went.expired += self.windows.expire_raw(gone_ms);
         }
@@ -212,9 +213,9 @@ impl ShardState {
         }
         match checked.and_then(|batch| Ok((batch, self.intern(batch)?))) {
             Ok((batch, keys)) => {
-                let counts = self.count(Kept { command, bytes, batch }, &keys, &seen_cold);
+                let counts = self.count(BatchToStore { command, bytes, batch }, &keys, &seen_cold);
                 if let Some(key) = key {
-                    self.requests.remember(self.stamp_ms, key, counts);
+                    self.requests.remember(self.log_time_ms, key, counts);
                 }
                 Ok(counts)
             }
@@ -237,11 +238,11 @@ impl ShardState {
             return counts;
         }
         let ProfilesApplied { changed, unchanged, sum } =
-            self.profiles.apply(changes, self.stamp_ms);
+            self.profiles.apply(changes, self.log_time_ms);
         self.running_checksum.rows(sum);
         let counts = PartCounts { counted: changed, duplicates: unchanged };
         if let Some(key) = key {
-            self.requests.remember(self.stamp_ms, key, counts);
+            self.requests.remember(self.log_time_ms, key, counts);
         }
         counts
     }
@@ -297,7 +298,12 @@ impl ShardState {
         Ok(keys)
     }
 
-    fn count(&mut self, part: Kept<'_>, part_keys: &PartKeys, seen_cold: &SeenCold) -> PartCounts {
+    fn count(
+        &mut self,
+        part: BatchToStore<'_>,
+        part_keys: &PartKeys,
+        seen_cold: &SeenCold,
+    ) -> PartCounts {
         let batch = part.batch;
         let keys = part_keys.ids.as_slice();
         let metric_of = self.keys.metric_of().as_slice();
@@ -306,13 +312,14 @@ impl ShardState {
         let mut rows = vec![0u64; if part_keys.others.is_empty() { 0 } else { keys.len() }];
         let mut counts = PartCounts::default();
         let (mut derived, mut rows_sum) = (0, 0u64);
-        let horizon_ms = self.whole_since.horizon_ms(self.settings.dedup_horizon_ms, self.stamp_ms);
-        let oldest_ms = self.stamp_ms.saturating_sub_unsigned(horizon_ms);
+        let horizon_ms =
+            self.whole_since.horizon_ms(self.settings.dedup_horizon_ms, self.log_time_ms);
+        let oldest_ms = self.log_time_ms.saturating_sub_unsigned(horizon_ms);
         let lateness_ms = i64::try_from(self.settings.lateness_ms).unwrap_or(i64::MAX);
         let mut late = LateRows::new(
             &self.late,
             self.watermark_ms(),
-            self.stamp_ms.saturating_add(lateness_ms),
+            self.log_time_ms.saturating_add(lateness_ms),
         );
         let derived_events = batch.derived_events.as_slice();
         let keeps_raw = self.settings.keeps_raw();
@@ -352,13 +359,13 @@ impl ShardState {
                     value: values[i].to_native(),
                     weight: batch.weight(event),
                 };
-                self.windows.append(self.stamp_ms, row);
+                self.windows.append(self.log_time_ms, row);
                 rows_sum = rows_sum.wrapping_add(hash_of(&row));
                 self.changes.note(metric_of[row.key as usize], row.key, row.time_ms, row.id);
                 if let Some(of) = &replayed
                     && of.contains(&metric_of[row.key as usize])
                 {
-                    self.replays.append(self.stamp_ms, row);
+                    self.replays.append(self.log_time_ms, row);
                 }
                 late.note(row.time_ms);
                 counts.counted += 1;
@@ -381,13 +388,13 @@ impl ShardState {
                         value: batch.derived_values[derived].to_native(),
                         ..row
                     };
-                    self.windows.append(self.stamp_ms, row);
+                    self.windows.append(self.log_time_ms, row);
                     rows_sum = rows_sum.wrapping_add(hash_of(&row));
                     self.changes.note(metric_of[row.key as usize], row.key, row.time_ms, row.id);
                     if let Some(of) = &replayed
                         && of.contains(&metric_of[row.key as usize])
                     {
-                        self.replays.append(self.stamp_ms, row);
+                        self.replays.append(self.log_time_ms, row);
                     }
                     self.counters.derived_rows += 1;
                     derived += 1;
@@ -399,9 +406,9 @@ impl ShardState {
         }
         self.running_checksum.rows(rows_sum);
         if keeps_raw && raw_section(part.bytes).is_some() {
-            self.raw.keep(self.stamp_ms, part, skipped, counts.counted);
+            self.raw.keep(self.log_time_ms, part, skipped, counts.counted);
         } else if keeps_raw && counts.counted > 0 {
-            self.raw.miss(self.stamp_ms);
+            self.raw.miss(self.log_time_ms);
         }
         self.counters.events += u64::from(counts.counted);
         self.counters.duplicates += u64::from(counts.duplicates);

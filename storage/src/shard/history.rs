@@ -10,7 +10,7 @@ use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::{MetricDefinition, ready_made};
 use tallymesh_protocol::hash::DEFAULT_TENANT;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
-use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
@@ -98,7 +98,7 @@ impl ShardState {
     /// The windows to move so that unused keys can be removed, if keys use up most of a budget.
     pub fn leaving_for_keys(&self) -> Option<LeavingShard> {
         if self.is_nearly_full() {
-            self.leaving_before(u64::MAX, Some(self.stamp_ms.saturating_sub(KEYS_STAY_MS)))
+            self.leaving_before(u64::MAX, Some(self.log_time_ms.saturating_sub(KEYS_STAY_MS)))
         } else {
             None
         }
@@ -227,7 +227,7 @@ impl ShardState {
             what: Move::LoseRaw { name: name.to_owned(), below, arrived_ms },
         };
         if let Some(kept) = self.windows.raw_files().iter().find(|kept| kept.file.name == name) {
-            return Some(Ok(entry(None, kept.file.arrived_ms.unwrap_or(self.stamp_ms))));
+            return Some(Ok(entry(None, kept.file.arrived_ms.unwrap_or(self.log_time_ms))));
         }
         let (is_oldest, file) = self.raw.file_named(name)?;
         if is_oldest {
@@ -256,8 +256,8 @@ impl ShardState {
     }
 
     /// Pins everything that may have events that match the query.
-    pub fn pin_raw(&self, asked: &EventsAsked) -> PinnedRaw {
-        let now_ms = (!self.settings.keeps_raw()).then(|| self.stamp_ms.saturating_add(1));
+    pub fn pin_raw(&self, asked: &ShardEventsQuery) -> PinnedRaw {
+        let now_ms = (!self.settings.keeps_raw()).then(|| self.log_time_ms.saturating_add(1));
         self.raw.pin(asked, self.windows.raw_files(), now_ms)
     }
 
@@ -331,7 +331,7 @@ impl ShardState {
             ));
             self.windows.count_move();
             self.raw.forget_taken(
-                self.stamp_ms,
+                self.log_time_ms,
                 self.windows.raw_files().iter().all(|kept| kept.is_whole()),
             );
         }

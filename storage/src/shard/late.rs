@@ -325,8 +325,8 @@ mod tests {
     #[test]
     fn reopened_windows_close_after_the_lateness_without_late_events() {
         let changes = LateChanges::default();
-        let note = |stamp_ms: i64, times: &[i64]| {
-            let mut rows = LateRows::new(&changes, 10 * DAY_MS, stamp_ms + 100);
+        let note = |log_time_ms: i64, times: &[i64]| {
+            let mut rows = LateRows::new(&changes, 10 * DAY_MS, log_time_ms + 100);
             times.iter().for_each(|time_ms| rows.note(*time_ms));
         };
         let open = |now_ms: i64| {

@@ -83,17 +83,17 @@ impl Replays {
     }
 
     #[cold]
-    pub fn append(&mut self, stamp_ms: i64, row: Row) {
+    pub fn append(&mut self, log_time_ms: i64, row: Row) {
         if let Some(running) =
             self.running.as_mut().filter(|running| is_within(&running.of.days, row.time_ms))
         {
-            running.windows.append(stamp_ms, row);
+            running.windows.append(log_time_ms, row);
         }
     }
 
-    pub fn tick(&mut self, stamp_ms: i64) {
+    pub fn tick(&mut self, log_time_ms: i64) {
         if let Some(running) = &mut self.running {
-            running.windows.tick(stamp_ms);
+            running.windows.tick(log_time_ms);
         }
     }
 
@@ -242,7 +242,7 @@ impl ShardState {
                 weight: batch.weight(event),
             };
             if is_counted(row.key) {
-                self.replays.append(self.stamp_ms, row);
+                self.replays.append(self.log_time_ms, row);
                 sum = sum.wrapping_add(hash_of(&row));
             }
         }
@@ -279,10 +279,10 @@ impl ShardState {
         }
         if !taken.numbers.is_empty() {
             self.dedup.forget(&taken.ids);
-            self.raw.take_back(self.stamp_ms, &taken.numbers);
+            self.raw.take_back(self.log_time_ms, &taken.numbers);
             if metrics.is_empty() {
                 // Users' events were erased, but the windows still count them.
-                self.raw.keep_counts(self.stamp_ms);
+                self.raw.keep_counts(self.log_time_ms);
             }
             self.windows.supersede_raw(&of.tenant, &taken_of);
             // The old data stays on disk until the next snapshot.

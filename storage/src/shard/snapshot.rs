@@ -26,7 +26,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 /// The state at one moment, ready to be written.
 pub struct ShardSave {
     applied_index: u64,
-    stamp_ms: i64,
+    log_time_ms: i64,
     settings: ShardSettings,
     whole_since: WholeSince,
     counters: Counters,
@@ -110,7 +110,7 @@ impl ShardSave {
         let version = self.settings.definitions_version;
         let stands = [
             self.applied_index,
-            self.stamp_ms as u64,
+            self.log_time_ms as u64,
             version,
             self.keys.keys(),
             u64::from(now),
@@ -162,7 +162,7 @@ impl ShardSave {
         let replays = self.replays.write(&mut writer)?;
         let mut manifest = Manifest {
             applied_index: self.applied_index,
-            stamp_ms: self.stamp_ms,
+            log_time_ms: self.log_time_ms,
             settings: self.settings,
             whole_since: self.whole_since,
             counters: self.counters,
@@ -204,7 +204,7 @@ impl ShardState {
     pub fn save_plan(&self) -> ShardSave {
         ShardSave {
             applied_index: self.applied_index,
-            stamp_ms: self.stamp_ms,
+            log_time_ms: self.log_time_ms,
             settings: self.settings.clone(),
             whole_since: self.whole_since,
             counters: self.counters,
@@ -323,7 +323,7 @@ impl ShardState {
         let settings = manifest.settings.clone();
         Ok(Self {
             applied_index: manifest.applied_index,
-            stamp_ms: manifest.stamp_ms,
+            log_time_ms: manifest.log_time_ms,
             counters: manifest.counters,
             running_checksum: RunningChecksum::from_hash(manifest.trail),
             keys: KeyTable::load(&manifest.keys, files)?,
@@ -332,7 +332,7 @@ impl ShardState {
             requests: RecentRequests::load(&manifest.answers),
             changes: ChangeFeed::load(&manifest.changes, files)?,
             windows: WindowStore::load(&manifest.windows, window_settings(&settings), files)?,
-            raw: RawStore::load(&manifest.raw, files, manifest.stamp_ms),
+            raw: RawStore::load(&manifest.raw, files, manifest.log_time_ms),
             profiles: ProfileStore::load(&manifest.profiles, files)?,
             replays: Replays::load(&manifest.replays, window_settings(&settings), files)?,
             used_keys: manifest.used_keys.clone(),

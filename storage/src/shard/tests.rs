@@ -79,7 +79,7 @@ fn count_of(state: &ShardState, name: u8) -> u64 {
 }
 
 /// The counted events and the duplicates of each part.
-fn counts_of(applied: &Applied) -> Vec<(u32, u32)> {
+fn counts_of(applied: &EntryOutcome) -> Vec<(u32, u32)> {
     let counts = |part: &Result<PartCounts, PartError>| {
         let PartCounts { counted, duplicates } = part.clone().expect("is accepted");
         (counted, duplicates)
@@ -216,7 +216,7 @@ fn entries_apply_in_order_and_unreadable_ones_change_nothing() {
     assert_eq!(state.checksum(), before);
     state.apply(4, &encode_tick(7)).expect("applies");
     state.apply(5, &encode_tick(2)).expect("applies");
-    assert_eq!((state.applied_index(), state.stamp_ms()), (5, 7), "a stamp never goes back");
+    assert_eq!((state.applied_index(), state.log_time_ms()), (5, 7), "a stamp never goes back");
 }
 
 #[test]
@@ -263,8 +263,8 @@ fn data_deleted_by_retention_is_reported_as_missing_after_raising_it() {
     state.apply(2, &encode_batches(BASE_MS, &[encode(&[event(1)], 1)])).expect("applies");
     assert_eq!((count_of(&state, 0), is_cut(&state, BASE_MS)), (1, false));
     let later = BASE_MS + 100 * DAY_MS;
-    for (index, stamp) in [(3, BASE_MS + 40 * DAY_MS), (4, later)] {
-        state.apply(index, &encode_tick(stamp)).expect("applies");
+    for (index, log_time) in [(3, BASE_MS + 40 * DAY_MS), (4, later)] {
+        state.apply(index, &encode_tick(log_time)).expect("applies");
     }
     assert_eq!(count_of(&state, 0), 0, "it is gone");
     assert!(is_cut(&state, BASE_MS), "whoever asks may not have heard of the retention yet");

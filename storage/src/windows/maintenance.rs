@@ -48,8 +48,8 @@ impl Budget {
 impl WindowStore {
     /// Advances the time. Must be called after the rows of each log entry, and periodically while
     /// no entries arrive. A log time earlier than the newest one seen is treated as the newest one.
-    pub fn tick(&mut self, stamp_ms: i64) {
-        self.stamp_ms = self.stamp_ms.max(stamp_ms);
+    pub fn tick(&mut self, log_time_ms: i64) {
+        self.log_time_ms = self.log_time_ms.max(log_time_ms);
         self.seal_full();
         self.seal_idle();
         if self.open_rows >= OPEN_ROWS_MAX || self.active_hours.len() > OPEN_HOURS_MAX {
@@ -77,12 +77,12 @@ impl WindowStore {
     }
 
     fn seal_idle(&mut self) {
-        if self.stamp_ms < self.idle_check_ms {
+        if self.log_time_ms < self.idle_check_ms {
             return;
         }
-        let (stamp_ms, lateness_ms) = (self.stamp_ms, self.settings.lateness_ms);
+        let (log_time_ms, lateness_ms) = (self.log_time_ms, self.settings.lateness_ms);
         let closed = |(&hour_ms, &hour): (&i64, &usize)| {
-            (self.active_hours[hour].closes_ms(lateness_ms) <= stamp_ms).then_some(hour_ms)
+            (self.active_hours[hour].closes_ms(lateness_ms) <= log_time_ms).then_some(hour_ms)
         };
         let hours: Vec<i64> = self.active_hour_of.iter().filter_map(closed).collect();
         for hour_ms in hours {
@@ -196,7 +196,7 @@ impl WindowStore {
 
     fn roll_up_due(&mut self, budget: &mut Budget) {
         while let Some(&due @ (due_ms, grain, start_ms)) = self.roll_up_queue.first() {
-            if due_ms > self.stamp_ms {
+            if due_ms > self.log_time_ms {
                 break;
             }
             // An hour with open rows is queued again when they are sealed.
@@ -228,7 +228,7 @@ impl WindowStore {
         let block = make::merge(&blocks, coarser, partition_start_ms(coarser, start_ms));
         inputs.iter().for_each(|&at| partition.blocks[at].rolled_up = true);
         self.compaction_queue.insert((grain, start_ms));
-        self.put(block, self.stamp_ms);
+        self.put(block, self.log_time_ms);
     }
 
     fn compact(&mut self, budget: &mut Budget) {
@@ -266,7 +266,7 @@ impl WindowStore {
         for grain in Grain::ALL {
             if let Some(kept_ms) = self.settings.retention_ms(grain) {
                 self.history.expired +=
-                    self.drop_before(grain, self.stamp_ms.saturating_sub(kept_ms));
+                    self.drop_before(grain, self.log_time_ms.saturating_sub(kept_ms));
             }
         }
     }

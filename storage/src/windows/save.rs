@@ -52,7 +52,8 @@ pub struct PartitionEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowsManifest {
     pub version: u32,
-    pub stamp_ms: i64,
+    #[serde(rename = "stamp_ms")]
+    pub log_time_ms: i64,
     /// Lower bound of the watermark, after changes of the lateness setting.
     #[serde(default = "no_watermark")]
     pub watermark_min_ms: i64,
@@ -173,7 +174,7 @@ impl OpenHour {
 
 /// A consistent copy of the state, to be written without holding a lock.
 pub struct WindowsSave {
-    stamp_ms: i64,
+    log_time_ms: i64,
     watermark_min_ms: i64,
     pub(super) partitions: Vec<(Grain, i64, i64, Vec<Stored>)>,
     pub(super) open: Vec<OpenHour>,
@@ -196,7 +197,7 @@ impl WindowStore {
     /// Captures only the history files, without the windows in memory, so almost nothing is copied.
     pub(crate) fn files_alone(&self) -> WindowsSave {
         WindowsSave {
-            stamp_ms: self.stamp_ms,
+            log_time_ms: self.log_time_ms,
             watermark_min_ms: self.watermark_min_ms,
             partitions: Vec::new(),
             open: Vec::new(),
@@ -250,7 +251,8 @@ impl WindowStore {
             });
         }
         let mut store = Self::new(settings);
-        (store.stamp_ms, store.watermark_min_ms) = (manifest.stamp_ms, manifest.watermark_min_ms);
+        (store.log_time_ms, store.watermark_min_ms) =
+            (manifest.log_time_ms, manifest.watermark_min_ms);
         store.history = load_history(&manifest.history, files);
         let contents = |f: &FileRef| Ok((Arc::new(f.clone()), read(files, f, BLOCKS_MAGIC)?));
         let contents: Vec<(Arc<FileRef>, Bytes)> =
@@ -473,7 +475,7 @@ impl WindowsSave {
         // Omitted if nothing was ever moved, so that the checksum matches that of older builds.
         let left = left.chain((self.history.number > 0).then_some(self.history.number));
         checksum::of(
-            [self.stamp_ms as u64, self.watermark_min_ms as u64]
+            [self.log_time_ms as u64, self.watermark_min_ms as u64]
                 .into_iter()
                 .chain(partitions)
                 .chain(open)
@@ -604,10 +606,10 @@ impl WindowsSave {
             own_gone: OwnGone::clone(own_gone),
             superseded,
         };
-        let (stamp_ms, watermark_min_ms) = (self.stamp_ms, self.watermark_min_ms);
+        let (log_time_ms, watermark_min_ms) = (self.log_time_ms, self.watermark_min_ms);
         WindowsManifest {
             version: VERSION,
-            stamp_ms,
+            log_time_ms,
             watermark_min_ms,
             files,
             partitions,

@@ -132,7 +132,7 @@ fn shape(store: &WindowStore) -> impl PartialEq + std::fmt::Debug {
     let active_hours = store.active_hour_of.values().map(|&t| &store.active_hours[t]);
     let active_hours: Vec<_> =
         active_hours.map(|t| (t.hour_ms, t.last_write_ms, t.rows.len())).collect();
-    (levels, active_hours, store.stamp_ms, store.count_checksum())
+    (levels, active_hours, store.log_time_ms, store.count_checksum())
 }
 
 /// A plan with one slice of `[from_ms, to_ms)` per step.

@@ -11,11 +11,11 @@ use futures::future::join_all;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::RaftReplica;
 
-use super::super::messages::{Ask, LastLog};
-use super::super::meta::MetaCommand;
-use super::super::meta::audit::{Author, with_audit_entry};
-use super::super::meta::group::META;
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
+use crate::messages::{Ask, LastLog};
+use crate::meta::MetaCommand;
+use crate::meta::audit::{Author, with_audit_entry};
+use crate::meta::group::META;
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Cluster {
                 .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
             let as_of_ms = here
                 .filter(|_| !led)
-                .map(|(_, stamp_ms)| heard_ms.unwrap_or(stamp_ms).max(stamp_ms));
+                .map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
             ShardLoss { shard: shard.shard, fate, events, missing, as_of_ms }
         });
         let recovery = Recovery { lost, metadata, shards: shards.collect() };

@@ -8,9 +8,9 @@ use parking_lot::RwLock;
 
 use tallymesh_protocol::hash::ShardId;
 
-use super::super::messages::{GroupLeadership, Heartbeat};
-use super::super::meta::MetaState;
-use super::super::meta::group::META;
+use crate::messages::{GroupLeadership, Heartbeat};
+use crate::meta::MetaState;
+use crate::meta::group::META;
 
 /// A heartbeat older than this is no longer relied on.
 pub const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(2);
@@ -79,7 +79,7 @@ impl Leaders {
     }
 
     /// When this member was last heard.
-    pub fn last_beat(&self, member: u64) -> Option<Duration> {
+    pub fn last_heartbeat(&self, member: u64) -> Option<Duration> {
         self.0.read().heartbeats.get(&member).map(|(_, at)| *at)
     }
 

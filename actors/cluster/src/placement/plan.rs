@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::meta::{MemberState, MetaCommand, MetaState, Placement};
+use crate::meta::{MemberState, MetaCommand, MetaState, Placement};
 
 /// Why a shard is moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,14 +22,14 @@ use tallymesh_replica::raft::{Group, Peer, RaftReplica};
 use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
-use super::super::meta::group::{META, MetaGroup};
-use super::super::meta::settings::Copies;
-use super::super::meta::tenants::TenantRecord;
-use super::super::meta::{MetaCommand, MetaState, Placement};
-use super::super::{Cluster, REQUEST_TIMEOUT};
 use super::plan::{self, NodeAvailability, Reason};
 use crate::bootstrap::{Membership, NodeDescriptor};
 use crate::meta::group::voters::has_quorum;
+use crate::meta::group::{META, MetaGroup};
+use crate::meta::settings::Copies;
+use crate::meta::tenants::TenantRecord;
+use crate::meta::{MetaCommand, MetaState, Placement};
+use crate::{Cluster, REQUEST_TIMEOUT};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of groups that this node changes concurrently.
@@ -279,7 +279,7 @@ pub async fn run(cluster: Cluster, mut context: Context) {
             meta.save();
             if meta.leads() {
                 if let Some(target) = cluster.metadata_target().filter(|target| {
-                    should_hand_over_metadata(&cluster, &state) && ready.contains(target)
+                    should_transfer_metadata_leadership(&cluster, &state) && ready.contains(target)
                 }) {
                     cluster.transfer_metadata(target).await;
                 }
@@ -300,7 +300,7 @@ pub async fn run(cluster: Cluster, mut context: Context) {
 
 /// Whether another node should lead the metadata group because this one is being drained. False for
 /// a node that is shutting down, which transfers its leadership by a separate path.
-fn should_hand_over_metadata(cluster: &Cluster, state: &MetaState) -> bool {
+fn should_transfer_metadata_leadership(cluster: &Cluster, state: &MetaState) -> bool {
     state.is_bootstrapped()
         && !state.is_active(cluster.inner.me)
         && !cluster.is_leaving()

@@ -10,9 +10,9 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::Peer;
 use tallymesh_supervision::Context;
 
-use super::super::meta::MetaState;
 use super::replica_gc::{OrphanedReplicas, ReplicaGc, is_removed};
 use crate::Cluster;
+use crate::meta::MetaState;
 
 /// How often replicas are checked, in addition to every change of the metadata.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -172,7 +172,7 @@ async fn delete_removed(cluster: &Cluster, state: &MetaState, gc: &mut ReplicaGc
     }
     let due = gc.due(&removed, now, cluster.inner.options.replica_gc_delay);
     for shard in going.into_iter().chain(due).collect::<BTreeSet<_>>() {
-        match cluster.local().remove_remains(shard).await {
+        match cluster.local().remove_closed_replica(shard).await {
             Ok(()) => gc.mark_deleted(shard),
             Err(error) => {
                 tracing::warn!(

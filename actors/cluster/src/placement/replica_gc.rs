@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_replica::raft::Remains;
+use tallymesh_replica::raft::ClosedReplica;
 
-use super::super::messages::GroupLeadership;
+use crate::messages::GroupLeadership;
 
 /// Tracks, for each shard with local data, since when its group has been known to exclude this
 /// node. Pure.
@@ -61,7 +61,7 @@ impl OrphanedReplicas {
     pub fn must_open(
         &mut self,
         shard: ShardId,
-        remains: &Remains,
+        remains: &ClosedReplica,
         heard: Option<(u64, &GroupLeadership)>,
         me: u64,
         now: Duration,
@@ -79,7 +79,7 @@ impl OrphanedReplicas {
 }
 
 /// Whether the leader confirms that this node is no longer a member of the group. Pure.
-pub fn is_removed(remains: &Remains, leader: u64, lead: &GroupLeadership, me: u64) -> bool {
+pub fn is_removed(remains: &ClosedReplica, leader: u64, lead: &GroupLeadership, me: u64) -> bool {
     let is_in_group = lead.voters.contains(&me) || lead.learners.contains(&me);
     leader != me && !is_in_group && lead.membership_committed && lead.term >= remains.term
 }
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn moved_replica_is_opened_while_its_group_includes_it_or_has_no_leader() {
-        let remains = Remains { term: 5, has_log: true, ..Remains::default() };
+        let remains = ClosedReplica { term: 5, has_log: true, ..ClosedReplica::default() };
         let lead = |voters: &[u64], term| GroupLeadership {
             shard: 1,
             term,
@@ -130,7 +130,7 @@ mod tests {
             events: None,
         };
         let mut orphaned = OrphanedReplicas::default();
-        let mut look = |remains: &Remains, heard: Option<&GroupLeadership>, second| {
+        let mut look = |remains: &ClosedReplica, heard: Option<&GroupLeadership>, second| {
             orphaned.must_open(ShardId(1), remains, heard.map(|lead| (2, lead)), 1, at(second))
         };
         assert!(look(&remains, Some(&lead(&[1, 2], 5)), 0), "it votes");
@@ -141,12 +141,15 @@ mod tests {
             look(&remains, Some(&lead(&[2, 3], 4)), 3),
             "a leader that is deposed and does not know it"
         );
-        assert!(!look(&Remains { has_log: false, ..remains }, None, 9), "there is nothing to open");
+        assert!(
+            !look(&ClosedReplica { has_log: false, ..remains }, None, 9),
+            "there is nothing to open"
+        );
     }
 
     #[test]
     fn replica_is_deleted_only_after_a_committed_membership_without_it() {
-        let remains = Remains { term: 5, ..Remains::default() };
+        let remains = ClosedReplica { term: 5, ..ClosedReplica::default() };
         let lead = GroupLeadership {
             shard: 1,
             term: 5,

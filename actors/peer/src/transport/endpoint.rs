@@ -12,9 +12,9 @@ use crate::limits::INVALID_FRAME_LOG_INTERVAL;
 use crate::session::wire::{self, FrameError};
 
 /// A received frame, not decoded yet.
-pub struct Arrived(Vec<u8>);
+pub struct ReceivedFrame(Vec<u8>);
 
-impl ractor::Message for Arrived {
+impl ractor::Message for ReceivedFrame {
     fn serializable() -> bool {
         true
     }
@@ -54,13 +54,13 @@ impl State {
 }
 
 impl Actor for Endpoint {
-    type Msg = Arrived;
+    type Msg = ReceivedFrame;
     type State = State;
     type Arguments = Weak<Registry>;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Arrived>,
+        _myself: ActorRef<ReceivedFrame>,
         registry: Weak<Registry>,
     ) -> Result<Self::State, ActorProcessingErr> {
         Ok(State { registry, said: None })
@@ -68,8 +68,8 @@ impl Actor for Endpoint {
 
     async fn handle(
         &self,
-        _myself: ActorRef<Arrived>,
-        message: Arrived,
+        _myself: ActorRef<ReceivedFrame>,
+        message: ReceivedFrame,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let Some(registry) = state.registry.upgrade() else { return Ok(()) };

@@ -12,7 +12,7 @@ use tokio::sync::{MutexGuard, OwnedMutexGuard};
 use super::replicas::{Replica, Slot};
 use super::{LocalShards, ReplicaContext};
 use crate::raft::log::tombstone;
-use crate::raft::{LogEnd, LogId, Peer, Remains, StopReason, recovery};
+use crate::raft::{ClosedReplica, LogEnd, LogId, Peer, StopReason, recovery};
 use crate::replicator::Replicator;
 use crate::shard::Shard;
 
@@ -65,7 +65,7 @@ impl LocalShards {
     /// marked as stopped, with the reason in its status.
     pub async fn open_replica(&self, shard: ShardId, context: ReplicaContext) {
         if self.remains(shard).is_some_and(|remains| remains.is_being_removed())
-            && let Err(error) = self.remove_remains(shard).await
+            && let Err(error) = self.remove_closed_replica(shard).await
         {
             tracing::warn!(
                 %shard,
@@ -154,10 +154,10 @@ impl LocalShards {
 
     /// What is left of a replica that was moved to another node. `None` while a replica is open
     /// here.
-    pub fn remains(&self, shard: ShardId) -> Option<Remains> {
+    pub fn remains(&self, shard: ShardId) -> Option<ClosedReplica> {
         let is_elsewhere = matches!(self.slot(shard), Some(Slot::Elsewhere { .. }));
         // The remains of a group that was stopped because of damage are kept for repair.
-        is_elsewhere.then(|| Remains::of(&self.inner.log, shard).ok()).flatten()
+        is_elsewhere.then(|| ClosedReplica::of(&self.inner.log, shard).ok()).flatten()
     }
 
     /// The last log entry that this node has of a Raft group.
@@ -170,7 +170,7 @@ impl LocalShards {
     pub fn copy_here(&self, shard: ShardId) -> Option<(u64, i64)> {
         let running = self.shard(shard)?;
         let applied = running.parts.state.read();
-        applied.last_log_id.map(|_| (applied.state.counters().events, applied.state.stamp_ms()))
+        applied.last_log_id.map(|_| (applied.state.counters().events, applied.state.log_time_ms()))
     }
 
     /// Recovers a shard that has lost its majority: the replica on this node becomes the only
@@ -204,7 +204,7 @@ impl LocalShards {
     ///
     /// # Errors
     /// Why it failed. The next attempt continues where this one stopped.
-    pub async fn remove_remains(&self, shard: ShardId) -> Result<(), String> {
+    pub async fn remove_closed_replica(&self, shard: ShardId) -> Result<(), String> {
         let removed = self.try_to_remove(shard).await;
         let mut so_far = self.inner.removed.lock();
         match removed {
@@ -229,7 +229,7 @@ impl LocalShards {
         let _directory =
             directory.map_err(|_| "the directory is still receiving files".to_owned())?;
         let (disk, dir) = (self.options().disk.clone(), self.options().shard_dir(shard));
-        let remains = Remains::of(&self.inner.log, shard).map_err(|e| e.to_string())?;
+        let remains = ClosedReplica::of(&self.inner.log, shard).map_err(|e| e.to_string())?;
         let is_empty = !disk.exists(&dir) || disk.list(&dir).is_ok_and(|files| files.is_empty());
         if is_empty && !remains.has_log && !remains.is_being_removed() {
             return Ok(None);

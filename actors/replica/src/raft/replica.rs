@@ -323,13 +323,13 @@ impl RaftReplica {
 
     /// Whether the replica may start an election. One that was removed and has not received its old
     /// entries again could win without them.
-    pub fn may_stand(&self) -> bool {
+    pub fn may_campaign(&self) -> bool {
         self.vote_threshold.as_ref().is_none_or(VoteThreshold::is_reached)
     }
 
     /// Starts an election if that is allowed. Has no effect on the leader.
-    pub async fn stand(&self) {
-        if !self.may_stand() {
+    pub async fn campaign(&self) {
+        if !self.may_campaign() {
             return;
         }
         // An error means that the group has ended.

@@ -22,19 +22,20 @@ use super::blocking::Blocking;
 use super::log::end::LogEnd;
 use super::runtime::{self, ChangedBy, StateChange};
 use super::{
-    CommandOutcome, LogId, Membership, Peer, RaftStorageError, ShardRaft, SnapshotTail, StopReason,
+    CommandOutcome, LogId, Membership, Peer, RaftStorageError, ShardRaft, SnapshotPosition,
+    StopReason,
 };
 use crate::replicator::PartOutcome;
 use daily_checksum::DailyChecksum;
 
 /// A shard's state, with its position in the log.
-pub struct Applied {
+pub struct AppliedState {
     pub state: ShardState,
     pub last_log_id: Option<LogId>,
     pub membership: Membership,
 }
 
-pub type SharedState = Arc<RwLock<Applied>>;
+pub type SharedState = Arc<RwLock<AppliedState>>;
 
 /// A snapshot as Raft transfers it: only the manifest. The files that it names are fetched
 /// separately, and are in the receiver's directory before the snapshot is installed.
@@ -142,7 +143,7 @@ impl Snapshots {
         self.current
             .lock()
             .clone()
-            .unwrap_or_else(|| describe(&SnapshotTail::default(), ShardSnapshot::default()))
+            .unwrap_or_else(|| describe(&SnapshotPosition::default(), ShardSnapshot::default()))
     }
 
     pub fn gauges(&self) -> SnapshotGauges {
@@ -216,7 +217,7 @@ impl Snapshots {
 }
 
 fn check_tail(tail: &[u8], log: &LogEnd) -> Result<(), StorageError> {
-    match SnapshotTail::decode(tail)?.last_log_id {
+    match SnapshotPosition::decode(tail)?.last_log_id {
         Some(last) => log.check_follows(last),
         None => Err(StorageError::Invalid("the snapshot includes no log entry".to_owned())),
     }
@@ -248,7 +249,7 @@ impl StateMachine {
         let OpenState { files, options, clock, blocking, stop, durable } = open;
         let (applied, current) = match ShardState::open(&files, options)? {
             None => (
-                Applied {
+                AppliedState {
                     state: ShardState::new(options),
                     last_log_id: None,
                     membership: Membership::default(),
@@ -256,12 +257,16 @@ impl StateMachine {
                 None,
             ),
             Some((state, tail)) => {
-                let tail = SnapshotTail::decode(&tail)?;
+                let tail = SnapshotPosition::decode(&tail)?;
                 durable.send_replace(tail.last_log_id.map(|id| id.index));
                 let manifest = files.read_manifest()?.unwrap_or_default();
                 let current = describe(&tail, ShardSnapshot { manifest });
                 (
-                    Applied { state, last_log_id: tail.last_log_id, membership: tail.membership },
+                    AppliedState {
+                        state,
+                        last_log_id: tail.last_log_id,
+                        membership: tail.membership,
+                    },
                     Some(current),
                 )
             }
@@ -313,7 +318,7 @@ impl StateMachine {
         // Dropped before the lock is released, so that the next reader knows that the entry was
         // only partly applied.
         let _unwinding = StopOnUnwind(&self.snapshots.stop, entry.log_id.index);
-        let (index, before_ms) = (entry.log_id.index, applied.state.stamp_ms());
+        let (index, before_ms) = (entry.log_id.index, applied.state.log_time_ms());
         let done = match &entry.payload {
             EntryPayload::Normal(command) => {
                 let mut command = command.0.clone();
@@ -389,7 +394,7 @@ impl StateMachine {
             (
                 applied.state.save_plan(),
                 gauges,
-                SnapshotTail {
+                SnapshotPosition {
                     last_log_id: applied.last_log_id,
                     membership: applied.membership.clone(),
                 },
@@ -429,7 +434,7 @@ impl StateMachine {
             .await;
         let (mut state, tail) = installed
             .map_err(|e| StorageError::Invalid(format!("installing a snapshot failed: {e}")))??;
-        let tail = SnapshotTail::decode(&tail)?;
+        let tail = SnapshotPosition::decode(&tail)?;
         if tail.last_log_id != meta.last_log_id {
             return Err(StorageError::Invalid(format!(
                 "the snapshot ends with {:?}, it was announced with {:?}",
@@ -439,8 +444,11 @@ impl StateMachine {
         let mut shared = self.shared.write();
         state.replace(&shared.state);
         self.snapshots.daily_checksum.reset();
-        *shared =
-            Applied { state, last_log_id: tail.last_log_id, membership: tail.membership.clone() };
+        *shared = AppliedState {
+            state,
+            last_log_id: tail.last_log_id,
+            membership: tail.membership.clone(),
+        };
         if let Some(log_id) = tail.last_log_id {
             runtime::notify(StateChange {
                 shard: self.snapshots.stop.shard(),
@@ -458,7 +466,7 @@ impl StateMachine {
     /// Makes a durable snapshot the current one. The log entries that it covers may now be deleted.
     fn publish(
         &self,
-        tail: &SnapshotTail,
+        tail: &SnapshotPosition,
         manifest: Bytes,
         gauges: SnapshotGauges,
     ) -> Snapshot<ShardRaft> {
@@ -472,7 +480,7 @@ impl StateMachine {
     }
 }
 
-fn describe(tail: &SnapshotTail, data: ShardSnapshot) -> Snapshot<ShardRaft> {
+fn describe(tail: &SnapshotPosition, data: ShardSnapshot) -> Snapshot<ShardRaft> {
     let snapshot_id = tail
         .last_log_id
         .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));

@@ -68,7 +68,7 @@ struct State {
 
 impl ShardActor {
     pub fn new(parts: ShardParts) -> Self {
-        let log_clock = LogClock::new(parts.state.read().state.stamp_ms());
+        let log_clock = LogClock::new(parts.state.read().state.log_time_ms());
         let term = parts.replica.status().term;
         let engine = GroupCommit::new(parts.id);
         let stop = parts.stop.clone();
@@ -117,7 +117,7 @@ impl State {
         let term = self.parts.replica.status().term;
         if term != self.term {
             self.term = term;
-            self.log_clock.begin_term(self.parts.state.read().state.stamp_ms());
+            self.log_clock.begin_term(self.parts.state.read().state.log_time_ms());
             self.engine.step(Input::NewTerm, now, &mut effects);
         }
         match message {
@@ -168,7 +168,7 @@ impl State {
         let Some(applied) = self.parts.state.try_read() else { return false };
         let now_ms = self.parts.clock.wall_ms();
         let is_due = applied.state.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
-        let is_old = now_ms.saturating_sub(applied.state.stamp_ms()) >= IDLE_TICK_MS;
+        let is_old = now_ms.saturating_sub(applied.state.log_time_ms()) >= IDLE_TICK_MS;
         is_due || (is_old && applied.state.counters().events > 0)
     }
 

@@ -112,13 +112,13 @@ mod tests {
                     clock.begin_term(last);
                     fresh = true;
                 }
-                let stamp = clock.next_ms(wall, at(mono));
-                prop_assert!(stamp >= last);
-                if stamp > last {
-                    prop_assert!(stamp <= wall, "never ahead of the wall clock unless the log is");
-                    prop_assert!(fresh || stamp - last <= (elapsed * 101 / 100) as i64 + 1);
+                let log_time = clock.next_ms(wall, at(mono));
+                prop_assert!(log_time >= last);
+                if log_time > last {
+                    prop_assert!(log_time <= wall, "never ahead of the wall clock unless the log is");
+                    prop_assert!(fresh || log_time - last <= (elapsed * 101 / 100) as i64 + 1);
                 }
-                last = stamp;
+                last = log_time;
                 fresh = false;
             }
         }

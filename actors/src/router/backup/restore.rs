@@ -19,7 +19,7 @@ use tallymesh_peer::load_or_make;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::FORMAT;
 use tallymesh_replica::LocalOptions;
-use tallymesh_replica::raft::{Blocking, Membership, Peer, SnapshotTail, first_log_id};
+use tallymesh_replica::raft::{Blocking, Membership, Peer, SnapshotPosition, first_log_id};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_storage::disk::replace_file;
@@ -211,13 +211,13 @@ impl Restoring {
         self.tail(applied_index).encode()
     }
 
-    fn tail(&self, index: u64) -> SnapshotTail {
+    fn tail(&self, index: u64) -> SnapshotPosition {
         let (number, last) = (self.me.node.member(), Some(first_log_id(index)));
         let alone = openraft::Membership::new(
             vec![BTreeSet::from([number])],
             BTreeMap::from([(number, Peer::default())]),
         );
-        SnapshotTail { last_log_id: last, membership: Membership::new(last, alone) }
+        SnapshotPosition { last_log_id: last, membership: Membership::new(last, alone) }
     }
 
     /// Starts the node after all shards have been copied. The directory is complete once the caller

@@ -17,7 +17,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::audit::{Difference, Layer, LayerAudit, add_layer};
 use tallymesh_storage::shard::audit::CopyAudit;
 
-use super::super::ShardRouter;
+use crate::router::ShardRouter;
 
 /// Number of attempts to get an answer from every replica. One that is applying an entry does not
 /// answer.

@@ -10,7 +10,7 @@ use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::read::cardinality::MetricUse;
 
-use super::super::ShardRouter;
+use crate::router::ShardRouter;
 
 impl ShardRouter {
     /// All metrics of a tenant that have keys, by kind and name.
@@ -26,7 +26,7 @@ impl ShardRouter {
         let (mine, theirs) = tokio::join!(local.metric_uses(tenant, &here, hot), join_all(asked));
         let theirs =
             theirs.into_iter().flat_map(|uses: Option<Vec<MetricUse>>| uses.unwrap_or_default());
-        together(mine.into_iter().chain(theirs))
+        sum_by_metric(mine.into_iter().chain(theirs))
     }
 
     /// Checks that everything a tenant has counted can still be queried with these definitions. A
@@ -67,7 +67,7 @@ impl ShardRouter {
 }
 
 /// Sums up the results of several nodes. A key that several nodes have is counted once for each.
-fn together(uses: impl Iterator<Item = MetricUse>) -> Vec<MetricUse> {
+fn sum_by_metric(uses: impl Iterator<Item = MetricUse>) -> Vec<MetricUse> {
     let mut metrics: BTreeMap<(MetricKind, String), MetricUse> = BTreeMap::new();
     for of in uses {
         match metrics.get_mut(&(of.kind, of.metric.clone())) {

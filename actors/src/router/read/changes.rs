@@ -11,8 +11,8 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::changes::Changes;
 use tokio::time::Instant;
 
-use super::super::ShardRouter;
-use super::super::scatter::Leader;
+use crate::router::ShardRouter;
+use crate::router::scatter::Leader;
 
 impl ShardRouter {
     /// Returns the changes in a shard after log entry `since`. Pass 0 in the first call, and the

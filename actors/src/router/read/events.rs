@@ -8,16 +8,16 @@ use tallymesh_cluster::Cluster;
 use tallymesh_cluster::messages::{self, Ask};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::query::events::{EventsAsked, FoundEvents};
+use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
 use tallymesh_protocol::query::request::Partial;
 use tallymesh_replica::local::unavailable;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
-use super::super::ShardRouter;
-use super::super::scatter::{Leader, retry_until_led};
 use super::leader_wait;
+use crate::router::ShardRouter;
+use crate::router::scatter::{Leader, retry_until_led};
 
 type Found = Result<FoundEvents, Problem>;
 
@@ -26,7 +26,7 @@ impl ShardRouter {
     /// call.
     pub async fn find_events(
         &self,
-        asked: &EventsAsked,
+        asked: &ShardEventsQuery,
         timeout: Duration,
         partial: Partial,
     ) -> Vec<(ShardId, Found)> {
@@ -51,7 +51,7 @@ impl ShardRouter {
         self.local().open_events(self, kept, timeout).await
     }
 
-    async fn find_in(&self, shard: ShardId, asked: &EventsAsked, until: Instant) -> Found {
+    async fn find_in(&self, shard: ShardId, asked: &ShardEventsQuery, until: Instant) -> Found {
         match self.leader(shard)? {
             Leader::Here => self.local().events(self, shard, asked.clone(), until).await,
             Leader::There(cluster, member) => {
@@ -65,7 +65,7 @@ async fn events_remote(
     cluster: &Cluster,
     member: u64,
     shard: ShardId,
-    asked: &EventsAsked,
+    asked: &ShardEventsQuery,
     until: Instant,
 ) -> Found {
     let ask = Ask::Events { shard: shard.0, asked: Box::new(asked.clone()) };

@@ -12,7 +12,7 @@ use tallymesh_cluster::messages::Ask;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::journeys::{
-    FoundRows, Gathering, ROW_BYTES, RowsAsked, TheirRuns, decode_rows,
+    FoundRows, Gathering, ROW_BYTES, ShardRowsQuery, TheirRuns, decode_rows,
 };
 use tallymesh_protocol::query::request::Partial;
 use tallymesh_protocol::time::MINUTE_MS;
@@ -21,9 +21,9 @@ use tallymesh_replica::local::{timed_out, unavailable};
 use tallymesh_storage::journeys::KnownRows;
 use tokio::time::Instant;
 
-use super::super::scatter::{Leader, retry_until_led};
-use super::super::{Inner, ShardRouter};
 use super::leader_wait;
+use crate::router::scatter::{Leader, retry_until_led};
+use crate::router::{Inner, ShardRouter};
 
 type Found = Result<FoundRows, Problem>;
 
@@ -77,7 +77,7 @@ impl ShardRouter {
     /// the call.
     pub async fn gather_rows(
         &self,
-        asked: &RowsAsked,
+        asked: &ShardRowsQuery,
         timeout: Duration,
         partial: Partial,
     ) -> Vec<(ShardId, Found)> {
@@ -99,7 +99,7 @@ impl ShardRouter {
     async fn rows_in(
         &self,
         shard: ShardId,
-        asked: &Arc<RowsAsked>,
+        asked: &Arc<ShardRowsQuery>,
         budget: &RowsBudget,
         until: Instant,
     ) -> Found {
@@ -118,7 +118,7 @@ impl ShardRouter {
         cluster: &Cluster,
         member: u64,
         shard: ShardId,
-        asked: &RowsAsked,
+        asked: &ShardRowsQuery,
         budget: &RowsBudget,
         until: Instant,
     ) -> Found {
@@ -149,7 +149,7 @@ impl ShardRouter {
         loop {
             let known = Some(theirs.known(cache.remote_bytes_max(self.shards())));
             let answer =
-                ask_rows(cluster, member, shard, RowsAsked { known, ..asked.clone() }, until)
+                ask_rows(cluster, member, shard, ShardRowsQuery { known, ..asked.clone() }, until)
                     .await?;
             if !TheirRuns::are_in(&answer) {
                 // The answer is too large for the cache, or from an older build. The lock is
@@ -179,7 +179,7 @@ async fn ask_rows(
     cluster: &Cluster,
     member: u64,
     shard: ShardId,
-    asked: RowsAsked,
+    asked: ShardRowsQuery,
     until: Instant,
 ) -> Result<Bytes, Problem> {
     let ask = Ask::Journeys { shard: shard.0, asked: Box::new(asked) };
@@ -199,7 +199,7 @@ fn decode_rows_remote<'a>(
     cluster: &'a Cluster,
     member: u64,
     shard: ShardId,
-    asked: RowsAsked,
+    asked: ShardRowsQuery,
     answer: Bytes,
     budget: &'a RowsBudget,
     until: Instant,
@@ -211,8 +211,8 @@ fn decode_rows_remote<'a>(
                     && asked.to_ms - asked.from_ms > MINUTE_MS =>
             {
                 let middle_ms = asked.from_ms.midpoint(asked.to_ms);
-                let first = RowsAsked { to_ms: middle_ms, ..asked.clone() };
-                let second = RowsAsked { from_ms: middle_ms + 1, ..asked };
+                let first = ShardRowsQuery { to_ms: middle_ms, ..asked.clone() };
+                let second = ShardRowsQuery { from_ms: middle_ms + 1, ..asked };
                 let mut all = Gathering::default();
                 for half in [first, second] {
                     let answer = ask_rows(cluster, member, shard, half.clone(), until).await?;

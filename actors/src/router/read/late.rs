@@ -16,7 +16,7 @@ use tallymesh_storage::shard::changes::Changes;
 use tallymesh_storage::shard::{LateChanges, LateWindows, MetricMark};
 use tokio::task::JoinHandle;
 
-use super::super::ShardRouter;
+use crate::router::ShardRouter;
 
 /// Minimum interval between two polls of the leaders.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -18,8 +18,8 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::unavailable;
 use tokio::time::Instant;
 
-use super::super::ShardRouter;
-use super::super::scatter::{Leader, retry_until_led};
+use crate::router::ShardRouter;
+use crate::router::scatter::{Leader, retry_until_led};
 
 /// Time limit for one node's answer. A node that takes longer may be hung, and another one may soon
 /// lead the shard.

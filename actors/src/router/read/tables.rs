@@ -9,7 +9,7 @@ use tallymesh_cluster::messages::Ask;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::replicas::Slot;
 
-use super::super::ShardRouter;
+use crate::router::ShardRouter;
 
 impl ShardRouter {
     /// Returns a node that has a replica of a shard that this node lacks. Returns `None` if there

@@ -68,7 +68,7 @@ async fn cancelled_or_abandoned_query_stops_computing() {
             let (router, answered) = (router.clone(), answered.clone());
             async move {
                 router
-                    .query_counted(count_query(), TIMEOUT, Partial::Fail, answered)
+                    .query_with_progress(count_query(), TIMEOUT, Partial::Fail, answered)
                     .await
                     .answers
                     .len()

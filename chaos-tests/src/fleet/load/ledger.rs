@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::super::Findings;
 use super::stream::{Batch, NAMES, Request};
+use crate::fleet::Findings;
 
 /// Index of a batch in its ledger.
 pub type Place = usize;

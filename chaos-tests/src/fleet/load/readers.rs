@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Load, Outcome, What};
 use crate::fleet::ALL_TIME;
 use crate::fleet::load::stream::NAMES;
-use crate::fleet::node::http::{Asked, single};
+use crate::fleet::node::http::{HttpOutcome, single};
 use crate::fleet::wall_clock::{step_time, wall_ms};
 
 /// Time-out of a reader; the time limit that it sends with the query is shorter.
@@ -69,7 +69,7 @@ pub async fn read_new(load: Arc<Load>, every: Duration) {
         let (is_well, is_slow) =
             (load.victims.lock().is_empty(), load.pace.was_slow(began_ms, load.now_ms()));
         // A node that is shutting down refuses connections; such a query was never sent.
-        if !matches!(asked, Asked::Answered(_) | Asked::Refused(_))
+        if !matches!(asked, HttpOutcome::Answered(_) | HttpOutcome::Refused(_))
             && was_well
             && is_well
             && !is_slow
@@ -141,7 +141,7 @@ async fn question(
     let asked =
         load.fleet.http.ask(&load.fleet.nodes[node], "/v1/query", &query, READ_TIME_MAX).await;
     let outcome = match asked {
-        Asked::Answered(answer) => {
+        HttpOutcome::Answered(answer) => {
             let most = most();
             let checked = check(&answer, load.watch.shards, grouped, allow_partial, least, most);
             let complete = answer["receipt"]["complete"] == true;
@@ -151,8 +151,8 @@ async fn question(
             if complete { Outcome::Ok } else { Outcome::Flagged }
         }
         // A metric for which no events have been sent yet.
-        Asked::Problem(404, _) if least == 0 => Outcome::Ok,
-        Asked::Problem(status, detail) => {
+        HttpOutcome::Problem(404, _) if least == 0 => Outcome::Ok,
+        HttpOutcome::Problem(status, detail) => {
             load.reason("read failed", &format!("{status}: {detail}"));
             if ![429, 503, 504].contains(&status) {
                 load.findings.add(format!(
@@ -162,11 +162,11 @@ async fn question(
             }
             Outcome::Refused
         }
-        Asked::Refused(detail) => {
+        HttpOutcome::Refused(detail) => {
             load.reason("read refused", &detail);
             Outcome::Refused
         }
-        Asked::Silent(detail) => {
+        HttpOutcome::Silent(detail) => {
             load.reason("read failed", &detail);
             Outcome::Unknown
         }

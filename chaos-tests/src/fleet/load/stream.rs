@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use super::super::wall_clock::rfc3339;
+use crate::fleet::wall_clock::rfc3339;
 
 /// Event names, with the number of distinct users of each.
 pub const NAMES: [(&str, u32); 6] = [

@@ -34,7 +34,7 @@ pub enum Sent {
 
 /// Outcome of a query.
 #[derive(Clone, Debug)]
-pub enum Asked {
+pub enum HttpOutcome {
     Answered(Value),
     /// The node answered with an error: status and detail.
     Problem(u16, String),
@@ -104,11 +104,11 @@ impl Http {
     /// Any other outcome.
     pub async fn get_ok(&self, node: &Node, path: &str, query: &[(&str, &str)]) -> Result<Value> {
         match Self::again(async || self.ask(node, path, query, ASK_TIME_MAX).await).await {
-            Asked::Answered(value) => Ok(value),
-            Asked::Problem(status, detail) => {
+            HttpOutcome::Answered(value) => Ok(value),
+            HttpOutcome::Problem(status, detail) => {
                 anyhow::bail!("{}: GET {path} {query:?}: {status}: {detail}", node.name)
             }
-            Asked::Refused(detail) | Asked::Silent(detail) => {
+            HttpOutcome::Refused(detail) | HttpOutcome::Silent(detail) => {
                 anyhow::bail!("{}: GET {path} {query:?}: {detail}", node.name)
             }
         }
@@ -133,11 +133,13 @@ impl Http {
     }
 
     /// Retries a request for as long as the node answers that it is temporarily unavailable.
-    pub async fn again(mut ask: impl AsyncFnMut() -> Asked) -> Asked {
+    pub async fn again(mut ask: impl AsyncFnMut() -> HttpOutcome) -> HttpOutcome {
         let mut patience = Patience::new(AGAIN_FOR);
         loop {
             let asked = ask().await;
-            if !matches!(asked, Asked::Problem(429 | 503 | 504, _)) || patience.is_over().await {
+            if !matches!(asked, HttpOutcome::Problem(429 | 503 | 504, _))
+                || patience.is_over().await
+            {
                 return asked;
             }
             tokio::time::sleep(AGAIN_AFTER).await;
@@ -150,36 +152,49 @@ impl Http {
         path: &str,
         query: &[(&str, &str)],
         time_max: Duration,
-    ) -> Asked {
+    ) -> HttpOutcome {
         self.read(self.client.get(node.url(path)).query(query).timeout(time_max)).await
     }
 
     /// `POST` with JSON to an admin path.
-    pub async fn post(&self, node: &Node, path: &str, body: &Value, time_max: Duration) -> Asked {
+    pub async fn post(
+        &self,
+        node: &Node,
+        path: &str,
+        body: &Value,
+        time_max: Duration,
+    ) -> HttpOutcome {
         self.read(self.client.post(node.url(path)).json(body).timeout(time_max)).await
     }
 
     /// `PUT` with JSON to an admin path.
-    pub async fn put(&self, node: &Node, path: &str, body: &Value, time_max: Duration) -> Asked {
+    pub async fn put(
+        &self,
+        node: &Node,
+        path: &str,
+        body: &Value,
+        time_max: Duration,
+    ) -> HttpOutcome {
         self.read(self.client.put(node.url(path)).json(body).timeout(time_max)).await
     }
 
-    async fn read(&self, request: reqwest::RequestBuilder) -> Asked {
+    async fn read(&self, request: reqwest::RequestBuilder) -> HttpOutcome {
         let answer = match request.send().await {
             Ok(answer) => answer,
-            Err(error) if error.is_connect() => return Asked::Refused(cause(&error)),
-            Err(error) => return Asked::Silent(cause(&error)),
+            Err(error) if error.is_connect() => return HttpOutcome::Refused(cause(&error)),
+            Err(error) => return HttpOutcome::Silent(cause(&error)),
         };
         let status = answer.status();
         match answer.text().await {
             Ok(text) if status.is_success() => match serde_json::from_str(&text) {
-                Ok(value) => Asked::Answered(value),
-                Err(error) => {
-                    Asked::Problem(status.as_u16(), format!("not JSON ({error}): {}", shown(&text)))
-                }
+                Ok(value) => HttpOutcome::Answered(value),
+                Err(error) => HttpOutcome::Problem(
+                    status.as_u16(),
+                    format!("not JSON ({error}): {}", shown(&text)),
+                ),
             },
-            Ok(text) => Asked::Problem(status.as_u16(), shown(&text)),
-            Err(error) => Asked::Silent(cause(&error)),
+            Ok(text) => HttpOutcome::Problem(status.as_u16(), shown(&text)),
+            Err(error) => HttpOutcome::Silent(cause(&error)),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::super::load::{Outcome, Record, What};
+use crate::fleet::load::{Outcome, Record, What};
 
 /// Percentiles of times in milliseconds, by the nearest-rank method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]

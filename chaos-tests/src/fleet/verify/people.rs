@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::super::Fleet;
-use super::super::load::stream::{Event, NAMES};
 use super::truth::Truth;
 use crate::fleet::ALL_TIME;
+use crate::fleet::Fleet;
+use crate::fleet::load::stream::{Event, NAMES};
 
 const STEPS: [&str; 3] = ["page_view", "click", "purchase"];
 const WINDOW_MS: i64 = 3_600_000;

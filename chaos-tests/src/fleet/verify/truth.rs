@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::super::load::ledger::Ledger;
-use super::super::load::stream::{Event, request};
+use crate::fleet::load::ledger::Ledger;
+use crate::fleet::load::stream::{Event, request};
 
 /// `users` and `sessions` are estimates. They may be off by this many times the stated error (two
 /// standard errors).

@@ -9,8 +9,8 @@ use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_replica::raft::CommandOutcome;
 use tallymesh_replica::raft::runtime::StateChange;
 
-use super::super::events::NAMES;
 use super::history::History;
+use crate::sim::events::NAMES;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Figures {

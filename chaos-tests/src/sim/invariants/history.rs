@@ -9,7 +9,7 @@ use tallymesh_protocol::event::batch;
 use tallymesh_replica::raft::LogId;
 use tallymesh_storage::shard::requests::OUTCOME_LIFE_MS;
 
-use super::super::events::Event;
+use crate::sim::events::Event;
 
 /// FNV-1a; any hash function would do.
 pub fn hash_of(bytes: &[u8]) -> u64 {
@@ -47,7 +47,7 @@ pub struct History {
     seen: HashMap<u128, u64>,
     /// Time and effect of each request, by number.
     requests: HashMap<u64, (i64, PartCounted)>,
-    newest_stamp_ms: i64,
+    newest_log_time_ms: i64,
     /// Running hashes of the replicas' logs, by log index.
     pub hashes: BTreeMap<u64, u64>,
     /// Checksums of the state, by log index.
@@ -83,16 +83,16 @@ impl History {
             Known { log_id, content: command.map_or(0, |bytes| hash_of(bytes)), parts: Vec::new() };
         let mut new = Vec::new();
         let view = command.map(|bytes| CommandView::parse(bytes).expect("a command"));
-        self.newest_stamp_ms = view
+        self.newest_log_time_ms = view
             .as_ref()
-            .map_or(self.newest_stamp_ms, |view| self.newest_stamp_ms.max(view.stamp_ms));
+            .map_or(self.newest_log_time_ms, |view| self.newest_log_time_ms.max(view.log_time_ms));
         if let Some(CommandView { body: CommandBody::Batches(parts), .. }) = view {
             for part in parts {
                 let mut outcome =
                     PartCounted { part: hash_of(part.batch), counted: 0, duplicates: 0 };
                 // A retry gets the result of the first attempt.
                 if let Some((at, told)) = self.requests.get(&part.request)
-                    && self.newest_stamp_ms - at < OUTCOME_LIFE_MS
+                    && self.newest_log_time_ms - at < OUTCOME_LIFE_MS
                 {
                     assert_eq!(told.part, outcome.part, "no two requests have one number");
                     known.parts.push(*told);
@@ -111,7 +111,7 @@ impl History {
                         events.get(&hash).expect("clients send events that are noted").clone();
                     self.rows.push(Row { index: log_id.index, event });
                 }
-                self.requests.insert(part.request, (self.newest_stamp_ms, outcome));
+                self.requests.insert(part.request, (self.newest_log_time_ms, outcome));
                 known.parts.push(outcome);
             }
         }

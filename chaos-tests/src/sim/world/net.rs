@@ -185,13 +185,13 @@ impl ReplicaChannel for Channel {
 }
 
 /// If a node dies while it handles a request, the caller's connection to it breaks.
-struct Asked {
+struct PendingRequest {
     world: Arc<World>,
     to: u64,
     reply: Option<Reply>,
 }
 
-impl Drop for Asked {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         if let Some(reply) = self.reply.take() {
             lose(&self.world, &reply, self.to);
@@ -219,7 +219,7 @@ fn deliver(world: Arc<World>, (from, to): (u64, u64), rpc: Rpc, deadline: Instan
         return tell(&reply, Err(PeerError::Unreachable(NodeId::from_member(to, 0))));
     };
     let kind = rpc.kind;
-    let mut asked = Asked { world: world.clone(), to, reply: Some(reply) };
+    let mut asked = PendingRequest { world: world.clone(), to, reply: Some(reply) };
     if kind == RpcKind::InstallSnapshot
         && !world.is_healing()
         && world.net.draw(|r| r.per_mille(world.plan.cut_at_install))

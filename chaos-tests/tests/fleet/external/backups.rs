@@ -13,7 +13,7 @@ use tallymesh_chaos_tests::fleet::load::stream::request;
 use tallymesh_chaos_tests::fleet::load::{Load, SEND_TIME_MAX, writers};
 use tallymesh_chaos_tests::fleet::nemesis::plan::Kind;
 use tallymesh_chaos_tests::fleet::nemesis::{self, Fault};
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Sent};
+use tallymesh_chaos_tests::fleet::node::http::{HttpOutcome, Sent};
 use tallymesh_chaos_tests::fleet::verify::truth::Truth;
 use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::{ALL_TIME, Fleet, FleetOptions, LOOK_EVERY};
@@ -26,7 +26,7 @@ use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, light_campaign, options
 async fn back_up(fleet: &Fleet, node: usize, dir: &Path) -> Result<Value> {
     let order = json!({"url": dir.display().to_string()});
     let begun = fleet.http.post(&fleet.nodes[node], "/v1/backups", &order, PATIENCE).await;
-    ensure!(matches!(begun, Asked::Answered(_)), "{begun:?}");
+    ensure!(matches!(begun, HttpOutcome::Answered(_)), "{begun:?}");
     let mut patience = Patience::new(PATIENCE);
     loop {
         let state = fleet.http.get_ok(&fleet.nodes[node], "/v1/backups", &[]).await?;

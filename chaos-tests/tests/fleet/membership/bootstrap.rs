@@ -23,7 +23,7 @@ async fn three_and_a_guest() -> Result<TestCluster> {
 }
 
 async fn three_and_a_guest_of(mut options: FleetOptions) -> Result<TestCluster> {
-    options.founders = Some(3);
+    options.initial_members = Some(3);
     let fleet = Fleet::prepare(options).await?;
     for node in &fleet.nodes[..3] {
         node.start().await?;

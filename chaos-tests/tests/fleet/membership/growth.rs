@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::growth::{self, Mishap};
 use tallymesh_chaos_tests::fleet::nemesis::whole;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Http};
+use tallymesh_chaos_tests::fleet::node::http::{Http, HttpOutcome};
 
 use crate::all_faults::passes;
 use crate::test_cluster::{PATIENCE, TestCluster, light_campaign, options};
@@ -15,7 +15,7 @@ pub async fn ask(test: &TestCluster, node: usize, path: &str, body: Value) -> Re
     })
     .await
     {
-        Asked::Answered(answer) => Ok(answer),
+        HttpOutcome::Answered(answer) => Ok(answer),
         other => anyhow::bail!("{path} {body}: {other:?}\n{}", test.fleet.logs()),
     }
 }
@@ -44,7 +44,7 @@ async fn one_node_with_data_becomes_three_of_which_any_may_die() -> Result<()> {
     for node in [1, 2] {
         let until = test.fleet.until("the others answer for everything", PATIENCE, async || {
             match test.count(node, "fail").await {
-                Asked::Answered(answer) if answer["receipt"]["complete"] == true => Ok(()),
+                HttpOutcome::Answered(answer) if answer["receipt"]["complete"] == true => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
@@ -122,7 +122,7 @@ async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
         .put(&test.fleet.nodes[node], "/v1/settings", &body, PATIENCE)
         .await
     {
-        Asked::Answered(answer) => Ok(answer),
+        HttpOutcome::Answered(answer) => Ok(answer),
         other => Err(anyhow::anyhow!("{body}: {other:?}")),
     };
     let planned = change(&test, 1, settings("3", true)).await?;
@@ -136,7 +136,10 @@ async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
         .http
         .put(&test.fleet.nodes[0], "/v1/settings", &settings("5", false), PATIENCE)
         .await;
-    ensure!(matches!(&refused, Asked::Problem(422, why) if why.contains("5 nodes")), "{refused:?}");
+    ensure!(
+        matches!(&refused, HttpOutcome::Problem(422, why) if why.contains("5 nodes")),
+        "{refused:?}"
+    );
     change(&test, 0, settings("1", false)).await?;
     let until = test.fleet.until("one copy is left of each", PATIENCE, async || {
         let cluster = test.fleet.cluster(0).await.map_err(|error| format!("{error:#}"))?;
@@ -156,7 +159,7 @@ async fn copies_can_be_changed_while_the_fleet_runs() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn five_that_become_three_again_can_replace_their_next_dead_node() -> Result<()> {
     let mut options = options(5)?;
-    options.founders = Some(3);
+    options.initial_members = Some(3);
     let mut test = TestCluster::start(options).await?;
     test.write_some(&[0, 3, 4], 5).await?;
     let voters = async || -> Result<Vec<String>, String> {

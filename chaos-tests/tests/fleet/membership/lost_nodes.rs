@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tallymesh_chaos_tests::fleet::node::http::Asked;
+use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 
 use super::growth::{ask, may_lose};
 use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options, stays_unready};
@@ -17,7 +17,7 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
         .post(&test.fleet.nodes[0], "/v1/cluster/recover", &json!({ "dry_run": true }), PATIENCE)
         .await;
     ensure!(
-        matches!(&nothing, Asked::Problem(_, why) if why.contains("nothing to recover")),
+        matches!(&nothing, HttpOutcome::Problem(_, why) if why.contains("nothing to recover")),
         "{nothing:?}"
     );
     // An acked event is on two of three nodes; this test needs it on all.
@@ -44,7 +44,10 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
         .http
         .post(&test.fleet.nodes[0], "/v1/cluster/recover", &json!({ "lost": ["n2"] }), PATIENCE)
         .await;
-    ensure!(matches!(&unnamed, Asked::Problem(_, why) if why.contains("n2, n3")), "{unnamed:?}");
+    ensure!(
+        matches!(&unnamed, HttpOutcome::Problem(_, why) if why.contains("n2, n3")),
+        "{unnamed:?}"
+    );
     let recovered = ask(&test, 0, "/v1/cluster/recover", json!({ "lost": ["n2", "n3"] })).await?;
     ensure!(
         recovered["shards"]
@@ -90,18 +93,18 @@ async fn a_node_is_removed_when_nothing_is_lost_with_it() -> Result<()> {
     };
     let living = remove("n3").await;
     ensure!(
-        matches!(&living, Asked::Problem(_, why) if why.contains("cluster drain n3")),
+        matches!(&living, HttpOutcome::Problem(_, why) if why.contains("cluster drain n3")),
         "{living:?}"
     );
     test.fleet.nodes[2].kill().await?;
     let gone = test.fleet.until("it is removed", PATIENCE, async || match remove("n3").await {
-        Asked::Answered(_) => Ok(()),
+        HttpOutcome::Answered(_) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     gone.await?;
     let unknown = remove("n3").await;
     ensure!(
-        matches!(&unknown, Asked::Problem(_, why) if why.contains("there is no node n3")),
+        matches!(&unknown, HttpOutcome::Problem(_, why) if why.contains("there is no node n3")),
         "{unknown:?}"
     );
     test.write_some(&[0, 1], 5).await?;

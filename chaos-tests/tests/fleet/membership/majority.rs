@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Body, Sent};
+use tallymesh_chaos_tests::fleet::node::http::{Body, HttpOutcome, Sent};
 
 use crate::test_cluster::{PATIENCE, TestCluster, options};
 
@@ -25,14 +25,14 @@ async fn a_minority_acks_nothing_and_says_so_and_the_majority_goes_on_when_it_is
         other => anyhow::bail!("503 is what a minority answers to writes: {other:?}"),
     }
     match test.count(0, "fail").await {
-        Asked::Problem(503 | 504, _) => {}
+        HttpOutcome::Problem(503 | 504, _) => {}
         other => anyhow::bail!("an error is what a minority answers to reads: {other:?}"),
     }
     match test.count(0, "allow").await {
-        Asked::Answered(answer) => {
+        HttpOutcome::Answered(answer) => {
             ensure!(answer["receipt"]["complete"] == false, "flagged: {answer}")
         }
-        Asked::Problem(503 | 504, _) => {}
+        HttpOutcome::Problem(503 | 504, _) => {}
         other => anyhow::bail!(
             "a flagged answer or an error is what a minority answers to reads that allow it: \
              {other:?}"

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use serde_json::json;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Http};
+use tallymesh_chaos_tests::fleet::node::http::{Http, HttpOutcome};
 
 use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options};
 
@@ -27,7 +27,7 @@ async fn drain(test: &TestCluster, name: &str, drains: bool) -> Result<()> {
     })
     .await
     {
-        Asked::Answered(_) => Ok(()),
+        HttpOutcome::Answered(_) => Ok(()),
         other => anyhow::bail!("draining {name}: {other:?}"),
     }
 }

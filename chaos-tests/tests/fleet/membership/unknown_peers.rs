@@ -56,7 +56,7 @@ async fn hostile_bytes_at_the_peer_port_change_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_accepts_and_never_answers_keeps_nobody_from_joining() -> Result<()> {
     let mut options = options(4)?;
-    options.founders = Some(3);
+    options.initial_members = Some(3);
     let fleet = Fleet::prepare(options).await?;
     for node in &fleet.nodes[..3] {
         node.start().await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::Asked;
+use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
@@ -46,7 +46,7 @@ impl TestCluster {
                     .http
                     .post(&self.fleet.nodes[node], "/v1/events", &json!(events), SEND_TIME_MAX)
                     .await,
-                Asked::Answered(_)
+                HttpOutcome::Answered(_)
             ) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::Asked;
+use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
@@ -19,7 +19,7 @@ const USERS: u64 = 60;
 async fn post(fleet: &Fleet, node: usize, path: &str, body: &Value) -> Result<Value> {
     let acked = async {
         loop {
-            if let Asked::Answered(ack) =
+            if let HttpOutcome::Answered(ack) =
                 fleet.http.post(&fleet.nodes[node], path, body, SEND_TIME_MAX).await
             {
                 return ack;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Body, Sent};
+use tallymesh_chaos_tests::fleet::node::http::{Body, HttpOutcome, Sent};
 use tallymesh_chaos_tests::fleet::wall_clock::{rfc3339, wall_ms};
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
 use tallymesh_chaos_tests::patience::Patience;
@@ -220,7 +220,7 @@ async fn promql_at_any_node_says_what_the_query_interface_says_of_all_shards() -
     }
     let query = [("query", "sum(increase(page_view[20m]))"), ("time", &*end), ("timeout", "3")];
     match fleet.http.ask(&fleet.nodes[0], "/prometheus/api/v1/query", &query, ASK_TIME_MAX).await {
-        Asked::Problem(503 | 504, _) => {}
+        HttpOutcome::Problem(503 | 504, _) => {}
         other => anyhow::bail!("a minority answers PromQL with an error: {other:?}"),
     }
     for node in [1, 2] {

@@ -4,7 +4,7 @@
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::node::StartOptions;
-use tallymesh_chaos_tests::fleet::node::http::{Asked, Http};
+use tallymesh_chaos_tests::fleet::node::http::{Http, HttpOutcome};
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
@@ -16,14 +16,14 @@ use crate::test_cluster::{PATIENCE, SHARDS};
 const EVENTS: usize = 19_600;
 const ELSEWHERE: &str = "Aggregated by another node";
 
-async fn post(fleet: &Fleet, node: usize, sql: &str) -> Asked {
+async fn post(fleet: &Fleet, node: usize, sql: &str) -> HttpOutcome {
     let (node, query) = (&fleet.nodes[node], json!({"query": sql}));
     Http::again(async || fleet.http.post(node, "/v1/sql", &query, PATIENCE).await).await
 }
 
 async fn rows(fleet: &Fleet, node: usize, sql: &str) -> Result<Value> {
     match post(fleet, node, sql).await {
-        Asked::Answered(answer) => Ok(answer["rows"].clone()),
+        HttpOutcome::Answered(answer) => Ok(answer["rows"].clone()),
         other => bail!("{sql}: {other:?}\n{}", fleet.logs()),
     }
 }
@@ -95,7 +95,7 @@ async fn other_nodes_aggregate_their_own_files_or_else_send_them() -> Result<()>
         let plain = json!({"query": sql, "settings": {"remote_aggregation": false}});
         let plain = fleet.http.post(&fleet.nodes[0], "/v1/sql", &plain, PATIENCE).await;
         let found = rows(&fleet, 0, sql).await?;
-        let is_same = matches!(&plain, Asked::Answered(plain) if plain["rows"] == found);
+        let is_same = matches!(&plain, HttpOutcome::Answered(plain) if plain["rows"] == found);
         ensure!(is_same, "{sql}: {found}, not {plain:?}");
     }
 

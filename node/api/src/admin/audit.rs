@@ -17,11 +17,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{AUDIT_PARAMETERS, AuditParameters, NamedProblems, PageProblems};
-use super::super::{App, AppState, HttpProblem};
 use crate::audit::order_of_now;
 use crate::metrics::{Exposition, Kind};
+use crate::openapi::{AUDIT_PARAMETERS, AuditParameters, NamedProblems, PageProblems};
 use crate::request::{check_names, query_pairs};
+use crate::{App, AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_audit, begin_audit, cancel_audit))

@@ -14,9 +14,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{AuditLogParameters, StoredProblems};
-use super::super::{AppState, HttpProblem};
+use crate::openapi::{AuditLogParameters, StoredProblems};
 use crate::request::{check_names, json, once, query_pairs};
+use crate::{AppState, HttpProblem};
 
 pub(crate) const PARAMETERS: [&str; 1] = ["format"];
 

@@ -12,11 +12,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{PageProblems, ReplaceProblems};
-use super::super::{App, AppState, HttpProblem, json_body};
 use crate::backup::record::Made;
 use crate::backup::{Order, Outcome, Running};
 use crate::metrics::{Exposition, Kind};
+use crate::openapi::{PageProblems, ReplaceProblems};
+use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_backups, begin_backup, cancel_backup))
@@ -115,8 +115,7 @@ struct BackupFailure {
 /// Where to store the backup.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = BackupRequest)]
-struct Asked {
+struct BackupRequest {
     /// A directory on the node's machine, or `s3://bucket/prefix`. The default is `backup.url`.
     #[schema(example = "s3://backups/tallymesh")]
     url: Option<String>,
@@ -220,7 +219,7 @@ async fn get_backups(State(app): State<AppState>) -> Json<Backups> {
     path = "/v1/backups",
     operation_id = "begin_backup",
     tag = "operations",
-    request_body = Asked,
+    request_body = BackupRequest,
     responses(
         (
             status = 200,
@@ -233,7 +232,7 @@ async fn begin_backup(
     State(app): State<AppState>,
     body: Body,
 ) -> Result<Json<Backups>, HttpProblem> {
-    let Asked { url, keep, dry_run } = json_body(body).await?;
+    let BackupRequest { url, keep, dry_run } = json_body(body).await?;
     let url = url.unwrap_or_else(|| app.backups.url().to_owned());
     if url.is_empty() {
         return Err(Problem::new(

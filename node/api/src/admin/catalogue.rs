@@ -21,9 +21,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::uses::{Use, definition_changes, uses_of};
-use super::super::openapi::{ChangeProblems, PageProblems};
-use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::Caller;
+use crate::openapi::{ChangeProblems, PageProblems};
+use crate::{App, AppState, HttpProblem, json_body};
 
 /// The document kind under which metric descriptions are stored.
 const KIND: &str = "metrics";

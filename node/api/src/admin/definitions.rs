@@ -12,10 +12,10 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{ChangeProblems, PageProblems, RemoveProblems, SchemaParameters};
-use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::Caller;
+use crate::openapi::{ChangeProblems, PageProblems, RemoveProblems, SchemaParameters};
 use crate::request::{check_names, once, query_pairs};
+use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list, replace, add)).routes(routes!(remove))

@@ -11,7 +11,7 @@ use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::IDENTITY_BYTES_MAX;
 use tallymesh_protocol::log_format::FORMAT_TAKEN;
-use tallymesh_protocol::query::events::{EventsAsked, Place};
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
@@ -19,13 +19,13 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
-use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::Caller;
 use crate::metrics::{Exposition, Kind};
+use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, plan};
 use crate::replay::order::{self, EventDeletion, FileWait, ForgottenPerson, Order, Stage};
 use crate::replay::unreadable_files;
+use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
@@ -44,8 +44,7 @@ const KEEPS: &str = "What was counted stays. Sets of users keep a number for eac
 /// Which events to delete. They have to match all fields.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = DeletionRequest)]
-struct Asked {
+struct DeletionRequest {
     /// Label of an import, as in its `Import-Label` header.
     import: Option<String>,
     /// Name of the events.
@@ -198,7 +197,11 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
 }
 
 /// The selected events, and a name for the deletion.
-fn which(app: &App, caller: &Caller, asked: &Asked) -> Result<(EventsAsked, String), Problem> {
+fn which(
+    app: &App,
+    caller: &Caller,
+    asked: &DeletionRequest,
+) -> Result<(ShardEventsQuery, String), Problem> {
     if asked.import.is_none() && asked.from.is_none() {
         return Err(bad(
             "from",
@@ -263,7 +266,7 @@ fn which(app: &App, caller: &Caller, asked: &Asked) -> Result<(EventsAsked, Stri
         .chain(asked.filter.iter().cloned())
         .collect::<Vec<_>>()
         .join(" ");
-    let which = EventsAsked {
+    let which = ShardEventsQuery {
         tenant: caller.tenant.as_str().to_owned(),
         names: asked.event.clone().map(|name| [name].into()),
         filters,
@@ -350,7 +353,7 @@ fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
     path = "/v1/events/delete",
     operation_id = "delete_events",
     tag = "ingest",
-    request_body = Asked,
+    request_body = DeletionRequest,
     responses(
         (status = 200, description = "What is deleted, or would be.", body = Deletion),
         TakeBackProblems
@@ -360,7 +363,7 @@ async fn delete(
     caller: Caller,
     body: Body,
 ) -> Result<Json<Deletion>, HttpProblem> {
-    let asked: Asked = json_body(body).await?;
+    let asked: DeletionRequest = json_body(body).await?;
     let (which, name) = which(&app, &caller, &asked)?;
     if !app.router.agreed().settings().keeps_raw() {
         return Err(bad(
@@ -524,7 +527,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
         return Ok(same);
     }
     let today_ms = Grain::Day.floor(app.now_ms());
-    let which = EventsAsked::all(caller.tenant.as_str());
+    let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {
         which,
         events: 0,

@@ -17,11 +17,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{PageProblems, ReadyParameters, ReadyProblems};
-use super::super::{App, AppState, HttpProblem};
 use crate::caller::{Caller, Scope};
+use crate::openapi::{PageProblems, ReadyParameters, ReadyProblems};
 use crate::replay::unreadable_files;
 use crate::request::{once, query_pairs};
+use crate::{App, AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(health)).routes(routes!(ready)).routes(routes!(live))

@@ -18,12 +18,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{ChangeOneProblems, ChangeProblems, PageProblems, RemoveProblems};
-use super::super::read::named;
-use super::super::{App, AppState, HttpProblem, json_body};
 use crate::caller::dashboard_scope::DASHBOARD;
 use crate::caller::{Caller, signed_token};
 use crate::config::units::Period;
+use crate::openapi::{ChangeOneProblems, ChangeProblems, PageProblems, RemoveProblems};
+use crate::read::named;
+use crate::{App, AppState, HttpProblem, json_body};
 
 /// Maximum length of a key's name, in characters.
 const NAME_CHARS_MAX: usize = 200;

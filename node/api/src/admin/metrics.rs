@@ -15,13 +15,13 @@ use tallymesh_storage::wal::WalStats;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{NumberParameters, NumberRow, QueryProblems};
-use super::super::read::legacy;
-use super::super::{App, AppState, HttpProblem};
 use crate::caller::{Caller, Scope};
 use crate::live::LiveHub;
 use crate::metrics::{Exposition, Kind, ProcessUse};
+use crate::openapi::{NumberParameters, NumberRow, QueryProblems};
+use crate::read::legacy;
 use crate::request::query_pairs;
+use crate::{App, AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(metrics))

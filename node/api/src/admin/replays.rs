@@ -16,15 +16,13 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
-    ChangeProblems, KeepProblems, PageProblems, QueryParameters, RemoveProblems,
-};
-use super::super::{AppState, HttpProblem, json_body};
 use crate::caller::Caller;
+use crate::openapi::{ChangeProblems, KeepProblems, PageProblems, QueryParameters, RemoveProblems};
 use crate::replay::begin::{bad, days_of, define_with_past, no_complete_day, plan, start};
 use crate::replay::days::{DaySurvey, LeftOut};
 use crate::replay::order::{self, FileWait, Order, Stage};
 use crate::request::query_pairs;
+use crate::{AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list, begin)).routes(routes!(remove)).routes(routes!(keep))
@@ -105,8 +103,7 @@ struct DaysLeftOut {
 /// The metric and days to recompute.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = ReplayRequest)]
-struct Asked {
+struct ReplayRequest {
     /// Name of a defined metric.
     metric: String,
     /// The first day, as a date or a time within it. By default all days with events.
@@ -120,8 +117,7 @@ struct Asked {
 
 /// A metric that was defined for a query.
 #[derive(Serialize, ToSchema)]
-#[schema(as = KeptMetric)]
-struct Kept {
+struct KeptMetric {
     /// Its definition. Queries can use the name from now on.
     #[schema(value_type = Object)]
     definition: MetricDefinition,
@@ -211,7 +207,7 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     path = "/v1/replays",
     operation_id = "begin_replay",
     tag = "catalogue",
-    request_body = Asked,
+    request_body = ReplayRequest,
     responses(
         (status = 200, description = "The replay, or what it would do.", body = Replay),
         ChangeProblems
@@ -221,7 +217,7 @@ async fn begin(
     caller: Caller,
     body: Body,
 ) -> Result<Json<Replay>, HttpProblem> {
-    let Asked { metric, from, to, dry_run } = json_body(body).await?;
+    let ReplayRequest { metric, from, to, dry_run } = json_body(body).await?;
     let definitions = app.router.definitions_of(&caller.tenant);
     let Some(definition) = definitions
         .iter()
@@ -286,7 +282,7 @@ async fn remove(
         (
             status = 200,
             description = "The metric, and the progress of counting its past.",
-            body = Kept
+            body = KeptMetric
         ),
         KeepProblems
     ))]
@@ -294,7 +290,7 @@ async fn keep(
     State(app): State<AppState>,
     caller: Caller,
     uri: Uri,
-) -> Result<Json<Kept>, HttpProblem> {
+) -> Result<Json<KeptMetric>, HttpProblem> {
     let mut pairs = query_pairs(&uri)?;
     let name = pairs.extract_if(.., |(name, _)| name == "as").last().map(|(_, name)| name);
     let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;
@@ -304,5 +300,5 @@ async fn keep(
         definition.name = name;
     }
     let order = define_with_past(&app.router, &app.ids, &caller, &definition).await?;
-    Ok(Json(Kept { definition, replay: Replay::of(&order, app.router.shards()) }))
+    Ok(Json(KeptMetric { definition, replay: Replay::of(&order, app.router.shards()) }))
 }

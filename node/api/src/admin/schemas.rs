@@ -20,12 +20,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
+use crate::caller::Caller;
+use crate::openapi::{
     ChangeProblems, EventSchema, FoundProblems, PageProblems, RemoveProblems, SchemaParameters,
 };
-use super::super::{App, AppState, HttpProblem, json_body};
-use crate::caller::Caller;
 use crate::request::{check_names, once, query_pairs};
+use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()

@@ -19,13 +19,13 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
+use crate::caller::{Caller, Scope};
+use crate::openapi::{
     ChangeOneProblems, ChangeProblems, NamedProblems, PageProblems, USAGE_PARAMETERS,
     UsageParameters,
 };
-use super::super::{AppState, HttpProblem, json_body};
-use crate::caller::{Caller, Scope};
 use crate::request::{check_names, query_pairs};
+use crate::{AppState, HttpProblem, json_body};
 
 const NAME_BYTES_MAX: usize = 64;
 /// Time range of a usage report, by default.

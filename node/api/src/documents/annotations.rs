@@ -14,11 +14,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{AnnotationParameters, LookupProblems, ReplaceProblems};
-use super::super::{App, AppState, HttpProblem, json_body};
 use super::{change, check_name, find, may_write, signed};
 use crate::caller::Caller;
+use crate::openapi::{AnnotationParameters, LookupProblems, ReplaceProblems};
 use crate::request::{check_names, once, query_pairs};
+use crate::{App, AppState, HttpProblem, json_body};
 
 /// Maximum length of a note, in characters. Charts only show its beginning.
 const TEXT_CHARS_MAX: usize = 300;
@@ -30,7 +30,7 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// The stored form of an annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct StoredAnnotation {
     text: String,
     at_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,7 +101,7 @@ fn moment_of(field: &str, value: &Value) -> Result<i64, Problem> {
 }
 
 impl AnnotationRequest {
-    fn checked(self, now_ms: i64) -> Result<(Option<String>, Kept), Problem> {
+    fn checked(self, now_ms: i64) -> Result<(Option<String>, StoredAnnotation), Problem> {
         let text = self.text.trim().to_owned();
         if text.is_empty()
             || text.chars().count() > TEXT_CHARS_MAX
@@ -135,16 +135,16 @@ impl AnnotationRequest {
         if let Some(id) = &self.id {
             check_name(id).map_err(|problem| problem.field("id"))?;
         }
-        Ok((self.id, Kept { text, at_ms, until_ms, link: self.link }))
+        Ok((self.id, StoredAnnotation { text, at_ms, until_ms, link: self.link }))
     }
 }
 
 /// All annotations, in order of time.
-fn all(app: &App, caller: &Caller) -> Vec<(Kept, Annotation)> {
+fn all(app: &App, caller: &Caller) -> Vec<(StoredAnnotation, Annotation)> {
     let agreed = app.router.agreed();
     let read =
         |(id, document): (&str, &std::sync::Arc<tallymesh_cluster::meta::documents::Document>)| {
-            let kept: Kept = serde_json::from_str(&document.newest.body).ok()?;
+            let kept: StoredAnnotation = serde_json::from_str(&document.newest.body).ok()?;
             let (_, by) = signed(app, &document.newest);
             let shown = Annotation {
                 id: id.to_owned(),
@@ -185,8 +185,9 @@ async fn list(
         None => Ok(otherwise),
     };
     let (from_ms, to_ms) = (limit("from", i64::MIN)?, limit("to", i64::MAX)?);
-    let is_then =
-        |kept: &Kept| kept.at_ms < to_ms && kept.until_ms.unwrap_or(kept.at_ms) >= from_ms;
+    let is_then = |kept: &StoredAnnotation| {
+        kept.at_ms < to_ms && kept.until_ms.unwrap_or(kept.at_ms) >= from_ms
+    };
     Ok(Json(Annotations {
         data: all(&app, &caller)
             .into_iter()
@@ -270,7 +271,7 @@ mod tests {
 
     use super::*;
 
-    fn checked(request: Value) -> Result<(Option<String>, Kept), String> {
+    fn checked(request: Value) -> Result<(Option<String>, StoredAnnotation), String> {
         let request: AnnotationRequest = serde_json::from_value(request).expect("a request");
         request.checked(1_767_268_800_000).map_err(|problem| problem.field.unwrap_or_default())
     }
@@ -280,7 +281,7 @@ mod tests {
         let (_, kept) = checked(json!({"text": " release 4.2 "})).expect("good");
         assert_eq!(
             kept,
-            Kept {
+            StoredAnnotation {
                 text: "release 4.2".to_owned(),
                 at_ms: 1_767_268_800_000,
                 until_ms: None,

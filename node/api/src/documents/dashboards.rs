@@ -17,14 +17,14 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
+use super::{change, check_name, expected, find, may_write, signed};
+use crate::caller::Caller;
+use crate::openapi::{
     FoundProblems, LookupProblems, PageProblems, ReplaceProblems, SchemaParameters,
     VersionParameters,
 };
-use super::super::{App, AppState, HttpProblem, json_body};
-use super::{change, check_name, expected, find, may_write, signed};
-use crate::caller::Caller;
 use crate::request::{check_names, once, query_pairs};
+use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()

@@ -21,9 +21,9 @@ use rust_embed::RustEmbed;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::AppState;
-use super::super::access::PAGES;
-use super::super::openapi::PageProblems;
+use crate::AppState;
+use crate::access::PAGES;
+use crate::openapi::PageProblems;
 
 /// Content security policy: only files of this node, and no inline scripts. So an event name with
 /// markup in it stays text.

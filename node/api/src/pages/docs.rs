@@ -16,10 +16,10 @@ use axum::routing::get;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::AppState;
-use super::super::openapi::PageProblems;
 use super::dashboard::POLICY;
 use super::openapi::document;
+use crate::AppState;
+use crate::openapi::PageProblems;
 
 /// Files of the page: path, media type, content.
 const FILES: [(&str, &str, &str); 2] = [

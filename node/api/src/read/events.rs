@@ -7,10 +7,10 @@ use tallymesh_protocol::query::events::{EventsPage, EventsQuery};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{EventsParameters, QueryProblems};
-use super::super::{AppState, HttpProblem};
 use crate::caller::Caller;
+use crate::openapi::{EventsParameters, QueryProblems};
 use crate::request::{json, query_pairs};
+use crate::{AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_events))

@@ -10,11 +10,11 @@ use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{FoundProblems, PageProblems, TableProblems};
-use super::super::{AppState, HttpProblem};
 use crate::caller::Caller;
 use crate::config::tables::{TABLES, TableName};
+use crate::openapi::{FoundProblems, PageProblems, TableProblems};
 use crate::request::query_pairs;
+use crate::{AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()

@@ -11,13 +11,13 @@ use tallymesh_protocol::query::journeys::{
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
+use crate::caller::Caller;
+use crate::openapi::{
     ExplainParameters, FunnelParameters, PathParameters, QueryProblems, RetentionParameters,
     SessionParameters,
 };
-use super::super::{AppState, HttpProblem};
-use crate::caller::Caller;
 use crate::request::{json, query_pairs};
+use crate::{AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()

@@ -25,11 +25,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{DailyParameters, NUMBERS_PARAMETERS, QueryProblems};
-use super::super::{App, AppState, HttpProblem};
 use super::query::put_into_headers;
 use crate::caller::Caller;
+use crate::openapi::{DailyParameters, NUMBERS_PARAMETERS, QueryProblems};
 use crate::request::{check_names, json, once, query_pairs};
+use crate::{App, AppState, HttpProblem};
 
 const DAILY_PARAMETERS: [&str; 6] = ["source", "start", "end", "limit", "cursor", "cache"];
 /// Name of the value in a row.

@@ -27,8 +27,6 @@ use tallymesh_supervision::Context;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{LiveParameters, LiveProblems};
-use super::super::{App, AppState, HttpProblem};
 use super::named;
 use crate::caller::Caller;
 use crate::life::Life;
@@ -37,7 +35,9 @@ use crate::limits::{
     LIVE_ROWS_MAX,
 };
 use crate::live::{EventId, Message, Source, Subject, Topic, Watcher};
+use crate::openapi::{LiveParameters, LiveProblems};
 use crate::request::{check_names, once, query_pairs};
+use crate::{App, AppState, HttpProblem};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Tells proxies not to buffer the stream.

@@ -26,13 +26,13 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{NAMED_PARAMETERS, NamedParameters, NamedProblems, NamedQueryAnswer};
-use super::super::{AppState, HttpProblem};
 use crate::caller::Caller;
 use crate::limits::LIVE_ROWS_MAX;
 use crate::live::Subject;
+use crate::openapi::{NAMED_PARAMETERS, NamedParameters, NamedProblems, NamedQueryAnswer};
 use crate::query::QueryService;
 use crate::request::{json as respond, query_pairs};
+use crate::{AppState, HttpProblem};
 
 /// How long a session counts as active after its last event.
 const ACTIVE: Period = Period::Last { span_ms: 5 * MINUTE_MS };
@@ -203,7 +203,7 @@ async fn answer(
     every_event: MetricQuery,
     now_ms: i64,
 ) -> Result<Found, Problem> {
-    let asked = Asked { service, caller, every_event, now_ms };
+    let asked = NamedRequest { service, caller, every_event, now_ms };
     let found = match query {
         NamedQuery::ActiveUsers => active_users(&asked).await,
         NamedQuery::TopFeatures => top_features(&asked).await,
@@ -292,14 +292,14 @@ fn about_range(mut problem: Problem) -> Problem {
 }
 
 /// A request for a built-in query: its caller, its parameters and its time.
-struct Asked<'a> {
+struct NamedRequest<'a> {
     service: &'a QueryService,
     caller: &'a Caller,
     every_event: MetricQuery,
     now_ms: i64,
 }
 
-impl Asked<'_> {
+impl NamedRequest<'_> {
     async fn run(&self, query: MetricQuery) -> Result<Answer, Problem> {
         self.service.run_at(self.caller, query, self.now_ms).await.map(|(_, answer)| answer)
     }
@@ -313,7 +313,7 @@ impl Asked<'_> {
 type Found = (Option<Now>, Answer);
 
 /// Distinct sessions of the last minutes, and of each minute of the range.
-async fn active_users(asked: &Asked<'_>) -> Result<Found, Problem> {
+async fn active_users(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
     let sessions =
         MetricQuery { aggregates: vec![Aggregate::Sessions], ..asked.every_event.clone() };
     let now = MetricQuery { period: ACTIVE, ..sessions.clone() };
@@ -342,7 +342,7 @@ struct Count {
 impl Ratio {
     /// Filters all events by name. Unlike a query for the metric itself, this returns 0 if there
     /// were no such events yet.
-    fn query(&self, count: &Count, asked: &Asked<'_>) -> MetricQuery {
+    fn query(&self, count: &Count, asked: &NamedRequest<'_>) -> MetricQuery {
         let filter = |event: &str| Filter::any_of("event", [Some(event.to_owned())]);
         let filters = asked.filters_and(count.event.map(filter));
         MetricQuery {
@@ -368,7 +368,7 @@ const ERROR_RATE: Ratio = Ratio {
     label: "error_rate",
 };
 
-async fn ratio(asked: &Asked<'_>, ratio: &Ratio) -> Result<Found, Problem> {
+async fn ratio(asked: &NamedRequest<'_>, ratio: &Ratio) -> Result<Found, Problem> {
     let query = ratio.query(&ratio.whole, asked);
     let answer = asked
         .service
@@ -383,7 +383,7 @@ async fn ratio(asked: &Asked<'_>, ratio: &Ratio) -> Result<Found, Problem> {
     Ok((None, answer))
 }
 
-async fn evaluate_ratio(asked: &Asked<'_>, ratio: &Ratio) -> Result<Answer, Problem> {
+async fn evaluate_ratio(asked: &NamedRequest<'_>, ratio: &Ratio) -> Result<Answer, Problem> {
     let count = async |count: &Count| {
         asked.run(MetricQuery { may_be_cached: false, ..ratio.query(count, asked) }).await
     };
@@ -411,7 +411,7 @@ async fn evaluate_ratio(asked: &Asked<'_>, ratio: &Ratio) -> Result<Answer, Prob
 }
 
 /// Features in order of their number of users. Events without a feature are left out.
-async fn top_features(asked: &Asked<'_>) -> Result<Found, Problem> {
+async fn top_features(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
     let agreed = asked.service.agreed();
     let definitions = agreed.definitions_of(&asked.caller.tenant);
     let Some(by_feature) = definitions.of_event(FEATURE_EVENT).find(|d| counts_features(d)) else {

@@ -29,13 +29,13 @@ pub(crate) use self::envelope::ErrorBody;
 use self::envelope::{QueryData, Refusal, Success, success};
 use self::lookup::Metadata;
 use self::request::Form;
-use super::super::openapi::{
+use crate::caller::Caller;
+use crate::openapi::{
     PrometheusInstant, PrometheusLabels, PrometheusMetadata, PrometheusProblems, PrometheusRange,
     PrometheusSeries,
 };
-use super::super::{App, AppState, small_body};
-use crate::caller::Caller;
 use crate::promql::{Outcome, answer};
+use crate::{App, AppState, small_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
@@ -92,9 +92,9 @@ struct LookupForm {
 }
 
 /// Parameters of a request: from its URL, and with `POST` also from its body.
-struct Asked(Form);
+struct FormParameters(Form);
 
-impl FromRequest<AppState> for Asked {
+impl FromRequest<AppState> for FormParameters {
     type Rejection = Refusal;
 
     async fn from_request(request: Request, _: &AppState) -> Result<Self, Refusal> {
@@ -124,7 +124,7 @@ impl FromRequest<AppState> for Asked {
 async fn get_query(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     instant(&app, &caller, &form).await
 }
@@ -147,7 +147,7 @@ async fn get_query(
 async fn post_query(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     instant(&app, &caller, &form).await
 }
@@ -170,7 +170,7 @@ async fn post_query(
 async fn get_query_range(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     range(&app, &caller, &form).await
 }
@@ -194,7 +194,7 @@ async fn get_query_range(
 async fn post_query_range(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     range(&app, &caller, &form).await
 }
@@ -256,7 +256,7 @@ async fn range(app: &App, caller: &Caller, form: &Form) -> Result<Response, Refu
 async fn get_labels(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     labels_of(&app, &caller, &form).await
 }
@@ -280,7 +280,7 @@ async fn get_labels(
 async fn post_labels(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     labels_of(&app, &caller, &form).await
 }
@@ -310,7 +310,7 @@ async fn get_label_values(
     State(app): State<AppState>,
     caller: Caller,
     Path(name): Path<String>,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     let mut notes = Notes::default();
     let values = lookup::label_values(&app, &caller, &name, &form, &mut notes).await?;
@@ -338,7 +338,7 @@ async fn get_label_values(
 async fn get_series(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     series_of(&app, &caller, &form).await
 }
@@ -366,7 +366,7 @@ async fn get_series(
 async fn post_series(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     series_of(&app, &caller, &form).await
 }
@@ -396,7 +396,7 @@ async fn series_of(app: &App, caller: &Caller, form: &Form) -> Result<Response, 
 async fn get_metadata(
     State(app): State<AppState>,
     caller: Caller,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     let metadata = lookup::metadata(&app, &caller, &form).await?;
     success(&form, metadata, Notes::default()).await

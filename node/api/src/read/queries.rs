@@ -10,9 +10,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{CancelProblems, PageProblems};
-use super::super::{AppState, HttpProblem};
 use crate::caller::{Caller, Scope};
+use crate::openapi::{CancelProblems, PageProblems};
+use crate::{AppState, HttpProblem};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(cancel))

@@ -18,14 +18,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
-    QueryBodyProblems, SqlAnswer, SqlParameters, SqlTables, TableProblems,
-};
-use super::super::{AppState, HttpProblem, small_body};
 use super::query::RECEIPT;
 use crate::caller::Caller;
+use crate::openapi::{QueryBodyProblems, SqlAnswer, SqlParameters, SqlTables, TableProblems};
 use crate::request::{check_names, once, query_pairs};
-use crate::sql::{Answer, Question};
+use crate::sql::{Answer, SqlQuery};
+use crate::{AppState, HttpProblem, small_body};
 
 const ARROW: &str = "application/vnd.apache.arrow.stream";
 
@@ -96,7 +94,7 @@ async fn post_sql(
     let is_json =
         headers.get(CONTENT_TYPE).is_some_and(|of| of.as_bytes().starts_with(b"application/json"));
     let asked = asked(&body, is_json)?;
-    let question = Question {
+    let question = SqlQuery {
         sql: asked.query,
         parameters: asked.parameters,
         settings: asked.settings,

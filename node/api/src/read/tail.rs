@@ -18,12 +18,12 @@ use tallymesh_protocol::limits::FILTERS_MAX;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{TailParameters, TailProblems};
-use super::super::{AppState, HttpProblem};
 use crate::caller::{Caller, Scope};
 use crate::life::Life;
 use crate::limits::RETRY_AFTER_MS;
+use crate::openapi::{TailParameters, TailProblems};
 use crate::request::query_pairs;
+use crate::{AppState, HttpProblem};
 
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 

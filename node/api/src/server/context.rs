@@ -17,15 +17,15 @@ use futures::FutureExt;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tower_http::catch_panic::ResponseForPanic;
 
-use super::super::access::{self, Access};
-use super::super::{AppState, HttpProblem};
 use super::cors;
+use crate::access::{self, Access};
 use crate::body::{DeadlineBody, Pace, discard};
 use crate::caller::Caller;
 use crate::caller::authenticator::RequestHead;
 use crate::ids::IdGenerator;
 use crate::limits::{REQUEST_ID_BYTES_MAX, SMALL_BODY_BYTES_MAX};
 use crate::metrics::Metrics;
+use crate::{AppState, HttpProblem};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// Limit for reading a plain-text error of axum, whose text becomes the detail of a problem.

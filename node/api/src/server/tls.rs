@@ -34,9 +34,9 @@ pub struct ClientTls {
 
 struct State {
     acceptor: TlsAcceptor,
-    /// Modification stamps of the files in use.
-    stamps: [Option<FileFingerprint>; 2],
-    /// Stamps of changed files that were invalid, so that the error is logged once.
+    /// Fingerprints of the files in use.
+    fingerprints: [Option<FileFingerprint>; 2],
+    /// Fingerprints of changed files that were invalid, so that the error is logged once.
     refused: Option<[Option<FileFingerprint>; 2]>,
 }
 
@@ -51,16 +51,16 @@ impl ClientTls {
         }
         let (cert, key) = (PathBuf::from(&http.tls_cert), PathBuf::from(&http.tls_key));
         // Taken before reading, so a change during the read is noticed next time.
-        let stamps = [FileFingerprint::of(&cert), FileFingerprint::of(&key)];
-        let state = State { acceptor: acceptor(&cert, &key)?, stamps, refused: None };
+        let fingerprints = [FileFingerprint::of(&cert), FileFingerprint::of(&key)];
+        let state = State { acceptor: acceptor(&cert, &key)?, fingerprints, refused: None };
         Ok(Some(Arc::new(Self { cert, key, state: Mutex::new(state) })))
     }
 
     /// Reloads the certificate if its files have changed.
     pub fn reload_if_changed(&self) {
-        let stamps = [FileFingerprint::of(&self.cert), FileFingerprint::of(&self.key)];
+        let fingerprints = [FileFingerprint::of(&self.cert), FileFingerprint::of(&self.key)];
         let mut state = self.state.lock();
-        if stamps == state.stamps || state.refused.as_ref() == Some(&stamps) {
+        if fingerprints == state.fingerprints || state.refused.as_ref() == Some(&fingerprints) {
             return;
         }
         match acceptor(&self.cert, &self.key) {
@@ -69,14 +69,14 @@ impl ClientTls {
                     certificate = %self.cert.display(),
                     "reloaded the certificate for clients; new connections use it"
                 );
-                *state = State { acceptor, stamps, refused: None };
+                *state = State { acceptor, fingerprints, refused: None };
             }
             Err(error) => {
                 tracing::error!(
                     %error,
                     "the changed certificate for clients is invalid; the previous one stays in use"
                 );
-                state.refused = Some(stamps);
+                state.refused = Some(fingerprints);
             }
         }
     }

@@ -14,12 +14,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{ListParameters, RetryProblems, RetryRequest, StoredProblems};
-use super::super::{AppState, HttpProblem, small_body};
 use crate::caller::Caller;
 use crate::ingest::retry::{Retried, Selection};
 use crate::limits::{DEAD_LETTERS_PAGE_DEFAULT, DEAD_LETTERS_PAGE_MAX, RETRY_IDS_MAX};
+use crate::openapi::{ListParameters, RetryProblems, RetryRequest, StoredProblems};
 use crate::request::{check_names, once, query_pairs};
+use crate::{AppState, HttpProblem, small_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(retry))

@@ -19,15 +19,15 @@ use tower_http::cors::{AllowCredentials, AllowHeaders, AllowOrigin, CorsLayer};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{CloudEvent, EventBody, IngestHeaders, IngestProblems};
-use super::super::problem::method_not_allowed;
-use super::super::{App, AppState, HttpProblem, RequestId, discard};
 use crate::caller::Caller;
 use crate::ingest::decode::Encoding;
 use crate::ingest::{Ack, AckStatus, Envelope, IngestRequest};
 use crate::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use crate::openapi::{CloudEvent, EventBody, IngestHeaders, IngestProblems};
+use crate::problem::method_not_allowed;
 use crate::request::query_pairs;
 use crate::visitors::Sender;
+use crate::{App, AppState, HttpProblem, RequestId, discard};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IMPORT_LABEL: HeaderName = HeaderName::from_static("import-label");

@@ -17,14 +17,14 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
-    IngestProblems, ProfileBody, ProfileProblems, ProfilesBody, SetProfileProblems,
-};
-use super::super::{App, AppState, HttpProblem, discard};
 use super::ingest::{encoding_of, for_senders, sent_at_ms};
 use crate::caller::Caller;
 use crate::ingest::AckStatus;
 use crate::ingest::profiles::{ProfilesAck, ProfilesRequest};
+use crate::openapi::{
+    IngestProblems, ProfileBody, ProfileProblems, ProfilesBody, SetProfileProblems,
+};
+use crate::{App, AppState, HttpProblem, discard};
 
 /// Web pages may send profiles, like events, but not read them.
 pub fn router(origins: &[String]) -> OpenApiRouter<AppState> {

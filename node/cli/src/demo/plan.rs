@@ -70,9 +70,12 @@ impl Plan {
     /// A port is taken, or the directory belongs to a cluster of another size.
     pub fn make(dir: &Path, nodes: u16, http: &str) -> Result<Self, CliError> {
         let file = dir.join(FILE);
-        let before = founders(&file)?;
-        if before.as_ref().is_some_and(|founders| founders.len() != usize::from(nodes)) {
-            let there = before.map_or(0, |founders| founders.len());
+        let before = initial_members(&file)?;
+        if before
+            .as_ref()
+            .is_some_and(|initial_members| initial_members.len() != usize::from(nodes))
+        {
+            let there = before.map_or(0, |initial_members| initial_members.len());
             let dir = dir.display();
             return Err(CliError::Usage(format!(
                 "--nodes {nodes}: {dir} has the data of {there} nodes; choose another --data-dir, \
@@ -80,9 +83,10 @@ impl Plan {
             )));
         }
         let http = http_addresses(nodes, http)?;
-        let peer = match before.filter(|founders| founders.iter().all(|address| is_free(*address)))
+        let peer = match before
+            .filter(|initial_members| initial_members.iter().all(|address| is_free(*address)))
         {
-            Some(founders) => founders,
+            Some(initial_members) => initial_members,
             None => free_addresses(Ipv4Addr::LOCALHOST.into(), nodes)?,
         };
         let node = |(at, (http, peer)): (usize, (SocketAddr, SocketAddr))| {
@@ -149,14 +153,14 @@ impl Plan {
 }
 
 /// The peer addresses that the directory's cluster used before.
-fn founders(file: &Path) -> Result<Option<Vec<SocketAddr>>, CliError> {
+fn initial_members(file: &Path) -> Result<Option<Vec<SocketAddr>>, CliError> {
     let Ok(text) = fs::read_to_string(file) else { return Ok(None) };
     let addresses = || {
         let table: toml::Table = text.parse().ok()?;
-        let founders = table.get("cluster")?.get("join")?.as_array()?;
-        founders
+        let initial_members = table.get("cluster")?.get("join")?.as_array()?;
+        initial_members
             .iter()
-            .map(|founder| founder.as_str()?.parse().ok())
+            .map(|initial_member| initial_member.as_str()?.parse().ok())
             .collect::<Option<Vec<SocketAddr>>>()
     };
     match addresses() {

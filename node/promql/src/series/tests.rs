@@ -263,7 +263,7 @@ fn edges_go_where_kept_windows_meet() {
     };
     let now = 1_000 * hour;
     let at = |from_ms: i64, to_ms: i64| kept(TimeRange { from_ms, to_ms }, retention, now);
-    let whole = |from_ms: i64, to_ms: i64| Kept::Whole(TimeRange { from_ms, to_ms });
+    let whole = |from_ms: i64, to_ms: i64| StoredRange::Whole(TimeRange { from_ms, to_ms });
     assert_eq!(at(now - 7 * MINUTE, now), whole(now - 7 * MINUTE, now), "minutes are there");
     let old = now - 100 * hour;
     assert_eq!(
@@ -279,11 +279,11 @@ fn edges_go_where_kept_windows_meet() {
     );
     assert_eq!(
         at(old + 5 * MINUTE, old + 10 * MINUTE),
-        Kept::Inside(TimeRange { from_ms: old - hour, to_ms: old })
+        StoredRange::Inside(TimeRange { from_ms: old - hour, to_ms: old })
     );
     assert_eq!(
         at(500 * hour + 5 * MINUTE, 500 * hour + 10 * MINUTE),
-        Kept::Inside(TimeRange { from_ms: 480 * hour, to_ms: 504 * hour })
+        StoredRange::Inside(TimeRange { from_ms: 480 * hour, to_ms: 504 * hour })
     );
 }
 

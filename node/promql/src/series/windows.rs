@@ -23,7 +23,7 @@ pub fn windows(leaf: &Leaf, grid: &Grid, now_ms: i64) -> Vec<Option<TimeRange>> 
 
 /// A time range, adapted to the windows that are still stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum StoredRange {
     /// The edges were moved to the borders of stored windows.
     Whole(TimeRange),
     /// The range is shorter than any stored window. Contains the nearest one.
@@ -32,10 +32,10 @@ pub enum Kept {
 
 /// Adapts a time range to the stored windows. Each edge moves to the nearest border, so that
 /// adjacent ranges neither share nor miss events.
-pub fn kept(window: TimeRange, retention: Retention, now_ms: i64) -> Kept {
+pub fn kept(window: TimeRange, retention: Retention, now_ms: i64) -> StoredRange {
     let near = nearest_kept(window, retention, now_ms);
     if near.from_ms < near.to_ms {
-        return Kept::Whole(near);
+        return StoredRange::Whole(near);
     }
     let before = |length_ms| {
         nearest_kept(
@@ -44,7 +44,7 @@ pub fn kept(window: TimeRange, retention: Retention, now_ms: i64) -> Kept {
             now_ms,
         )
     };
-    Kept::Inside(
+    StoredRange::Inside(
         [HOUR_MS, DAY_MS]
             .map(before)
             .into_iter()

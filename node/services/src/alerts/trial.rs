@@ -70,8 +70,8 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
     };
     let trying =
         app.queries.start(caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
-            // A trial of a single minute only checks whether the rule can be judged, so any limit will
-            // do.
+            // A trial of a single minute only checks whether the rule can be judged, so any limit
+            // will do.
             let mut limit = (range_ms <= MINUTE_MS).then_some(f64::MAX);
             let terms = unusual::with_known_limit(&run, terms, &mut limit, to_ms, now_ms).await?;
             let minutes = ((to_ms - from_ms) / MINUTE_MS) as usize;

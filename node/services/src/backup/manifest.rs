@@ -29,7 +29,8 @@ pub struct SavedFile {
 pub struct SavedShard {
     pub applied_index: u64,
     /// Newest timestamp in its log, UTC milliseconds.
-    pub stamp_ms: i64,
+    #[serde(rename = "stamp_ms")]
+    pub log_time_ms: i64,
     pub events: u64,
     /// Manifest of the shard's snapshot.
     pub manifest: Vec<Piece>,

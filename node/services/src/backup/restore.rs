@@ -54,8 +54,8 @@ pub struct Restored {
 
 /// The deduplication horizon that is needed to recognize events which are sent again after the
 /// restore.
-fn horizon(before_ms: u64, stamp_ms: i64, now_ms: i64) -> u64 {
-    let age_ms = now_ms.saturating_sub(stamp_ms).max(0);
+fn horizon(before_ms: u64, log_time_ms: i64, now_ms: i64) -> u64 {
+    let age_ms = now_ms.saturating_sub(log_time_ms).max(0);
     let needed_ms = i64::try_from(before_ms).unwrap_or(i64::MAX).saturating_add(age_ms);
     // For a recent backup, the usual horizon is enough.
     if age_ms.unsigned_abs() < before_ms / 2 {
@@ -152,7 +152,7 @@ pub async fn restore(
 /// Extends the deduplication horizon by the age of the backup. Returns it if it changed.
 fn extend_dedup_horizon(state: &mut MetaState, manifest: &Manifest, now_ms: i64) -> Option<u64> {
     let settings = state.settings.as_mut()?;
-    let oldest_ms = manifest.shards.iter().map(|shard| shard.stamp_ms).min()?;
+    let oldest_ms = manifest.shards.iter().map(|shard| shard.log_time_ms).min()?;
     let needed_ms = horizon(settings.dedup_horizon_ms, oldest_ms, now_ms);
     let is_longer = needed_ms > settings.dedup_horizon_ms;
     settings.dedup_horizon_ms = needed_ms;

@@ -186,8 +186,8 @@ impl<'a> BackupWriter<'a> {
         let stored: Vec<SavedFile> =
             futures::stream::iter(copying).buffered(FILES_AT_ONCE).try_collect().await?;
         files.extend(stored);
-        let SnapshotContents { applied_index, stamp_ms, events, .. } = *contents;
-        Ok(SavedShard { applied_index, stamp_ms, events, manifest, files })
+        let SnapshotContents { applied_index, log_time_ms, events, .. } = *contents;
+        Ok(SavedShard { applied_index, log_time_ms, events, manifest, files })
     }
 
     async fn copy_file(

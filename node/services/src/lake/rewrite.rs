@@ -101,15 +101,15 @@ impl RewriteSchedule {
     }
 
     /// Schedules another attempt after a failure.
-    fn postpone(&self, name: &str, is_whole: bool, stamp_ms: i64) {
+    fn postpone(&self, name: &str, is_whole: bool, log_time_ms: i64) {
         if is_whole {
-            return self.set_due(name, stamp_ms);
+            return self.set_due(name, log_time_ms);
         }
         let mut failed = self.failed.lock();
         if failed.len() > SEEN_MAX {
             failed.clear();
         }
-        failed.insert(name.to_owned(), stamp_ms - LATE_MS + AGAIN_MS);
+        failed.insert(name.to_owned(), log_time_ms - LATE_MS + AGAIN_MS);
     }
 }
 
@@ -133,12 +133,12 @@ impl History {
             (
                 state.moves(),
                 state.applied_index(),
-                state.stamp_ms(),
+                state.log_time_ms(),
                 state.taken().clone(),
                 files(state),
             )
         };
-        let Some((number, applied_index, stamp_ms, taken, files)) =
+        let Some((number, applied_index, log_time_ms, taken, files)) =
             look(router, shard, of_now).await
         else {
             return false;
@@ -153,7 +153,7 @@ impl History {
         due.sort_by_key(|(_, kept)| kept.is_whole());
         // Compare with the shard's own time, as is done for its events. With a clock that is ahead,
         // a file would be due again as soon as it is written.
-        let is_due = move |due_ms: i64| due_ms.saturating_add(LATE_MS) <= stamp_ms;
+        let is_due = move |due_ms: i64| due_ms.saturating_add(LATE_MS) <= log_time_ms;
         let Some((due_ms, kept)) = due.into_iter().find(|(due_ms, _)| due_ms.is_none_or(is_due))
         else {
             return false;
@@ -167,7 +167,7 @@ impl History {
                     error,
                     "cannot read a file to remove expired or deleted raw events; retrying later"
                 );
-                self.overdue.postpone(&name, is_whole, stamp_ms);
+                self.overdue.postpone(&name, is_whole, log_time_ms);
                 return false;
             }
         };
@@ -181,7 +181,7 @@ impl History {
                 first
                     .ok()
                     .and_then(Result::ok)
-                    .map_or(stamp_ms, |first_ms| first_ms.unwrap_or(i64::MAX)),
+                    .map_or(log_time_ms, |first_ms| first_ms.unwrap_or(i64::MAX)),
             );
             return true;
         }
@@ -190,7 +190,7 @@ impl History {
             let tenant = &kept.file.tenant;
             let is_past = |raw: &RawEvent<'_>, own: &OwnRetention| {
                 raw.received_ms
-                    < stamp_ms.saturating_sub_unsigned(own.of(tenant, &raw.event.name).raw)
+                    < log_time_ms.saturating_sub_unsigned(own.of(tenant, &raw.event.name).raw)
             };
             let is_gone = |raw: &RawEvent<'_>| {
                 taken.has(raw.number) || own.as_ref().is_some_and(|own| is_past(raw, own))
@@ -212,7 +212,7 @@ impl History {
                     name,
                     "cannot rewrite a file without expired or deleted raw events; retrying later"
                 );
-                self.overdue.postpone(&name, is_whole, stamp_ms);
+                self.overdue.postpone(&name, is_whole, log_time_ms);
                 return false;
             }
             // A panic, which has been logged.

@@ -79,7 +79,7 @@ enum Uncacheable {
 }
 
 /// The aspects of a query that identify it in the cache.
-pub struct Question {
+pub struct CacheKey {
     tenant: Tenant,
     kind: &'static str,
     text: String,
@@ -88,7 +88,7 @@ pub struct Question {
     is_closed: bool,
 }
 
-impl Question {
+impl CacheKey {
     /// `kind` distinguishes compositions of the same query. `agreed` is the state from before the
     /// query was planned.
     pub fn new(
@@ -212,14 +212,14 @@ impl AnswerCache {
     /// Those of `evaluate`.
     pub async fn answer(
         &self,
-        question: Question,
+        question: CacheKey,
         late_changes: impl Fn(&[TimeRange]) -> u64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
         // Read before the evaluation: events that arrive during it may then invalidate the answer
         // too often, but never too rarely.
         let changes = late_changes(&question.ranges);
-        let Question { tenant, kind, text, agreed, is_closed, .. } = question;
+        let CacheKey { tenant, kind, text, agreed, is_closed, .. } = question;
         let key = Key {
             tenant,
             kind,

@@ -36,12 +36,12 @@ impl Gate {
     ///
     /// # Errors
     /// 429 if too many queries of the tenant are waiting.
-    pub fn enter(&self, tenant: &Tenant) -> Result<Ticket, Problem> {
+    pub fn enter(&self, tenant: &Tenant) -> Result<Reservation, Problem> {
         if let Ok(place) = self.running.clone().try_acquire_owned() {
-            return Ok(Ticket::Ready(QueryPermit { _place: place }));
+            return Ok(Reservation::Ready(QueryPermit { _place: place }));
         }
         match self.lines.enter(tenant) {
-            Some(waits) => Ok(Ticket::Queued(self.clone(), waits)),
+            Some(waits) => Ok(Reservation::Queued(self.clone(), waits)),
             None => Err(busy(
                 format!("{} queries run and {} wait", self.concurrency, self.waiters_max),
                 self.waiters_max,
@@ -51,12 +51,12 @@ impl Gate {
 }
 
 /// A slot, or a position in the queue.
-pub enum Ticket {
+pub enum Reservation {
     Ready(QueryPermit),
     Queued(Gate, Waiter),
 }
 
-impl Ticket {
+impl Reservation {
     /// Waits up to `patience` for a slot.
     ///
     /// # Errors

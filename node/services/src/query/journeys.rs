@@ -22,7 +22,7 @@ use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::journeys::{
     ExplainQuery, Explained, FunnelAnswer, FunnelQuery, GatheredRows, JourneyReceipt,
-    PreparedFunnel, RowsAsked, Step, Who, found_of, hashes_of, ids_of,
+    PreparedFunnel, ShardRowsQuery, Step, Who, found_of, hashes_of, ids_of,
 };
 use tallymesh_protocol::query::request::{MetricQuery, Partial};
 use tallymesh_protocol::sampling::WHOLE;
@@ -208,7 +208,7 @@ impl Run {
     /// Gathers rows from all shards. The second value must be kept until the query is answered.
     async fn gather(
         &self,
-        asked: &RowsAsked,
+        asked: &ShardRowsQuery,
         partial: Partial,
     ) -> Result<(GatheredRows, MergeOnDrop), Problem> {
         let router = &self.service().shared.router;
@@ -258,7 +258,7 @@ impl Run {
     }
 
     /// The lowest sampling rate among the queried events.
-    fn sampled(&self, asked: &RowsAsked) -> f64 {
+    fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
         let agreed = self.service().agreed();
         let sampling = &agreed.intake().sampling;
         let of = |names: &Option<BTreeSet<String>>| match names {

@@ -16,7 +16,8 @@ use tallymesh_promql::expression::{self, Leaf, Plan, Root};
 use tallymesh_promql::grid::Grid;
 use tallymesh_promql::limits::{PROMQL_LOOKUP_SERIES_MAX, PROMQL_SAMPLES_MAX};
 use tallymesh_promql::series::{
-    Fetch, Found, Kept, Presence, Resolved, dimensions, kept, presence, resolve, series, windows,
+    Fetch, Found, Presence, Resolved, StoredRange, dimensions, kept, presence, resolve, series,
+    windows,
 };
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -136,8 +137,8 @@ fn in_kept_windows(
     for window in &mut windows {
         let Some(asked) = *window else { continue };
         let (read, is_inside) = match kept(asked, retention, now_ms) {
-            Kept::Whole(read) => (read, false),
-            Kept::Inside(read) => (read, true),
+            StoredRange::Whole(read) => (read, false),
+            StoredRange::Inside(read) => (read, true),
         };
         is_short |= is_inside && is_tiled;
         *window = (!is_inside || !is_tiled).then_some(read);

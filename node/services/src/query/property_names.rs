@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::Answer;
-use tallymesh_protocol::query::events::{EventsAsked, FoundEvent, Place};
+use tallymesh_protocol::query::events::{FoundEvent, Place, ShardEventsQuery};
 use tallymesh_protocol::query::prepared::PreparedQuery;
 use tallymesh_protocol::query::request::{MetricSelector, Partial};
 
@@ -72,7 +72,7 @@ impl Run {
         }
         let slices = &shard_query.plan.slices;
         let (Some(first), Some(last)) = (slices.first(), slices.last()) else { return Ok(()) };
-        let all = EventsAsked {
+        let all = ShardEventsQuery {
             tenant: shard_query.tenant.clone(),
             names: read.names.clone(),
             filters: Vec::new(),
@@ -87,7 +87,7 @@ impl Run {
         };
         for (parameter, name) in doubtful {
             let says_it = Filter::none_of(name, [None]);
-            let saying = EventsAsked { filters: vec![says_it], limit: 1, ..all.clone() };
+            let saying = ShardEventsQuery { filters: vec![says_it], limit: 1, ..all.clone() };
             if self.found(&saying).await.is_some_and(|found| found.is_empty()) {
                 return Err(unknown_property(parameter, name, &some));
             }
@@ -96,7 +96,7 @@ impl Run {
     }
 
     /// Finds matching events. `None` if the search was incomplete.
-    async fn found(&self, asked: &EventsAsked) -> Option<Vec<FoundEvent>> {
+    async fn found(&self, asked: &ShardEventsQuery) -> Option<Vec<FoundEvent>> {
         let mut all = Vec::new();
         for (_, found) in
             self.service().shared.router.find_events(asked, self.left(), Partial::Allow).await

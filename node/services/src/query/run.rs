@@ -90,14 +90,14 @@ impl Run {
     pub async fn answer(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         self.service.shared.metrics.evaluated.add(1);
         let Some(counted) = self.by_windows(prepared).await else {
-            return self.answer_to(prepared).await;
+            return self.answer_as_planned(prepared).await;
         };
-        let answer = self.answer_to(&counted).await?;
+        let answer = self.answer_as_planned(&counted).await?;
         if answer.receipt.other_share <= OTHER_SHARE_MAX {
             return Ok(answer);
         }
         // Raw events may have been deleted already. Then the answer from windows has to do.
-        match self.answer_to(prepared).await {
+        match self.answer_as_planned(prepared).await {
             Ok(read) if read.receipt.complete => Ok(read),
             _ => Ok(answer),
         }
@@ -105,7 +105,7 @@ impl Run {
 
     /// Answers a query or formula. With `top`, a first query finds the leading groups, and a second
     /// one asks for these alone.
-    async fn answer_to(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
+    async fn answer_as_planned(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         // All parts of a formula show the groups that lead by its first part.
         let ranked = prepared.parts().first().unwrap_or(prepared);
         let leaders = match ranked.ranking().map(Arc::new) {
@@ -123,13 +123,13 @@ impl Run {
             Some(leaders) => Arc::new(prepared.telling_apart(leaders)),
         };
         if prepared.parts().is_empty() {
-            return self.answer_single(&led(prepared)).await;
+            return self.answer_one_metric(&led(prepared)).await;
         }
         let mut answers = Vec::with_capacity(prepared.parts().len());
         // In sequence: if one part counts a subset of the next, events that arrive in between can
         // only make the ratio smaller, never greater than 1.
         for part in prepared.parts() {
-            answers.push(self.answer_single(&led(part)).await.map_err(in_formula)?);
+            answers.push(self.answer_one_metric(&led(part)).await.map_err(in_formula)?);
         }
         let rows: usize = answers.iter().map(|answer| answer.data.len()).sum();
         let formula = prepared.clone();
@@ -137,7 +137,7 @@ impl Run {
     }
 
     /// Answers a query that is not a formula.
-    async fn answer_single(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
+    async fn answer_one_metric(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         let (current, fresh) = self.ask(prepared, &prepared.current).await?;
         let (earlier, fresh) = match &prepared.earlier {
             None => (None, fresh),
@@ -244,7 +244,7 @@ impl Run {
             self.progress.asked.fetch_add(shards, Ordering::Relaxed);
             let answered = self.progress.answered.clone();
             let gathered = router
-                .query_counted(
+                .query_with_progress(
                     range.shard_query.clone(),
                     self.left(),
                     prepared.query.partial,

@@ -38,7 +38,8 @@ use tallymesh_lake::events::columns;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
-    ASK, Asked, DESCRIBE, Format, Kept, Kind, NO_COLUMN, PgClient, PropertyColumn, Table, Windows,
+    ASK, DESCRIBE, Format, Kind, NO_COLUMN, PgClient, PropertyColumn, RetainedSince, SqlStatement,
+    Table, Windows,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -75,7 +76,7 @@ const WAITERS_MAX: usize = 64;
 
 /// An SQL query with its options.
 #[derive(Clone, Debug, Default)]
-pub struct Question {
+pub struct SqlQuery {
     pub sql: String,
     pub parameters: BTreeMap<String, Value>,
     /// Settings of the session; see [`METRIC_ENGINE`](tallymesh_protocol::sql::METRIC_ENGINE).
@@ -121,7 +122,7 @@ struct Lease {
     /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
     /// The statement as it was sent to the process.
-    asked: Mutex<Option<Asked>>,
+    asked: Mutex<Option<SqlStatement>>,
     /// The fragments that other nodes run for this query: the member, and the fragment's number on
     /// that member.
     delegated: Mutex<Vec<(u64, u64)>>,
@@ -204,7 +205,7 @@ impl Sql {
     pub async fn ask(
         self: &Arc<Self>,
         caller: &Caller,
-        question: Question,
+        question: SqlQuery,
     ) -> Result<Answer, Problem> {
         let shown = Arc::new(question.sql.clone()) as Arc<dyn Display + Send + Sync>;
         let about = QueryInfo {
@@ -229,7 +230,7 @@ impl Sql {
     async fn ask_with_retry(
         self: &Arc<Self>,
         tenant: Tenant,
-        question: Question,
+        question: SqlQuery,
         progress: Progress,
     ) -> Result<Answer, Problem> {
         let exited = {
@@ -252,7 +253,7 @@ impl Sql {
     async fn ask_once(
         self: &Arc<Self>,
         tenant: &Tenant,
-        question: &Question,
+        question: &SqlQuery,
         progress: &Progress,
     ) -> Result<Result<Answer, Problem>, ProcessExited> {
         let running = match self.process.running().await {
@@ -271,7 +272,7 @@ impl Sql {
             }
             tables = self.tables(tenant);
         }
-        let mut asked = Asked {
+        let mut asked = SqlStatement {
             number: held.number,
             scope: self.hasher.hash_one(tenant.as_str()),
             sql: question.sql.clone(),
@@ -452,7 +453,7 @@ impl Sql {
 
     /// Start of the retention of a tenant's events. Expired events stay on disk for a while, so
     /// queries have to skip them.
-    fn kept(&self, tenant: &Tenant) -> Kept {
+    fn kept(&self, tenant: &Tenant) -> RetainedSince {
         let (agreed, now_ms) = (self.router.agreed(), self.router.clock().wall_ms());
         let since = |kept_ms: u64| match kept_ms {
             FOREVER => i64::MIN,
@@ -461,7 +462,7 @@ impl Sql {
         };
         let all_ms = agreed.settings().retention_raw_ms.unwrap_or(FOREVER);
         let Some(own) = agreed.own_retention() else {
-            return Kept { since_ms: since(all_ms), events: BTreeMap::new() };
+            return RetainedSince { since_ms: since(all_ms), events: BTreeMap::new() };
         };
         let of = |event: &str| since(own.of(tenant.as_str(), event).raw);
         // No event has an empty name, so this is the default of the tenant.
@@ -472,7 +473,7 @@ impl Sql {
             .map(|event| (event.clone(), of(event)))
             .filter(|(_, own_ms)| *own_ms != since_ms)
             .collect();
-        Kept { since_ms, events }
+        RetainedSince { since_ms, events }
     }
 
     fn tables(&self, tenant: &Tenant) -> Vec<Table> {

@@ -13,7 +13,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
-use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
@@ -51,7 +51,7 @@ fn slices(times: Range<i64>) -> Vec<Slice> {
 }
 
 /// Counts the events. If that is too much for one query, the time range is halved.
-async fn count(router: &ShardRouter, which: &EventsAsked) -> Result<ByDay, Problem> {
+async fn count(router: &ShardRouter, which: &ShardEventsQuery) -> Result<ByDay, Problem> {
     let whole = which.from_ms..which.before.time_ms;
     let (mut by_day, mut rest) = (ByDay::new(), vec![whole]);
     while let Some(times) = rest.pop() {
@@ -71,7 +71,7 @@ async fn count(router: &ShardRouter, which: &EventsAsked) -> Result<ByDay, Probl
 
 async fn count_within(
     router: &ShardRouter,
-    which: &EventsAsked,
+    which: &ShardEventsQuery,
     times: Range<i64>,
 ) -> Result<ByDay, Problem> {
     let slices = slices(times);
@@ -132,7 +132,7 @@ fn bad(detail: String) -> Problem {
 pub async fn plan(
     router: &ShardRouter,
     tenant: &Tenant,
-    which: EventsAsked,
+    which: ShardEventsQuery,
 ) -> Result<Plan, Problem> {
     let by_day = count(router, &which).await?;
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();

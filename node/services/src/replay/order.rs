@@ -12,7 +12,7 @@ use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::query::events::EventsAsked;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
@@ -78,7 +78,7 @@ pub struct Order {
 /// Which events to delete, and which metrics to recompute without them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventDeletion {
-    pub which: EventsAsked,
+    pub which: ShardEventsQuery,
     pub events: u64,
     pub metrics: Vec<OfMetric>,
     /// All definitions of the tenant at that time.

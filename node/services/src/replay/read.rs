@@ -10,7 +10,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery};
 use tallymesh_protocol::replay::deleted::{
     DELETED_MAX, DeletedEvents, Numbers, STRETCHES_MAX, half_of, ids_of,
 };
@@ -53,7 +53,7 @@ pub enum ReplayError {
 pub struct ShardEvents {
     pub shard: ShardId,
     pub raw: PinnedRaw,
-    pub asked: EventsAsked,
+    pub asked: ShardEventsQuery,
     /// Query for the number of counted events by day.
     pub counted: PinnedQuery,
     /// The first day of `counted`.
@@ -68,7 +68,7 @@ pub struct ShardEvents {
 
 /// Finds the events to delete.
 pub struct DeletionScan {
-    pub which: EventsAsked,
+    pub which: ShardEventsQuery,
     /// If set, deletes all events of these people instead. Their event ids are remembered, so that
     /// a resend does not bring them back.
     pub people: Vec<ForgottenPerson>,

@@ -14,7 +14,7 @@ use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::query::events::{EventsAsked, Place};
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::MINUTE_MS;
@@ -459,7 +459,7 @@ impl Replays {
         // To forget a person, all events have to be searched, whatever their time.
         let is_of_people = order.back.as_ref().is_some_and(|back| !back.people.is_empty());
         let times = if is_of_people { i64::MIN..i64::MAX } else { all.from_ms..all.to_ms };
-        let asked = EventsAsked {
+        let asked = ShardEventsQuery {
             tenant: tenant.as_str().to_owned(),
             names: (!is_of_people).then_some(names),
             filters: Vec::new(),
@@ -505,7 +505,7 @@ impl Replays {
                 .filter(|of| !of.is_defined)
                 .map(|of| of.metric.clone())
                 .collect();
-            let which = EventsAsked { names: Some(names), ..back.which.clone() };
+            let which = ShardEventsQuery { names: Some(names), ..back.which.clone() };
             DeletionScan { which, people: back.people.clone(), ids_max, known_ms }
         });
         Ok(ShardEvents {

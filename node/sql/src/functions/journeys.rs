@@ -121,14 +121,14 @@ impl AggregateUDFImpl for JourneyFunction {
         })?;
         let asked = match self.kind {
             Kind::Funnel => {
-                Asked::Funnel { steps: args.exprs.len().saturating_sub(2), window_ms: span_ms }
+                Measure::Funnel { steps: args.exprs.len().saturating_sub(2), window_ms: span_ms }
             }
             Kind::Retention => {
                 match given(2).map(|periods| periods.cast_to(&DataType::Int64)).transpose()? {
                     Some(ScalarValue::Int64(Some(periods)))
                         if (1..=PERIODS_MAX).contains(&periods) && span_ms > 0 =>
                     {
-                        Asked::Retention { periods: periods as usize, period_ms: span_ms }
+                        Measure::Retention { periods: periods as usize, period_ms: span_ms }
                     }
                     _ => {
                         return exec_err!(
@@ -173,7 +173,7 @@ fn span_ms(value: &ScalarValue) -> Option<i64> {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Asked {
+enum Measure {
     Funnel { steps: usize, window_ms: i64 },
     Retention { periods: usize, period_ms: i64 },
 }
@@ -181,7 +181,7 @@ enum Asked {
 /// The matching rows of one person: time, and a bit for each condition.
 #[derive(Debug)]
 struct PersonRows {
-    asked: Asked,
+    asked: Measure,
     rows: Vec<(i64, u32)>,
 }
 
@@ -202,7 +202,7 @@ impl Accumulator for PersonRows {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         let (Some(times), Some(conditions)) = (
             values.first(),
-            values.get(if let Asked::Funnel { .. } = self.asked { 2 } else { 3 }..),
+            values.get(if let Measure::Funnel { .. } = self.asked { 2 } else { 3 }..),
         ) else {
             return exec_err!("arguments are missing");
         };
@@ -226,7 +226,7 @@ impl Accumulator for PersonRows {
     fn evaluate(&mut self) -> Result<ScalarValue> {
         let rows = self.in_order();
         Ok(match self.asked {
-            Asked::Funnel { steps, window_ms } => {
+            Measure::Funnel { steps, window_ms } => {
                 let entries = i64::MIN..i64::MAX;
                 let funnel = Funnel {
                     steps,
@@ -239,7 +239,7 @@ impl Accumulator for PersonRows {
                 let found = Walker::new(&funnel).walk(&rows);
                 ScalarValue::from(found.map_or(0, |found| found.reached as i64))
             }
-            Asked::Retention { periods, period_ms } => {
+            Measure::Retention { periods, period_ms } => {
                 let start = rows.iter().find(|row| row.has(START));
                 let mut came = vec![false; periods + 1];
                 if let Some(start) = start {
@@ -286,7 +286,7 @@ impl Accumulator for PersonRows {
 mod tests {
     use super::*;
 
-    fn found(asked: Asked, parts: &[&[(i64, u32)]]) -> ScalarValue {
+    fn found(asked: Measure, parts: &[&[(i64, u32)]]) -> ScalarValue {
         let mut all = PersonRows { asked, rows: Vec::new() };
         for part in parts {
             let state = PersonRows { asked, rows: part.to_vec() }.state().expect("a state")[0]
@@ -301,7 +301,7 @@ mod tests {
     fn steps_are_those_of_a_funnel_whatever_order_rows_come_in() {
         let funnel = |window_ms| {
             found(
-                Asked::Funnel { steps: 3, window_ms },
+                Measure::Funnel { steps: 3, window_ms },
                 &[&[(9_000, 4), (5_000, 2)], &[(0, 1), (8_000, 1)]],
             )
         };
@@ -310,16 +310,19 @@ mod tests {
             (ScalarValue::from(3i64), ScalarValue::from(2i64))
         );
         assert_eq!(
-            found(Asked::Funnel { steps: 2, window_ms: 10 }, &[&[(0, 3)]]),
+            found(Measure::Funnel { steps: 2, window_ms: 10 }, &[&[(0, 3)]]),
             ScalarValue::from(1i64),
             "one event is one step"
         );
-        assert_eq!(found(Asked::Funnel { steps: 2, window_ms: 10 }, &[]), ScalarValue::from(0i64));
+        assert_eq!(
+            found(Measure::Funnel { steps: 2, window_ms: 10 }, &[]),
+            ScalarValue::from(0i64)
+        );
     }
 
     #[test]
     fn periods_are_counted_from_the_first_start() {
-        let asked = Asked::Retention { periods: 3, period_ms: 10 };
+        let asked = Measure::Retention { periods: 3, period_ms: 10 };
         let of = |rows: &[(i64, u32)]| {
             let ScalarValue::List(came) = found(asked, &[rows]) else { panic!("no list") };
             came.value(0)

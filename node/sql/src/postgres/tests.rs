@@ -3,7 +3,8 @@ use std::sync::Arc;
 
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::sql::{
-    ALL_ROWS, Asked, Format, Kind, MORE_ROWS, PgClient, PgValue, PropertyColumn, Setup, Table,
+    ALL_ROWS, Format, Kind, MORE_ROWS, PgClient, PgValue, PropertyColumn, Setup, SqlStatement,
+    Table,
 };
 
 use super::known::Known;
@@ -74,7 +75,7 @@ impl Bench {
     }
 
     async fn frames(&self, sql: &str, client: PgClient) -> Result<Vec<(u8, Vec<u8>)>, Problem> {
-        let asked = Asked {
+        let asked = SqlStatement {
             number: 1,
             scope: 0,
             sql: sql.to_owned(),

@@ -25,7 +25,7 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::filter::FilterExecBuilder;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{File, Found, Fragment, Kept, Windows};
+use tallymesh_protocol::sql::{File, Found, Fragment, RetainedSince, Windows};
 
 use crate::fragments::Scattered;
 use crate::functions::value::outer;
@@ -236,13 +236,13 @@ impl Files {
         &self,
         wanted: &Wanted<'_>,
         files: &[File],
-        kept: Option<&Kept>,
+        kept: Option<&RetainedSince>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         if files.is_empty() {
             let schema = self.columns.schema.project(&wanted.projection)?;
             return Ok(Arc::new(EmptyExec::new(Arc::new(schema))));
         }
-        let has_past = |kept: &&Kept| {
+        let has_past = |kept: &&RetainedSince| {
             let latest_ms = kept.events.values().copied().fold(kept.since_ms, i64::max);
             files.iter().any(|file| file.arrived_from_ms < latest_ms)
         };
@@ -276,7 +276,7 @@ impl Files {
 }
 
 /// The condition that events have not expired.
-fn is_kept(kept: &Kept) -> Result<Expr> {
+fn is_kept(kept: &RetainedSince) -> Result<Expr> {
     let at = |at_ms: i64| {
         lit(ScalarValue::TimestampMicrosecond(
             Some(at_ms.saturating_mul(1_000)),

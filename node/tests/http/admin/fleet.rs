@@ -43,10 +43,10 @@ fn free_address() -> String {
     listener.local_addr().expect("its address").to_string()
 }
 
-fn as_member(config: &mut Config, name: &str, peer: &str, founders: &[String]) {
+fn as_member(config: &mut Config, name: &str, peer: &str, initial_members: &[String]) {
     name.clone_into(&mut config.node.name);
     peer.clone_into(&mut config.peer.addr);
-    config.cluster.join = founders.to_vec();
+    config.cluster.join = initial_members.to_vec();
     config.peer.cookie.0 = "of the fleet in this test".to_owned();
 }
 
@@ -55,10 +55,10 @@ async fn fleet_with(
     change: impl Fn(usize, &mut Config),
 ) -> Vec<TestNode> {
     let peers = [free_address(), free_address(), free_address()];
-    let (founders, change) = (&peers, &change);
+    let (initial_members, change) = (&peers, &change);
     let start = |at: usize| {
         TestNode::start_on(machine(at), move |config| {
-            as_member(config, &format!("n{}", at + 1), &founders[at], founders);
+            as_member(config, &format!("n{}", at + 1), &initial_members[at], initial_members);
             change(at, config);
         })
     };
@@ -238,12 +238,12 @@ async fn founders_find_each_other_by_one_address_and_their_number_and_change_coo
 async fn a_machine_that_was_replaced_and_returns_is_told_so() {
     let mut nodes = fleet().await;
     nodes[2].stop().await;
-    let founders = nodes[0].config.cluster.join.clone();
+    let initial_members = nodes[0].config.cluster.join.clone();
     let heir_at = free_address();
     let mut heir = in_time(
         "an heir",
         TestNode::start_on(Machine::this_one(), |config| {
-            as_member(config, "n3", &heir_at, &founders)
+            as_member(config, "n3", &heir_at, &initial_members)
         }),
     )
     .await;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use memchr::memmem::Finder;
 use serde_json::Value;
 
-use super::EventsAsked;
+use super::ShardEventsQuery;
 use crate::definition::FieldRef;
 use crate::event::Event;
 use crate::event::parse::{PropertyNames, PropertyReader, bounded, field_text};
@@ -32,7 +32,7 @@ impl TextsRead {
 
 /// Matches many events, one after the other, without allocating for each.
 pub struct EventMatcher<'q> {
-    asked: &'q EventsAsked,
+    asked: &'q ShardEventsQuery,
     filters: Vec<(Field, &'q Filter)>,
     /// Additional fields that are read.
     fields: Vec<Field>,
@@ -66,12 +66,12 @@ impl Field {
 }
 
 impl<'q> EventMatcher<'q> {
-    pub fn new(asked: &'q EventsAsked) -> Self {
+    pub fn new(asked: &'q ShardEventsQuery) -> Self {
         Self::reading(asked, &[])
     }
 
     /// Also reads these fields, for [`Self::text`] and [`Self::number`].
-    pub fn reading(asked: &'q EventsAsked, fields: &[&str]) -> Self {
+    pub fn reading(asked: &'q ShardEventsQuery, fields: &[&str]) -> Self {
         let mut properties = Vec::new();
         let filters = asked
             .filters

@@ -127,7 +127,7 @@ fn a_cursor_is_valid_only_for_its_search() {
 
 /// Returns the answer of a shard that has events with these times, numbered in order, and reads
 /// `looks` of them per request.
-fn found(times: &[i64], asked: &EventsAsked, shard: u16, looks: usize) -> FoundEvents {
+fn found(times: &[i64], asked: &ShardEventsQuery, shard: u16, looks: usize) -> FoundEvents {
     let mut within: Vec<(i64, u64)> =
         times.iter().copied().zip(0..).filter(|place| *place < asked.before_in(shard)).collect();
     within.retain(|(time_ms, _)| *time_ms >= asked.from_ms);

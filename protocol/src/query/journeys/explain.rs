@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use super::duration::spoken;
 use super::funnel::{FunnelQuery, PreparedFunnel};
-use super::gather::{Gathering, Kind, Named, Others, RowsAsked};
+use super::gather::{Gathering, Kind, Named, Others, ShardRowsQuery};
 use super::receipt::JourneyReceipt;
 use super::steps::Step;
 use super::{bad, choice, take};
@@ -210,8 +210,8 @@ pub fn hashes_of(id: &str, keys: &IdentityKeys) -> BTreeSet<u64> {
 impl PreparedFunnel {
     /// Returns the same query for these people only, with event names and the people's ids. It asks
     /// for all their events, because the next event often explains why somebody got no further.
-    pub fn of_people(&self, people: BTreeSet<u64>) -> RowsAsked {
-        let mut asked = RowsAsked {
+    pub fn of_people(&self, people: BTreeSet<u64>) -> ShardRowsQuery {
+        let mut asked = ShardRowsQuery {
             groups: vec!["event".to_owned()],
             others: Others::All,
             people: Some(people),

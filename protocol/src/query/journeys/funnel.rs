@@ -12,7 +12,7 @@ use tallymesh_journeys::{People, Stop};
 use utoipa::ToSchema;
 
 use super::duration::duration;
-use super::gather::{Gathering, Others, RowsAsked};
+use super::gather::{Gathering, Others, ShardRowsQuery};
 use super::receipt::JourneyReceipt;
 use super::steps::{self, Step, check_dimension};
 use super::{bad, choice, take};
@@ -258,7 +258,7 @@ impl FunnelQuery {
             (_, Touch::First | Touch::Last) => Others::Saying,
             (_, Touch::Entry) => Others::None,
         };
-        let mut asked = RowsAsked {
+        let mut asked = ShardRowsQuery {
             tenant: tenant.to_owned(),
             patterns: steps.chain(excluded).collect(),
             filters: number.filters.clone(),
@@ -266,7 +266,7 @@ impl FunnelQuery {
             others,
             from_ms: range.from_ms.saturating_sub(self.grace_ms),
             to_ms: range.to_ms.saturating_add(self.window_ms),
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         if self.is_of_visits && self.order != Order::Strict {
             asked.keep_unmatched();
@@ -405,7 +405,7 @@ fn exclusions(text: &str, steps: usize) -> Result<Vec<(Step, Range<usize>)>, Pro
 /// A query, prepared at a certain time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedFunnel {
-    pub asked: RowsAsked,
+    pub asked: ShardRowsQuery,
     pub funnel: Funnel,
     /// Time range in which people enter.
     pub range: TimeRange,

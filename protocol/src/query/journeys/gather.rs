@@ -9,7 +9,7 @@ use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin};
 
 use crate::filter::Filter;
 use crate::query::GroupKey;
-use crate::query::events::{EventsAsked, Place};
+use crate::query::events::{Place, ShardEventsQuery};
 
 /// Events that match one part of a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub enum Others {
 
 /// The query for one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RowsAsked {
+pub struct ShardRowsQuery {
     pub tenant: String,
     pub patterns: Vec<Pattern>,
     /// Filters for every event, whichever part it matches.
@@ -90,8 +90,8 @@ pub struct FoundRows {
     pub has_read_files: bool,
     /// Whether the query needs properties that were too long to be stored.
     pub is_cut: bool,
-    /// Confirms [`RowsAsked::is_by_session`] to another node. Older builds ignore that request, and
-    /// return rows by person.
+    /// Confirms [`ShardRowsQuery::is_by_session`] to another node. Older builds ignore that
+    /// request, and return rows by person.
     pub is_by_session: bool,
 }
 
@@ -102,7 +102,7 @@ pub struct Gathering {
     numbers: HashMap<GroupKey, u32>,
 }
 
-impl RowsAsked {
+impl ShardRowsQuery {
     /// Makes the query also return events that the filters reject, marked as matching no part. Any
     /// event continues a session, so leaving them out would cut sessions short.
     pub fn keep_unmatched(&mut self) {
@@ -113,7 +113,7 @@ impl RowsAsked {
 
     /// Converts this into a query for raw events, to read them one by one. With `with_names`, it is
     /// limited to the event names in the patterns, unless other events are requested too.
-    pub fn events(&self, with_names: bool) -> EventsAsked {
+    pub fn events(&self, with_names: bool) -> ShardEventsQuery {
         let names: Option<BTreeSet<String>> = self
             .patterns
             .iter()
@@ -122,7 +122,7 @@ impl RowsAsked {
                 all.extend(names?);
                 Some(all)
             });
-        EventsAsked {
+        ShardEventsQuery {
             tenant: self.tenant.clone(),
             names: names.filter(|_| with_names && self.others == Others::None),
             filters: Vec::new(),
@@ -189,7 +189,7 @@ impl Gathering {
     }
 
     /// Replaces runs by blocks that contain them. Returns the runs that are worth joining next.
-    pub fn stand_in(&mut self, blocks: &Blocks, asked: &RowsAsked) -> ToJoin {
+    pub fn stand_in(&mut self, blocks: &Blocks, asked: &ShardRowsQuery) -> ToJoin {
         let (kept, to_join) =
             blocks.stand_in(std::mem::take(&mut self.found.kept), asked.from_ms, asked.to_ms);
         self.found.kept = kept;
@@ -197,7 +197,7 @@ impl Gathering {
     }
 
     /// Groups the rows by user. The other results stay.
-    pub fn people(&mut self, asked: &RowsAsked) -> People {
+    pub fn people(&mut self, asked: &ShardRowsQuery) -> People {
         let mut sources = std::mem::take(&mut self.found.kept);
         let rows = std::mem::take(&mut self.found.rows);
         sources.push(Source::of(&rows, self.found.links.iter().copied()));

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use hashbrown::HashMap;
 use tallymesh_journeys::Meaning;
 
-use super::gather::{Others, RowsAsked};
+use super::gather::{Others, ShardRowsQuery};
 use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
 use crate::filter::Filter;
@@ -72,7 +72,7 @@ impl KindSaid {
     }
 }
 
-impl RowsAsked {
+impl ShardRowsQuery {
     /// The properties that must distinguish kinds, in order. `None` if the query needs more than a
     /// kind has.
     pub fn properties(&self) -> Option<Vec<String>> {
@@ -193,17 +193,17 @@ mod tests {
             names: Some([name.to_owned()].into()),
             filters,
         };
-        let mut asked = RowsAsked {
+        let mut asked = ShardRowsQuery {
             patterns: vec![
                 pattern(0, "view", vec![filter("page:/a")]),
                 pattern(1, "buy", Vec::new()),
             ],
             groups: vec!["country".to_owned()],
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         let properties = asked.properties().expect("kinds say it");
         assert_eq!(properties, ["page"]);
-        let of = |asked: &RowsAsked| asked.meant(&kinds, &properties).meanings;
+        let of = |asked: &ShardRowsQuery| asked.meant(&kinds, &properties).meanings;
         assert_eq!(of(&asked), [Some((1, 1)), None, Some((1, 0)), Some((2, 0)), None]);
         asked.others = Others::Saying;
         assert_eq!(

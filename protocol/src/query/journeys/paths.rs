@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use super::duration::duration;
 use super::funnel::{known_names, number, text_of};
-use super::gather::{Gathering, Others, RowsAsked};
+use super::gather::{Gathering, Others, ShardRowsQuery};
 use super::receipt::JourneyReceipt;
 use super::steps::{self, Step, check_dimension};
 use super::{bad, take};
@@ -63,7 +63,7 @@ impl std::fmt::Display for PathsQuery {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedPaths {
-    pub asked: RowsAsked,
+    pub asked: ShardRowsQuery,
     pub range: TimeRange,
 }
 
@@ -145,7 +145,7 @@ impl PathsQuery {
         now_ms: i64,
     ) -> Result<PreparedPaths, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
-        let asked = RowsAsked {
+        let asked = ShardRowsQuery {
             tenant: tenant.to_owned(),
             patterns: self.start.patterns(START, definitions).collect(),
             filters: self.number.filters.clone(),
@@ -156,7 +156,7 @@ impl PathsQuery {
             to_ms: range
                 .to_ms
                 .saturating_add(DAY_MS.max(self.gap_ms.saturating_mul(self.depth as i64))),
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         Ok(PreparedPaths { asked, range })
     }

@@ -6,7 +6,7 @@ use tallymesh_journeys::{People, Stop};
 use utoipa::ToSchema;
 
 use super::funnel::{known_names, number, share, text_of};
-use super::gather::RowsAsked;
+use super::gather::ShardRowsQuery;
 use super::receipt::JourneyReceipt;
 use super::steps::{self, Step};
 use super::{bad, choice, take};
@@ -63,7 +63,7 @@ impl std::fmt::Display for RetentionQuery {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedRetention {
-    pub asked: RowsAsked,
+    pub asked: ShardRowsQuery,
     pub range: TimeRange,
     retention: Retention,
     now_ms: i64,
@@ -210,7 +210,7 @@ impl RetentionQuery {
         borders.truncate(cohorts + self.periods + 1);
         let end_ms = borders.last().copied().unwrap_or(range.to_ms);
         let end_ms = if self.is_rolling { end_ms.saturating_add(self.width.ms()) } else { end_ms };
-        let asked = RowsAsked {
+        let asked = ShardRowsQuery {
             tenant: tenant.to_owned(),
             patterns: self
                 .start
@@ -225,7 +225,7 @@ impl RetentionQuery {
             },
             // A person who comes back at any later time counts for all earlier periods.
             to_ms: if self.is_or_later { end_ms.max(now_ms) } else { end_ms },
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         // The first cohort covers its whole period, so the answer is only complete if all events of
         // that period are still stored.

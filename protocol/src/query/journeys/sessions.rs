@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use super::duration::duration;
 use super::funnel::{known_names, number, share, text_of, time_starts};
-use super::gather::{Gathering, Pattern, RowsAsked};
+use super::gather::{Gathering, Pattern, ShardRowsQuery};
 use super::receipt::JourneyReceipt;
 use super::{bad, choice, take};
 use crate::error::Problem;
@@ -56,7 +56,7 @@ impl std::fmt::Display for SessionsQuery {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedSessions {
-    pub asked: RowsAsked,
+    pub asked: ShardRowsQuery,
     pub range: TimeRange,
     starts: Vec<i64>,
 }
@@ -130,7 +130,7 @@ impl SessionsQuery {
     pub fn prepare(&self, tenant: &str, now_ms: i64) -> Result<PreparedSessions, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
         let gap_ms = self.gap_ms.unwrap_or(DAY_MS);
-        let mut asked = RowsAsked {
+        let mut asked = ShardRowsQuery {
             tenant: tenant.to_owned(),
             patterns: vec![Pattern { bit: 0, names: None, filters: Vec::new() }],
             filters: self.number.filters.clone(),
@@ -140,7 +140,7 @@ impl SessionsQuery {
             from_ms: range.from_ms.saturating_sub(gap_ms),
             to_ms: range.to_ms.saturating_add(DAY_MS.max(gap_ms)),
             is_by_session: self.gap_ms.is_none(),
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         asked.keep_unmatched();
         Ok(PreparedSessions {

@@ -290,10 +290,10 @@ fn sessions_retention_and_paths_add_up() {
     let gathered = || {
         let mut gathered = GatheredRows::new(1, vec![(ShardId(0), Ok(found()))], Partial::Fail)
             .expect("all answered");
-        let people = gathered.all.people(&RowsAsked {
+        let people = gathered.all.people(&ShardRowsQuery {
             from_ms: i64::MIN,
             to_ms: i64::MAX,
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         });
         (gathered, people)
     };

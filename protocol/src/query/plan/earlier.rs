@@ -2,7 +2,7 @@
 
 use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 
-use super::{Kept, QueryPlan, scan, tile};
+use super::{QueryPlan, StoredFrom, scan, tile};
 use crate::error::{ErrorCode, Problem};
 use crate::query::request::{Compare, ScanPlan, StepWidth, TimeRange, Zone};
 use crate::retention::Retention;
@@ -36,7 +36,7 @@ pub fn plan_earlier(
     retention: Retention,
     now_ms: i64,
 ) -> Result<QueryPlan, Problem> {
-    let kept = Kept::new(retention, now_ms);
+    let kept = StoredFrom::new(retention, now_ms);
     let shift = match compare {
         Compare::Previous => just_before(asked, current.step, zone, now_ms)?,
         Compare::Days(days) => Shift::Days(days),
@@ -115,7 +115,7 @@ const WEEK_MS: i64 = 7 * DAY_MS;
 
 /// The slices for the earlier steps, and whether any of them was rounded.
 fn beside(
-    kept: &Kept,
+    kept: &StoredFrom,
     range: TimeRange,
     width: StepWidth,
     places: &[Place],

@@ -67,18 +67,18 @@ impl PreparedQuery {
         let (defined, (group_by, filters)) =
             all.min_by_key(|(defined, _)| defined.dimensions.len())?;
         let metric = defined.definition.name.clone();
-        let counted = |leg: &QueryRange| {
+        let counted = |query_range: &QueryRange| {
             let shard_query = ShardQuery {
                 metric: MetricSelector::Defined(metric.clone()),
                 group_by: group_by.clone(),
                 filters: filters.clone(),
                 cells_max: ANSWER_CELLS_MAX,
-                ..ShardQuery::clone(&leg.shard_query)
+                ..ShardQuery::clone(&query_range.shard_query)
             };
             QueryRange {
-                plan: leg.plan.clone(),
+                plan: query_range.plan.clone(),
                 shard_query: Arc::new(shard_query),
-                lead: leg.lead,
+                lead: query_range.lead,
             }
         };
         let query = Self {
@@ -90,7 +90,7 @@ impl PreparedQuery {
             [Some(&self.current), self.earlier.as_ref()]
                 .into_iter()
                 .flatten()
-                .flat_map(|leg| &leg.shard_query.plan.slices)
+                .flat_map(|query_range| &query_range.shard_query.plan.slices)
         };
         let range = TimeRange {
             from_ms: slices().map(|slice| slice.from_ms).min()?,

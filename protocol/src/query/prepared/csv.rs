@@ -61,7 +61,7 @@ impl PreparedQuery {
             columns.extend(stepped.then(|| "compare.time".to_owned()));
             columns.extend(headings.iter().map(|heading| format!("compare.{heading}")));
         }
-        let is_earlier_rounded = earlier.is_some_and(|leg| leg.plan.rounded);
+        let is_earlier_rounded = earlier.is_some_and(|query_range| query_range.plan.rounded);
         columns.extend(["from", "to"].into_iter().filter(|_| is_rounded).map(str::to_owned));
         columns.extend(
             ["compare.from", "compare.to"]

@@ -13,7 +13,7 @@ use crate::definition::FieldRef;
 use crate::error::{ErrorCode, Problem};
 use crate::query::GroupKey;
 use crate::query::answer::{Cell, PartialAnswer};
-use crate::query::journeys::{Gathering, Pattern, RowsAsked};
+use crate::query::journeys::{Gathering, Pattern, ShardRowsQuery};
 use crate::query::request::{Aggregate, MetricQuery, MetricSelector, ScanPlan, ShardQuery};
 
 fn bad(field: &str, detail: impl Into<String>) -> Problem {
@@ -78,19 +78,19 @@ impl MetricQuery {
 impl ShardQuery {
     /// The rows that are needed to count people. `None` if the query reads windows, or its range is
     /// empty.
-    pub fn people_asked(&self) -> Option<RowsAsked> {
+    pub fn people_asked(&self) -> Option<ShardRowsQuery> {
         let MetricSelector::Events(read) = &self.metric else { return None };
         let slices = &self.plan.slices;
         let (from_ms, to_ms) =
             slices.first().zip(slices.last()).map(|(first, last)| (first.from_ms, last.to_ms))?;
-        Some(RowsAsked {
+        Some(ShardRowsQuery {
             tenant: self.tenant.clone(),
             patterns: vec![Pattern { bit: 0, names: read.names.clone(), filters: Vec::new() }],
             filters: read.filters.clone(),
             groups: read.fields.clone(),
             from_ms,
             to_ms: to_ms - 1,
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         })
     }
 

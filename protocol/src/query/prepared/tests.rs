@@ -348,13 +348,13 @@ fn the_share_beyond_the_budget_refers_to_all_possible_matches() {
     assert_eq!(share(&[(0, 0, 0)]), 0.0);
 
     let compared = prepare(&[("compare", "previous"), ("group_by", "country")]).expect("prepares");
-    let leg = |counted| {
+    let query_range = |counted| {
         let other = OtherEvents { counted, ..OtherEvents::default() };
         compared
             .gather(1, shards([Ok(PartialAnswer { other, ..partial(&[("US", 0, 10)]) })]))
             .expect("gathers")
     };
-    let got = compared.answer(leg(1), Some(leg(3)), 0, 0).expect("answers");
+    let got = compared.answer(query_range(1), Some(query_range(3)), 0, 0).expect("answers");
     assert_eq!(got.receipt.other_share, 0.3, "the worse of the two");
 }
 
@@ -451,10 +451,10 @@ fn csv_is_safe_in_spreadsheets_and_distinguishes_null_from_empty() {
 #[test]
 fn a_moving_average_reads_data_before_its_first_step() {
     let days = [("from", "2025-12-20"), ("to", "2025-12-25"), ("step", "1d"), ("running", "3")];
-    let leg = prepare(&days).expect("prepares").current;
-    assert_eq!(rfc3339(leg.plan.range.from_ms), "2025-12-20T00:00:00Z");
-    assert_eq!(rfc3339(leg.reads().from_ms), "2025-12-18T00:00:00Z");
-    assert_eq!(leg.reads().to_ms, leg.plan.range.to_ms);
+    let query_range = prepare(&days).expect("prepares").current;
+    assert_eq!(rfc3339(query_range.plan.range.from_ms), "2025-12-20T00:00:00Z");
+    assert_eq!(rfc3339(query_range.reads().from_ms), "2025-12-18T00:00:00Z");
+    assert_eq!(query_range.reads().to_ms, query_range.plan.range.to_ms);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tallymesh_protocol::hash::{ShardId, event_hash, key_hash};
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::answer::Cell;
-use tallymesh_protocol::query::events::{EventsAsked, FoundEvents, Place};
+use tallymesh_protocol::query::events::{FoundEvents, Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
@@ -68,7 +68,7 @@ fn found(
 ) -> (Vec<serde_json::Value>, bool) {
     let before = Place { time_ms: T0 + 3 * DAY_MS, shard: 0, number: 0 };
     let names = names.map(|name| [name.to_owned()].into());
-    let asked = EventsAsked {
+    let asked = ShardEventsQuery {
         tenant: "default".to_owned(),
         names,
         filters: Vec::new(),

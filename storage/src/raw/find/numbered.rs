@@ -7,15 +7,15 @@ use std::sync::Arc;
 use tallymesh_protocol::event::batch::{check_but_keys, raw_section};
 use tallymesh_protocol::event::raw::{RawRow, RawSection};
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked};
+use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery};
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::super::file_format::directory;
-use super::super::part::RawPart;
 use super::PinnedRaw;
 use crate::checksum;
 use crate::raw::RawEvent;
 use crate::raw::file_format::RawFileRef;
+use crate::raw::file_format::directory;
+use crate::raw::part::RawPart;
 use crate::windows::ScanStopped;
 
 /// Who did something, and when: everything about an event that can be read without its properties.
@@ -93,7 +93,7 @@ impl PinnedRaw {
     }
 
     /// Whether an event from a history file has not been deleted or expired.
-    pub(crate) fn is_there(&self, asked: &EventsAsked, raw: &RawEvent<'_>) -> bool {
+    pub(crate) fn is_there(&self, asked: &ShardEventsQuery, raw: &RawEvent<'_>) -> bool {
         self.is_kept(asked, raw)
     }
 

@@ -75,11 +75,11 @@ impl SavedRequests {
 
 impl RecentRequests {
     /// Drops the outcomes that are too old at this log time.
-    pub fn advance(&mut self, stamp_ms: i64) {
+    pub fn advance(&mut self, log_time_ms: i64) {
         while self
             .order
             .front()
-            .is_some_and(|(at, _)| stamp_ms.saturating_sub(*at) >= OUTCOME_LIFE_MS)
+            .is_some_and(|(at, _)| log_time_ms.saturating_sub(*at) >= OUTCOME_LIFE_MS)
         {
             self.forget_oldest();
         }
@@ -89,12 +89,12 @@ impl RecentRequests {
         self.by_request.get(&key).copied()
     }
 
-    pub fn remember(&mut self, stamp_ms: i64, key: RequestKey, outcome: PartCounts) {
+    pub fn remember(&mut self, log_time_ms: i64, key: RequestKey, outcome: PartCounts) {
         if self.order.len() == OUTCOMES_MAX {
             self.forget_oldest();
         }
         if self.by_request.insert(key, outcome).is_none() {
-            self.order.push_back((stamp_ms, key));
+            self.order.push_back((log_time_ms, key));
         }
     }
 

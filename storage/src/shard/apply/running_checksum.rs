@@ -59,7 +59,7 @@ impl RunningChecksum {
 
     /// Adds the entry at `index`: its command, and the totals of the shard. The inputs must never
     /// change, because replicas with different builds would then disagree.
-    pub fn step(&mut self, index: u64, stamp_ms: i64, command: &[u8], counters: &Counters) {
+    pub fn step(&mut self, index: u64, log_time_ms: i64, command: &[u8], counters: &Counters) {
         let Counters {
             events,
             duplicates,
@@ -74,7 +74,7 @@ impl RunningChecksum {
         }
         let did =
             [events, duplicates, derived_rows, refused_parts, older_than_horizon, id_sum, rows];
-        let was = [index, stamp_ms as u64, command.len() as u64, ends(command)];
+        let was = [index, log_time_ms as u64, command.len() as u64, ends(command)];
         self.hash = was.into_iter().chain(did).fold(self.hash, checksum::add).max(NOTHING + 1);
         for (level, kept) in (0..).zip(&mut self.marks) {
             let bits = level * SPACING_BITS;

@@ -100,6 +100,6 @@ impl InFiles {
             bytes: all_bytes,
         };
         let dedup = Dedup::load(&manifest.dedup, memory_bytes_max, copy.files)?;
-        Ok((read, Recount::new(dedup, manifest.stamp_ms, &manifest.settings, period)))
+        Ok((read, Recount::new(dedup, manifest.log_time_ms, &manifest.settings, period)))
     }
 }

@@ -25,7 +25,7 @@ const KEY_HEAD_BYTES: usize = 5;
 
 pub(super) struct Recount {
     dedup: Dedup,
-    stamp_ms: i64,
+    log_time_ms: i64,
     horizon_ms: u64,
     definitions_version: u64,
     /// Numbers of metrics, by the first bytes of their keys.
@@ -47,10 +47,15 @@ pub(super) struct Recount {
 
 impl Recount {
     /// Continues counting after a snapshot. `period` is the period to compare.
-    pub fn new(dedup: Dedup, stamp_ms: i64, settings: &ShardSettings, period: &Range<i64>) -> Self {
+    pub fn new(
+        dedup: Dedup,
+        log_time_ms: i64,
+        settings: &ShardSettings,
+        period: &Range<i64>,
+    ) -> Self {
         Self {
             dedup,
-            stamp_ms,
+            log_time_ms,
             horizon_ms: settings.dedup_horizon_ms,
             definitions_version: settings.definitions_version,
             numbers: HashMap::new(),
@@ -88,8 +93,8 @@ impl Recount {
             &copy
         };
         let view = CommandView::parse(command).map_err(|e| StorageError::Invalid(e.to_string()))?;
-        self.stamp_ms = self.stamp_ms.max(view.stamp_ms);
-        self.dedup.advance(self.stamp_ms, self.horizon_ms);
+        self.log_time_ms = self.log_time_ms.max(view.log_time_ms);
+        self.dedup.advance(self.log_time_ms, self.horizon_ms);
         match view.body {
             // These entries do not count events.
             CommandBody::Tick | CommandBody::History(..) => {}

@@ -12,7 +12,7 @@ use tallymesh_protocol::key::{MetricKind, encode_dimension};
 use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
-use tallymesh_protocol::query::events::{EventMatcher, EventsAsked, Place};
+use tallymesh_protocol::query::events::{EventMatcher, Place, ShardEventsQuery};
 use tallymesh_protocol::query::prepared::PARTS;
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_protocol::weight::WEIGHT_ONE;
@@ -30,7 +30,7 @@ pub struct EventsRead {
     pinned: PinnedRaw,
     query: ShardQuery,
     read: AdHocQuery,
-    asked: EventsAsked,
+    asked: ShardEventsQuery,
     metric_known: bool,
     /// Open history files, by name.
     open: HashMap<String, Arc<dyn OpenRaw>>,
@@ -47,7 +47,7 @@ impl ShardState {
             .zip(slices.last())
             .map(|(first, last)| (first.from_ms, last.to_ms))
             .unwrap_or_default();
-        let asked = EventsAsked {
+        let asked = ShardEventsQuery {
             tenant: query.tenant.clone(),
             names: read.names.clone(),
             filters: read.filters.clone(),

@@ -18,7 +18,7 @@ const NAME: &str = "a snapshot in a backup";
 pub struct SnapshotContents {
     pub applied_index: u64,
     /// Newest log time of the snapshot, UTC milliseconds.
-    pub stamp_ms: i64,
+    pub log_time_ms: i64,
     pub events: u64,
     /// Files that are stored locally with the shard.
     pub files: Vec<FileRef>,
@@ -45,7 +45,7 @@ impl SnapshotContents {
             .map(|kept| kept.file.clone());
         Ok(Self {
             applied_index: manifest.applied_index,
-            stamp_ms: manifest.stamp_ms,
+            log_time_ms: manifest.log_time_ms,
             events: manifest.counters.events,
             stored: stored.collect(),
             files,

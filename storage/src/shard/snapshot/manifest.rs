@@ -50,7 +50,8 @@ const CHECKED_FROM: usize = 12;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub applied_index: u64,
-    pub stamp_ms: i64,
+    #[serde(rename = "stamp_ms")]
+    pub log_time_ms: i64,
     pub settings: ShardSettings,
     #[serde(default, skip_serializing_if = "is_always")]
     pub whole_since: WholeSince,

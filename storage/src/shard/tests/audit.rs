@@ -37,9 +37,9 @@ fn audited_with(
     audit(&copy, &PERIOD, &|| false).expect("nothing ends it")
 }
 
-fn encode_move(stamp_ms: i64, entry: &HistoryEntry) -> Bytes {
+fn encode_move(log_time_ms: i64, entry: &HistoryEntry) -> Bytes {
     let contents: Vec<&str> = entry.what.files().iter().map(|file| file.name.as_str()).collect();
-    encode_history(stamp_ms, entry, &contents)
+    encode_history(log_time_ms, entry, &contents)
 }
 
 /// Reads the log in pages of three entries.
@@ -74,8 +74,8 @@ proptest! {
             }
             if let Some(leaving) = state.leaving(0).filter(|_| hours % 3 == 0) {
                 let entry = left.leave(leaving);
-                model.apply(&mut state, |stamp_ms| {
-                    let command = encode_move(stamp_ms, &entry);
+                model.apply(&mut state, |log_time_ms| {
+                    let command = encode_move(log_time_ms, &entry);
                     log.push((0, command.clone()));
                     command
                 });
@@ -234,7 +234,8 @@ fn windows_in_history_files_are_audited_too() {
         log.push((index, command));
         log.clone()
     };
-    let batch = |stamp_ms: i64, events: &[Event]| encode_batches(stamp_ms, &[encode(events, 0)]);
+    let batch =
+        |log_time_ms: i64, events: &[Event]| encode_batches(log_time_ms, &[encode(events, 0)]);
     let old: Vec<Event> = (0..40).map(|id| Event { name: id as u8 % 2, ..event(id) }).collect();
     apply(&mut state, batch(BASE_MS, &old));
     // The snapshot has these windows as open rows, while memory only refers to history files.

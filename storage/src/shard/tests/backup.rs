@@ -36,14 +36,14 @@ fn events_in_a_restored_backup_count_once_within_the_horizon() {
     let (_, files) = simulated();
     let mut state = ShardState::new(OPTIONS);
     state.apply(1, &encode_configure(BASE_MS, &initial_settings())).expect("applies");
-    let batch = |stamp_ms: i64| {
-        encode_batches(stamp_ms, &[encode(&(0..50).map(event).collect::<Vec<_>>(), 0)])
+    let batch = |log_time_ms: i64| {
+        encode_batches(log_time_ms, &[encode(&(0..50).map(event).collect::<Vec<_>>(), 0)])
     };
     state.apply(2, &batch(BASE_MS)).expect("applies");
     state.save_plan().write(&files, b"theirs").expect("saves");
     let held = files.hold().expect("reads").expect("was saved");
     let contents = SnapshotContents::of(held.manifest()).expect("decodes");
-    assert_eq!((contents.applied_index, contents.events, contents.stamp_ms), (2, 50, BASE_MS));
+    assert_eq!((contents.applied_index, contents.events, contents.log_time_ms), (2, 50, BASE_MS));
     // Ten days later, once with a dedup horizon of one day and once with a longer one.
     for (horizon_ms, counted) in [(day_ms, 100), (11 * day_ms, 50)] {
         let (_, elsewhere) = simulated();

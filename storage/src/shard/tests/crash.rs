@@ -8,19 +8,19 @@ const MODES: [Unsynced; 3] = [Unsynced::Drop, Unsynced::Tear, Unsynced::Zero];
 /// Entry `index` of a log with new and repeated events over several hours, long enough to seal and
 /// roll up windows.
 pub fn entry(index: u64) -> bytes::Bytes {
-    let stamp_ms = BASE_MS + index as i64 * 900_000;
+    let log_time_ms = BASE_MS + index as i64 * 900_000;
     let events: Vec<Event> = (0..40)
         .map(|n| (index * 25 + n, n))
         .map(|(id, n)| Event {
             id,
             dimensions: [(id % 2) as u8, 0, (id % 3) as u8],
-            time_ms: stamp_ms - n as i64 * 60_000,
+            time_ms: log_time_ms - n as i64 * 60_000,
             weight: if n % 4 == 1 { 10_000_000 } else { WEIGHT_ONE },
             derived: (n % 3 == 0).then_some((n as u8 % 2, Some(n as f64))),
             ..event(0)
         })
         .collect();
-    encode_batches(stamp_ms, &[encode(&events[..20], 0), encode(&events[20..], 0)])
+    encode_batches(log_time_ms, &[encode(&events[..20], 0), encode(&events[20..], 0)])
 }
 
 const LOG: u64 = 14;

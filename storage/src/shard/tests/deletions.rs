@@ -180,7 +180,7 @@ fn entries_of_format_17_are_still_read_and_written() {
             panic!("entry {index} is about something else")
         };
         assert!(
-            encode_replay(command.stamp_ms, &entry, batch) == bytes,
+            encode_replay(command.log_time_ms, &entry, batch) == bytes,
             "the layout changed: raise the format, keep reading 17, add a file"
         );
         state.apply(index, bytes).expect("applies");

@@ -152,7 +152,7 @@ impl Store {
 
 fn apply(state: &mut ShardState, model: &mut Model, entry: &HistoryEntry) {
     let contents: Vec<&str> = entry.what.files().iter().map(|file| file.name.as_str()).collect();
-    model.apply(state, |stamp_ms| encode_history(stamp_ms, entry, &contents));
+    model.apply(state, |log_time_ms| encode_history(log_time_ms, entry, &contents));
 }
 
 /// Advances the time until everything is rolled up. This takes several hours: rolling up writes to
@@ -420,7 +420,7 @@ fn files_are_deleted_after_their_retention_or_for_lack_of_space() {
     let hour = Some(HOUR_MS as u64);
     let settings =
         ShardSettings { retention_minute_ms: hour, retention_hour_ms: hour, ..initial_settings() };
-    model.apply(&mut state, |stamp_ms| encode_configure(stamp_ms, &settings));
+    model.apply(&mut state, |log_time_ms| encode_configure(log_time_ms, &settings));
     assert_eq!(grains(&state), [Grain::Day]);
 }
 
@@ -467,13 +467,13 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
             continue;
         }
         // The maintenance that a node does periodically.
-        let stamp_ms = BASE_MS + day * DAY_MS + 6 * HOUR_MS;
+        let log_time_ms = BASE_MS + day * DAY_MS + 6 * HOUR_MS;
         let mut turns = 0;
         while let Some(leaving) = state.leaving_for_keys() {
             let entry = store.leave(leaving);
             let contents: Vec<&str> =
                 entry.what.files().iter().map(|file| file.name.as_str()).collect();
-            apply(&mut state, encode_history(stamp_ms, &entry, &contents));
+            apply(&mut state, encode_history(log_time_ms, &entry, &contents));
             turns += 1;
             assert!(turns < 1_000, "what has left does not leave again");
         }
@@ -483,7 +483,7 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
                 Err(first) => Some(first),
             };
             if let Some(entry) = entry {
-                apply(&mut state, encode_history(stamp_ms, &entry, &[""; 0]));
+                apply(&mut state, encode_history(log_time_ms, &entry, &[""; 0]));
             }
         }
     }

@@ -8,7 +8,7 @@ use tallymesh_protocol::filter::{self, Filter, Likeness, Pattern};
 use tallymesh_protocol::hash::{event_hash, text_hash};
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::answer::PartialAnswer;
-use tallymesh_protocol::query::events::{EventRecord, EventsAsked, Place};
+use tallymesh_protocol::query::events::{EventRecord, Place, ShardEventsQuery};
 use tallymesh_protocol::weight::{WEIGHT_ONE, events_of};
 
 use super::*;
@@ -116,9 +116,9 @@ pub fn encode(events: &[Event], definitions_version: u64) -> rkyv::util::Aligned
 }
 
 /// A query for all events.
-pub fn every_raw() -> EventsAsked {
+pub fn every_raw() -> ShardEventsQuery {
     let before = Place { time_ms: BASE_MS + 1_000 * DAY_MS, shard: 0, number: 0 };
-    EventsAsked {
+    ShardEventsQuery {
         tenant: "default".to_owned(),
         names: None,
         filters: Vec::new(),
@@ -314,7 +314,7 @@ impl Model {
         Self { counted: self.counted.iter().map(change).collect(), ..Self::default() }
     }
 
-    fn stamp_ms(&self) -> i64 {
+    fn log_time_ms(&self) -> i64 {
         BASE_MS + self.now_ms
     }
 
@@ -322,14 +322,14 @@ impl Model {
     pub fn command(&mut self, step: &Step) -> Option<(u64, bytes::Bytes)> {
         let command = match step {
             Step::Batches(parts) => encode_batches(
-                self.stamp_ms(),
+                self.log_time_ms(),
                 &parts.iter().map(|p| encode(p, 0)).collect::<Vec<_>>(),
             ),
             Step::Advance(ms) => {
                 self.now_ms += ms;
                 return None;
             }
-            Step::Tick => encode_tick(self.stamp_ms()),
+            Step::Tick => encode_tick(self.log_time_ms()),
             Step::Configure(lateness_ms) => {
                 let settings = ShardSettings {
                     lateness_ms: *lateness_ms,
@@ -337,7 +337,7 @@ impl Model {
                     retention_raw_ms: None,
                     ..initial_settings()
                 };
-                encode_configure(self.stamp_ms(), &settings)
+                encode_configure(self.log_time_ms(), &settings)
             }
             Step::Save | Step::SaveUnmarked | Step::Reopen => return None,
         };
@@ -365,7 +365,7 @@ impl Model {
 
     fn count(&mut self, part: &[Event]) -> PartCounts {
         let mut outcome = PartCounts::default();
-        let now = self.stamp_ms();
+        let now = self.log_time_ms();
         for event in part {
             let arrived = self.arrived.get(&event.hash());
             if arrived
@@ -465,7 +465,7 @@ impl Model {
     /// Applies an entry without events.
     pub fn apply(&mut self, state: &mut ShardState, command: impl FnOnce(i64) -> bytes::Bytes) {
         self.index += 1;
-        state.apply(self.index, &command(self.stamp_ms())).expect("applies");
+        state.apply(self.index, &command(self.log_time_ms())).expect("applies");
     }
 
     pub fn check_query(&self, state: &ShardState, query: &ShardQuery) {

@@ -65,7 +65,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// A log, the expected profiles, and two replicas, one of which saves and restarts.
 struct Shard {
     log: Vec<bytes::Bytes>,
-    stamp_ms: i64,
+    log_time_ms: i64,
     known: BTreeMap<(usize, u64), BTreeMap<String, String>>,
     files: ShardFiles,
     steady: ShardState,
@@ -89,7 +89,7 @@ impl Shard {
     }
 
     fn change(&mut self, changes: &[(u64, usize, Option<u8>)]) {
-        self.stamp_ms += 1;
+        self.log_time_ms += 1;
         let mut parts = [Vec::new(), Vec::new()];
         for &(person, name, value) in changes {
             let tenant = person as usize % 2;
@@ -102,24 +102,24 @@ impl Shard {
             };
         }
         let parts = [0, 1].map(|tenant| part(TENANTS[tenant], ROOM_BYTES, &parts[tenant]));
-        self.apply(encode_batches(self.stamp_ms, &parts));
+        self.apply(encode_batches(self.log_time_ms, &parts));
     }
 
     fn step(&mut self, step: &Step) {
         match step {
             Step::Change(changes) => self.change(changes),
             Step::Forget(person) => {
-                self.stamp_ms += 1;
+                self.log_time_ms += 1;
                 let tenant = *person as usize % 2;
                 self.known.remove(&(tenant, *person));
                 self.apply(encode_batches(
-                    self.stamp_ms,
+                    self.log_time_ms,
                     &[part(TENANTS[tenant], ROOM_BYTES, &[(*person, Profile::forgetting())])],
                 ));
             }
             Step::Pass { days } => {
-                self.stamp_ms += days * DAY_MS;
-                self.apply(encode_tick(self.stamp_ms));
+                self.log_time_ms += days * DAY_MS;
+                self.apply(encode_tick(self.log_time_ms));
             }
             Step::Save(meanwhile) => {
                 let plan = self.restarted.save_plan();
@@ -145,7 +145,7 @@ proptest! {
         let (_, files) = simulated();
         let [steady, restarted] = [(); 2].map(|()| ShardState::new(OPTIONS));
         let mut shard = Shard {
-            log: Vec::new(), stamp_ms: BASE_MS, known: BTreeMap::new(), files, steady, restarted
+            log: Vec::new(), log_time_ms: BASE_MS, known: BTreeMap::new(), files, steady, restarted
         };
         for step in steps.iter().chain([&Step::Save(Vec::new()), &Step::Restart]) {
             shard.step(step);
@@ -211,8 +211,8 @@ fn removed_profiles_are_in_no_file_after_the_next_snapshot() {
 #[test]
 fn removed_profiles_stay_removed_while_older_changes_may_arrive() {
     let mut state = ShardState::new(OPTIONS);
-    let mut apply = |index, stamp_ms, change| {
-        let command = encode_batches(stamp_ms, &[part("default", ROOM_BYTES, &[(1, change)])]);
+    let mut apply = |index, log_time_ms, change| {
+        let command = encode_batches(log_time_ms, &[part("default", ROOM_BYTES, &[(1, change)])]);
         let outcome = counts_of(&state.apply(index, &command).expect("applies"));
         (
             outcome[0],

@@ -10,7 +10,7 @@ use crate::journeys::KnownRows;
 use crate::raw::FindStopped;
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
-use tallymesh_protocol::query::journeys::{Others, RowsAsked};
+use tallymesh_protocol::query::journeys::{Others, ShardRowsQuery};
 
 fn ids(state: &ShardState) -> Vec<u64> {
     let mut ids: Vec<u64> = raw_events(state)
@@ -27,15 +27,15 @@ fn configured(retention_raw_ms: Option<u64>) -> ShardState {
     state
 }
 
-fn settings(stamp_ms: i64, retention_raw_ms: Option<u64>) -> bytes::Bytes {
+fn settings(log_time_ms: i64, retention_raw_ms: Option<u64>) -> bytes::Bytes {
     encode_configure(
-        stamp_ms,
+        log_time_ms,
         &ShardSettings { definitions_version: 1, retention_raw_ms, ..initial_settings() },
     )
 }
 
-fn batch(stamp_ms: i64, ids: std::ops::Range<u64>) -> bytes::Bytes {
-    encode_batches(stamp_ms, &[encode(&ids.map(event).collect::<Vec<_>>(), 1)])
+fn batch(log_time_ms: i64, ids: std::ops::Range<u64>) -> bytes::Bytes {
+    encode_batches(log_time_ms, &[encode(&ids.map(event).collect::<Vec<_>>(), 1)])
 }
 
 fn save(state: &mut ShardState, files: &ShardFiles) {
@@ -48,8 +48,10 @@ fn few_events_are_also_deleted_soon_after_their_retention() {
     let mut state = configured(Some(10 * DAY_MS as u64));
     let (_, files) = simulated();
     for day in 0..9 {
-        let stamp_ms = BASE_MS + day * DAY_MS;
-        state.apply(2 + day as u64, &batch(stamp_ms, day as u64..day as u64 + 1)).expect("applies");
+        let log_time_ms = BASE_MS + day * DAY_MS;
+        state
+            .apply(2 + day as u64, &batch(log_time_ms, day as u64..day as u64 + 1))
+            .expect("applies");
     }
     save(&mut state, &files);
     let oldest_day = |state: &ShardState| {
@@ -101,11 +103,11 @@ fn rows_by_user_are_dropped_when_raw_events_are_disabled() {
     let mut state = configured(None);
     state.apply(2, &batch(BASE_MS, 0..5)).expect("applies");
     let (mut known, keys) = (KnownRows::new("default", &[]), IdentityKeys::new([7; 16]));
-    let asked = RowsAsked {
+    let asked = ShardRowsQuery {
         tenant: "default".to_owned(),
         others: Others::All,
         to_ms: i64::MAX,
-        ..RowsAsked::default()
+        ..ShardRowsQuery::default()
     };
     let mut rows = |state: &ShardState| -> usize {
         let pinned = state.pin_raw(&known.pins(&asked));

@@ -72,7 +72,9 @@ fn swap(state: &ShardState) -> ReplayStep {
 }
 
 fn apply(state: &mut ShardState, model: &mut Model, attempt: u64, step: ReplayStep, batch: &[u8]) {
-    model.apply(state, |stamp_ms| encode_replay(stamp_ms, &ReplayEntry { attempt, step }, batch));
+    model.apply(state, |log_time_ms| {
+        encode_replay(log_time_ms, &ReplayEntry { attempt, step }, batch)
+    });
 }
 
 /// Some of the days that the events belong to.

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::format::{
+use crate::wal::Damage;
+use crate::wal::format::{
     Kind, NO_GROUP, NO_INDEX, Place, Record, RecordHead, SEGMENT_HEADER_BYTES, record_bytes,
 };
-use super::super::segment::checkpoint::{self, GroupCheckpoint};
-use super::super::shared::index::{GroupIndex, Slot};
-use crate::wal::Damage;
 use crate::wal::on_disk::GroupOnDisk;
+use crate::wal::segment::checkpoint::{self, GroupCheckpoint};
+use crate::wal::shared::index::{GroupIndex, Slot};
 
 #[derive(Default)]
 pub(super) struct Replay {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::format::Place;
-use super::super::{Damage, LogEntry};
 use crate::StorageError;
+use crate::wal::format::Place;
+use crate::wal::{Damage, LogEntry};
 
 #[derive(Clone, Debug)]
 pub(in crate::wal) struct Slot {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::super::format::{NO_INDEX, record_bytes};
-use super::super::{Done, LogEntry, RECORD_BYTES_MAX, SMALL_BYTES_MAX};
 use super::index::{GroupIndex, Slot};
 use crate::StorageError;
+use crate::wal::format::{NO_INDEX, record_bytes};
+use crate::wal::{Done, LogEntry, RECORD_BYTES_MAX, SMALL_BYTES_MAX};
 
 pub(in crate::wal) enum Op {
     Append(Vec<LogEntry>),

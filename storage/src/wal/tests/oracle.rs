@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::super::*;
+use crate::wal::*;
 
 pub(super) const GROUPS: u16 = 4;
 
@@ -135,7 +135,7 @@ impl Oracle {
         let history = self.groups.get_mut(&group).unwrap();
         let (first, next) =
             (history.last().entries.keys().next().copied(), history.last().next_index());
-        let stamp = |what: &str, n: u64| Bytes::from(format!("{what} {n} of {group}"));
+        let label = |what: &str, n: u64| Bytes::from(format!("{what} {n} of {group}"));
         match (random.below(11), first) {
             (0, Some(first)) => {
                 let from = first + random.below(next - first);
@@ -144,7 +144,7 @@ impl Oracle {
             }
             (1..3, Some(first)) => {
                 let upto = first + random.below(next - first + 2);
-                let meta = stamp("purged", upto);
+                let meta = label("purged", upto);
                 history.push(|model| {
                     model.entries = model.entries.split_off(&(upto + 1));
                     model.purged = Some((upto, meta.clone()));
@@ -161,13 +161,13 @@ impl Oracle {
             }
             (3, _) => {
                 self.vote += 1;
-                let vote = stamp("vote", self.vote);
+                let vote = label("vote", self.vote);
                 history.push(|model| model.vote = Some(vote.clone()));
                 wal.vote(group, vote, history.ack());
             }
             (4, _) => {
                 self.vote += 1;
-                let meta = stamp("meta", self.vote);
+                let meta = label("meta", self.vote);
                 history.push(|model| model.meta = Some(meta.clone()));
                 wal.meta(group, meta, history.ack());
             }
@@ -177,7 +177,7 @@ impl Oracle {
                     let body: Vec<u8> =
                         (0..random.below(400)).map(|_| random.below(256) as u8).collect();
                     let entry =
-                        LogEntry { index, meta: stamp("entry", index), body: Bytes::from(body) };
+                        LogEntry { index, meta: label("entry", index), body: Bytes::from(body) };
                     history.push(|model| {
                         drop(model.entries.insert(index, (entry.meta.clone(), entry.body.clone())))
                     });

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::super::WalWriter;
-use super::super::shared::{Shared, Work};
 use crate::StorageError;
+use crate::wal::WalWriter;
+use crate::wal::shared::{Shared, Work};
 
 /// Maximum time that the writer waits for new requests from callers whose requests just completed,
 /// because they will probably send another. One more request in a batch costs a hundredth of a

@@ -166,19 +166,19 @@ pub(crate) struct ValueTotal {
 }
 
 /// Cached totals. Dropping them releases their share of the budget.
-pub(crate) struct Kept<T> {
+pub(crate) struct CachedTotals<T> {
     totals: Totals<T>,
     bytes: usize,
     budget: Arc<Budget>,
 }
 
-impl<T> Drop for Kept<T> {
+impl<T> Drop for CachedTotals<T> {
     fn drop(&mut self) {
         self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-impl<T> std::ops::Deref for Kept<T> {
+impl<T> std::ops::Deref for CachedTotals<T> {
     type Target = Totals<T>;
 
     fn deref(&self) -> &Totals<T> {
@@ -186,7 +186,7 @@ impl<T> std::ops::Deref for Kept<T> {
     }
 }
 
-type Slot<T> = Mutex<Option<Arc<Kept<T>>>>;
+type Slot<T> = Mutex<Option<Arc<CachedTotals<T>>>>;
 
 /// The totals for one kind of class.
 #[derive(Default)]
@@ -246,7 +246,7 @@ pub(crate) struct Totaller<'a> {
 
 impl Totaller<'_> {
     /// Number of events by window start.
-    pub fn counts(&self) -> Arc<Kept<u64>> {
+    pub fn counts(&self) -> Arc<CachedTotals<u64>> {
         self.find(
             |l| &l.counts,
             || self.add_up(false, |total: &mut u64, window| *total += window.count(), |n| n),
@@ -256,7 +256,7 @@ impl Totaller<'_> {
 
     /// Returns the difference that weights make to the counts, in millionths. Only used for blocks
     /// with weights.
-    pub fn extras(&self) -> Arc<Kept<i128>> {
+    pub fn extras(&self) -> Arc<CachedTotals<i128>> {
         let add = |total: &mut i128, window: WindowRef<'_>| {
             *total += window.extra().map_or(0, |extra| extra.events)
         };
@@ -264,7 +264,7 @@ impl Totaller<'_> {
     }
 
     /// Values by window start.
-    pub fn values(&self) -> Arc<Kept<ValueTotal>> {
+    pub fn values(&self) -> Arc<CachedTotals<ValueTotal>> {
         let wants = Wants { values: true, last: true, ..Wants::default() };
         let finish = |a: Accumulator| {
             let extra = a.extra.map_or(0, |extra| extra.values);
@@ -291,7 +291,7 @@ impl Totaller<'_> {
     }
 
     /// Users by window start, or of the whole block.
-    pub fn users(&self) -> Arc<Kept<Arc<IdentitySet>>> {
+    pub fn users(&self) -> Arc<CachedTotals<Arc<IdentitySet>>> {
         let add = |set: &mut Distinct, window: WindowRef<'_>| window.users().add_to(set);
         self.find(
             |l| &l.users,
@@ -301,7 +301,7 @@ impl Totaller<'_> {
     }
 
     /// Sessions by window start, or of the whole block.
-    pub fn sessions(&self) -> Arc<Kept<Arc<IdentitySet>>> {
+    pub fn sessions(&self) -> Arc<CachedTotals<Arc<IdentitySet>>> {
         let add = |set: &mut Distinct, window: WindowRef<'_>| window.sessions().add_to(set);
         self.find(
             |l| &l.sessions,
@@ -311,7 +311,7 @@ impl Totaller<'_> {
     }
 
     /// Bins by window start, or of the whole block.
-    pub fn quantiles(&self) -> Arc<Kept<Arc<Quantiles>>> {
+    pub fn quantiles(&self) -> Arc<CachedTotals<Arc<Quantiles>>> {
         let add = |bins: &mut Quantiles, window: WindowRef<'_>| {
             if let Some(values) = window.values() {
                 add_bins(bins, window, &values);
@@ -335,7 +335,7 @@ impl Totaller<'_> {
         slot: impl Fn(&Level) -> &Slot<T>,
         make: impl FnOnce() -> Totals<T>,
         bytes_behind: impl Fn(&T) -> usize,
-    ) -> Arc<Kept<T>> {
+    ) -> Arc<CachedTotals<T>> {
         let derived = self.block.derived();
         derived.used.store(true, Ordering::Relaxed);
         let slot = slot(derived.level(self.classes.by));
@@ -349,7 +349,7 @@ impl Totaller<'_> {
             + totals.entries.capacity() * size_of::<(u32, T)>()
             + totals.ends.capacity() * size_of::<u32>();
         let used = self.budget.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let kept = Arc::new(Kept { totals, bytes, budget: self.budget.clone() });
+        let kept = Arc::new(CachedTotals { totals, bytes, budget: self.budget.clone() });
         if used <= self.budget.max_bytes {
             *slot.lock() = Some(kept.clone());
         } else {

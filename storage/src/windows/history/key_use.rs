@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::WindowStore;
-use super::super::block::Block;
+use crate::windows::WindowStore;
+use crate::windows::block::Block;
 
 /// Everything that refers to keys, at one log index.
 pub struct KeyUse {

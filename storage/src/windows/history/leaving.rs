@@ -10,12 +10,12 @@ use tallymesh_protocol::history::{LEAVING_PARTITIONS_MAX, LeavingBlocks, Move};
 use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 
-use super::super::WindowStore;
-use super::super::block::Block;
-use super::super::partition::Partition;
-use super::super::scan::{ALL, WindowRow};
 use super::FileKeys;
+use crate::windows::WindowStore;
+use crate::windows::block::Block;
 use crate::windows::block::add::add_window;
+use crate::windows::partition::Partition;
+use crate::windows::scan::{ALL, WindowRow};
 
 /// Maximum total size of the blocks that are moved together, in bytes, unless a single block is
 /// larger. Sorting their windows takes up to five times as much memory.
@@ -112,10 +112,10 @@ impl WindowStore {
         let may_leave = |(start_ms, partition): &(&i64, &Partition)| {
             let is_quiet = before_ms.is_some()
                 && grain == Grain::Day
-                && partition.last_write_ms.saturating_add(QUIET_MS) <= self.stamp_ms;
+                && partition.last_write_ms.saturating_add(QUIET_MS) <= self.log_time_ms;
             let is_closed = is_quiet
                 || partition.closes_ms(grain, **start_ms, self.settings.lateness_ms)
-                    <= self.stamp_ms;
+                    <= self.log_time_ms;
             (**start_ms < left_ms) == late
                 && is_closed
                 && partition.is_rolled_up()

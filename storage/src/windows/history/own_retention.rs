@@ -9,11 +9,11 @@ use tallymesh_protocol::history::{HistoryFile, OfMetric};
 use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
-use super::super::{
+use crate::checksum;
+use crate::windows::{
     EXPIRED_LATE_PARTITIONS, TICK_MERGE_BYTES_MAX, WindowStore, partition_span_ms,
     partition_start_ms,
 };
-use crate::checksum;
 
 /// Minute and hour windows are deleted a day at a time, so that few log entries are needed.
 const AT_ONCE_MS: i64 = DAY_MS;
@@ -116,7 +116,7 @@ impl WindowStore {
         let span_ms = partition_span_ms(grain);
         let before_ms = partition_start_ms(
             grain,
-            self.stamp_ms
+            self.log_time_ms
                 .saturating_sub_unsigned(kept_ms)
                 .saturating_sub(EXPIRED_LATE_PARTITIONS * span_ms),
         );

@@ -9,9 +9,9 @@ use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::replay::{Days, is_within};
 
-use super::super::WindowStore;
 use super::{FileKeys, KeptFile};
 use crate::checksum;
+use crate::windows::WindowStore;
 
 /// Identifies the superseded windows by metrics and days. Part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::query::request::Slice;
 
-use super::super::WindowStore;
-use super::super::scan::{ScanStopped, WindowRow, slice_at};
 use super::{FileKeys, KeptFile};
+use crate::windows::WindowStore;
+use crate::windows::scan::{ScanStopped, WindowRow, slice_at};
 
 /// Number of windows after which a scan checks whether it should stop.
 const LOOK_EVERY: usize = 4_096;

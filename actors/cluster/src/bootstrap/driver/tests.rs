@@ -9,8 +9,8 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_supervision::Supervisor;
 
-use super::super::join::{JoinDecision, KnownMember, decide};
 use super::*;
+use crate::bootstrap::join::{JoinDecision, KnownMember, decide};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -14,7 +14,7 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 use tallymesh_replica::raft::{
     Blocking, Command, CommandOutcome, LogId, Membership, Peer, RaftStorageError, ShardRaft,
-    ShardSnapshot, SnapshotTail, StopReason,
+    ShardSnapshot, SnapshotPosition, StopReason,
 };
 use tallymesh_replica::replicator::PartOutcome;
 use tallymesh_storage::StorageError;
@@ -31,7 +31,7 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Serialize, Deserialize)]
 struct File {
     format_version: u32,
-    tail: SnapshotTail,
+    tail: SnapshotPosition,
     state: MetaState,
 }
 
@@ -69,7 +69,7 @@ pub struct MetaMachine {
     dir: PathBuf,
     blocking: Blocking,
     stop: StopReason,
-    tail: Arc<parking_lot::Mutex<SnapshotTail>>,
+    tail: Arc<parking_lot::Mutex<SnapshotPosition>>,
     state: watch::Sender<Arc<MetaState>>,
     durable: watch::Sender<Option<u64>>,
     current: Arc<parking_lot::Mutex<Option<Snapshot<ShardRaft>>>>,
@@ -96,7 +96,7 @@ impl MetaMachine {
             current = Some(describe(&file.tail, bytes));
             (file.tail, file.state)
         } else {
-            (SnapshotTail::default(), MetaState::default())
+            (SnapshotPosition::default(), MetaState::default())
         };
         Ok(Self {
             disk,
@@ -119,7 +119,7 @@ impl MetaMachine {
     pub fn install(
         disk: &dyn Disk,
         dir: &Path,
-        tail: SnapshotTail,
+        tail: SnapshotPosition,
         state: MetaState,
     ) -> Result<(), StorageError> {
         let json = serde_json::to_vec(&File { format_version: VERSION, tail, state })
@@ -245,7 +245,7 @@ fn read(path: &Path, bytes: &[u8]) -> Result<File, StorageError> {
     Ok(file)
 }
 
-fn describe(tail: &SnapshotTail, manifest: Bytes) -> Snapshot<ShardRaft> {
+fn describe(tail: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
     let snapshot_id = tail
         .last_log_id
         .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
@@ -342,7 +342,7 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
                 .current
                 .lock()
                 .clone()
-                .unwrap_or_else(|| describe(&SnapshotTail::default(), Bytes::new())));
+                .unwrap_or_else(|| describe(&SnapshotPosition::default(), Bytes::new())));
         }
         saved.map_err(|e| self.failed(&e))
     }

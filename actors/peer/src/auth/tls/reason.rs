@@ -5,7 +5,7 @@ use std::io;
 
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
-use super::super::handshake::{HandshakeError, Refused};
+use crate::auth::handshake::{HandshakeError, Refused};
 
 /// Finds the TLS error inside an I/O error, if there is one.
 pub fn explained(error: io::Error) -> HandshakeError {

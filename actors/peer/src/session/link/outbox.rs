@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::super::wire::{FrameKind, Head};
 use super::{slot, window};
 use crate::limits::{CHUNK_BYTES_MAX, FRAME_COST_BYTES};
 use crate::rpc::Lane;
+use crate::session::wire::{FrameKind, Head};
 
 struct Outgoing {
     head: Head,

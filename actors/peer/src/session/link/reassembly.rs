@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
-use super::super::wire::Head;
 use crate::limits::{ARRIVING_BYTES_MAX, CHUNK_BYTES_MAX, MESSAGE_BYTES_MAX};
+use crate::session::wire::Head;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reassembled {

@@ -8,8 +8,8 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::audit::Layer;
 use tallymesh_storage::shard::audit::{CopyAudit, ShardCopy, audit};
 
-use super::super::LocalShards;
-use super::super::replicas::Slot;
+use crate::local::LocalShards;
+use crate::local::replicas::Slot;
 use crate::raft::LogEnd;
 
 impl LocalShards {

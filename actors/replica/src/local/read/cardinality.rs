@@ -11,7 +11,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::MetricInfo;
 use tallymesh_storage::shard::keys::DimensionUse;
 
-use super::super::LocalShards;
+use crate::local::LocalShards;
 use crate::raft::SharedState;
 
 /// The keys of one metric.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::query::events::{EventsAsked, FoundEvents};
+use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
 use tallymesh_storage::raw::{FindStopped, OpenRaw};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
-use super::super::problems::{timed_out, unavailable};
-use super::super::{ClusterContext, LocalShards, OtherCopies};
+use crate::local::problems::{timed_out, unavailable};
+use crate::local::{ClusterContext, LocalShards, OtherCopies};
 
 impl LocalShards {
     /// Finds events of a shard, including every write that was acknowledged before the call.
@@ -24,7 +24,7 @@ impl LocalShards {
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
-        asked: EventsAsked,
+        asked: ShardEventsQuery,
         until: Instant,
     ) -> Result<FoundEvents, Problem> {
         let asked = Arc::new(asked);

@@ -12,7 +12,7 @@ use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::query::journeys::{
-    FoundRows, ROW_BYTES, RowsAsked, TheirRuns, encode_rows,
+    FoundRows, ROW_BYTES, ShardRowsQuery, TheirRuns, encode_rows,
 };
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::journeys::{GatherStopped, READ_BYTES_MAX, gather};
@@ -20,8 +20,8 @@ use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
 use tokio::time::Instant;
 
-use super::super::problems::{timed_out, unavailable};
-use super::super::{ClusterContext, LocalShards};
+use crate::local::problems::{timed_out, unavailable};
+use crate::local::{ClusterContext, LocalShards};
 use row_cache::RowCache;
 
 type Found = Result<FoundRows, Problem>;
@@ -79,7 +79,7 @@ impl LocalShards {
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
-        mut asked: RowsAsked,
+        mut asked: ShardRowsQuery,
         until: Instant,
     ) -> Vec<u8> {
         let (times, budget, known) =
@@ -119,7 +119,7 @@ impl LocalShards {
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
-        asked: &Arc<RowsAsked>,
+        asked: &Arc<ShardRowsQuery>,
         may_fetch: bool,
         until: Instant,
     ) -> Result<Option<FoundRows>, Problem> {
@@ -186,7 +186,7 @@ impl LocalShards {
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
-        asked: Arc<RowsAsked>,
+        asked: Arc<ShardRowsQuery>,
         budget: &RowsBudget,
         until: Instant,
     ) -> Found {

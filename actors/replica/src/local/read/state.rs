@@ -8,8 +8,8 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::changes::Changes;
 use tokio::time::Instant;
 
-use super::super::problems::unavailable;
-use super::super::{ClusterContext, LocalShards};
+use crate::local::problems::unavailable;
+use crate::local::{ClusterContext, LocalShards};
 
 impl LocalShards {
     /// What changed after log entry `since` in a shard that this node leads, including every write

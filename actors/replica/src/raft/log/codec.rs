@@ -22,7 +22,7 @@ const COMMITTED_META_BYTES: usize = META_BYTES + 8;
 
 /// Raft's part of a snapshot: the last entry that it includes, and the membership at that point.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotTail {
+pub struct SnapshotPosition {
     pub last_log_id: Option<LogId>,
     pub membership: Membership,
 }
@@ -160,7 +160,7 @@ pub fn decode_tombstone(bytes: &[u8]) -> Result<ReplicaTombstone, StorageError> 
     from_json("what is known of a replica that was given up", bytes)
 }
 
-impl SnapshotTail {
+impl SnapshotPosition {
     pub fn encode(&self) -> Result<Bytes, StorageError> {
         to_json("the end of a snapshot", self)
     }

@@ -25,7 +25,7 @@ use crate::raft::{Blocking, LogId};
 
 /// What is left of a closed replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Remains {
+pub struct ClosedReplica {
     /// Term of its last vote.
     pub term: u64,
     pub tombstone: Option<ReplicaTombstone>,
@@ -33,7 +33,7 @@ pub struct Remains {
     pub has_log: bool,
 }
 
-impl Remains {
+impl ClosedReplica {
     /// Reads what is left of a replica.
     ///
     /// # Errors
@@ -65,7 +65,7 @@ impl VoteThreshold {
     /// # Errors
     /// Fails if the data cannot be read or a removal is incomplete.
     pub fn of(wal: &Wal, shard: ShardId) -> Result<Option<Self>, StorageError> {
-        let remains = Remains::of(wal, shard)?;
+        let remains = ClosedReplica::of(wal, shard)?;
         if remains.is_being_removed() {
             return Err(StorageError::Invalid(format!(
                 "an earlier replica of shard {shard} is not completely removed yet"

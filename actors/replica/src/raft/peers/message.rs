@@ -19,8 +19,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::LogEntry;
 
-use super::super::{LogId, Peer, ShardRaft, ShardSnapshot};
 use crate::raft::log::codec;
+use crate::raft::{LogId, Peer, ShardRaft, ShardSnapshot};
 
 const MAGIC: &[u8; 3] = b"TMR";
 const VERSION: u8 = 1;

@@ -10,9 +10,9 @@ use tallymesh_peer::{NodeId, Refusal, RefusalCode, Request, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
 
-use super::super::ReplicaRuntime;
 use super::Voter;
 use super::message::{self, MessageError};
+use crate::raft::ReplicaRuntime;
 
 /// Fetches the files of a snapshot from the node that announced it.
 pub trait SnapshotFetch: Send + Sync + 'static {

@@ -15,12 +15,12 @@ use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::wal::{Wal, WalOptions, WalThread};
 use tallymesh_supervision::Supervisor;
 
-use super::super::tests::open_state;
-use super::super::{
-    Blocking, DurableIndex, LogStore, OpenReplica, RaftReplica, SharedState, StopReason,
-};
 use super::*;
 use crate::raft::log::codec::{self, ReplicaTombstone};
+use crate::raft::tests::open_state;
+use crate::raft::{
+    Blocking, DurableIndex, LogStore, OpenReplica, RaftReplica, SharedState, StopReason,
+};
 use crate::replicator::{Committed, Replicator, ReplicatorError};
 
 const SHARD: ShardId = ShardId(2);
@@ -173,7 +173,7 @@ async fn leader<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> &'a Node {
                 .iter()
                 .max_by_key(|node| node.replica.group().last_log_index)
                 .expect("there are nodes");
-            target.replica.stand().await;
+            target.replica.campaign().await;
         }
     };
     tokio::time::timeout(TIMEOUT, found).await.expect("somebody leads")
@@ -233,8 +233,12 @@ async fn writes_continue_under_a_new_leader_and_the_isolated_one_follows_when_it
     for node in &nodes {
         reach(node, last).await;
     }
-    let stamps: Vec<i64> = nodes.iter().map(|node| node.state.read().state.stamp_ms()).collect();
-    assert!(stamps.iter().all(|stamp| *stamp == stamps[0] && *stamp >= 40), "{stamps:?}");
+    let log_times: Vec<i64> =
+        nodes.iter().map(|node| node.state.read().state.log_time_ms()).collect();
+    assert!(
+        log_times.iter().all(|log_time| *log_time == log_times[0] && *log_time >= 40),
+        "{log_times:?}"
+    );
     for node in &nodes {
         node.end().await;
     }
@@ -283,7 +287,7 @@ async fn follower_that_needs_truncated_entries_gets_a_snapshot() {
     meet(&nodes);
     reach(behind, last).await;
     assert!(behind.replica.status().snapshot_index >= last, "not by entries: there are none left");
-    assert_eq!(behind.state.read().state.stamp_ms(), 10);
+    assert_eq!(behind.state.read().state.log_time_ms(), 10);
     for node in &nodes {
         node.end().await;
     }
@@ -303,7 +307,7 @@ async fn entry_far_larger_than_a_frame_is_replicated_without_an_election() {
     for node in &nodes {
         reach(node, committed.index).await;
         assert_eq!(node.replica.status().term, term);
-        assert_eq!(node.state.read().state.stamp_ms(), 2);
+        assert_eq!(node.state.read().state.log_time_ms(), 2);
     }
     for node in &nodes {
         node.end().await;
@@ -339,7 +343,7 @@ async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_th
     // A candidate without the newest entry still gets no vote.
     let short = VoteRequest { last_log_id: Some(codec::log_id(term, last - 1)), ..ask };
     assert!(!others[0].replica.raft().vote(short).await.expect("answers").vote_granted, "the log");
-    target.replica.stand().await;
+    target.replica.campaign().await;
     let leads = target
         .replica
         .raft()
@@ -660,7 +664,7 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
         asked(&server, RpcKind::Vote, candidate.clone()).await.is_err(),
         "and has less than it had"
     );
-    replica.stand().await;
+    replica.campaign().await;
     assert_eq!(replica.status().term, 6, "nor does it stand");
 
     asked(&server, RpcKind::AppendEntries, append(2..3)).await.expect("taken");
@@ -669,7 +673,7 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
         !message::decode_vote_answer(&answer).expect("an answer").vote_granted,
         "by what it has"
     );
-    assert!(replica.may_stand());
+    assert!(replica.may_campaign());
     replica.shutdown().await;
 }
 

@@ -32,10 +32,10 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
 use tokio::time::Instant;
 
-use super::super::{LogId, ShardRaft, VoteThreshold};
 use super::message::VoterStatus;
 use super::{ReplicaChannel, message};
 use crate::raft::log::end::LogEnd;
+use crate::raft::{LogId, ShardRaft, VoteThreshold};
 
 /// After all voters were restarted, the first election waits this long for unreachable voters, and
 /// for replicas with a longer log to start it.
@@ -68,7 +68,7 @@ struct VoterReports {
 impl VoterReports {
     /// Checks whether a replica with an unconfirmed log may start an election after `waited`
     /// without a leader. Returns the term that the election's term has to exceed.
-    fn may_stand(&self, mine: &VoterStatus, waited: Duration) -> Result<u64, ElectionRefusal> {
+    fn may_campaign(&self, mine: &VoterStatus, waited: Duration) -> Result<u64, ElectionRefusal> {
         self.compare(mine.last, waited)?;
         if waited < ELECTION_WAIT_MAX
             && self.missing > 0
@@ -157,7 +157,7 @@ impl Voter {
     ///
     /// # Errors
     /// Why the replica does not start an election now.
-    pub async fn stand(&self, waited: Duration) -> Result<(), ElectionRefusal> {
+    pub async fn campaign(&self, waited: Duration) -> Result<(), ElectionRefusal> {
         if !self.has_restored_log() {
             return Err(ElectionRefusal::LogNotRestored);
         }
@@ -165,7 +165,7 @@ impl Voter {
         fail_point!(DoubtIgnored => is_confirmed = true);
         if !is_confirmed {
             let (mine, reports) = (self.status(), self.ask_others(None).await);
-            let above = reports.may_stand(&mine, waited)?;
+            let above = reports.may_campaign(&mine, waited)?;
             if above > mine.term {
                 // openraft starts the election in the term after the newest one that it knows.
                 let leader_id = LeaderId { term: above, voted_for: None };

@@ -6,8 +6,8 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::wal::{WalOptions, WalWriter};
 
-use super::super::{DurableIndex, LogStore, StopReason};
 use super::*;
+use crate::raft::{DurableIndex, LogStore, StopReason};
 
 const SHARD: ShardId = ShardId(3);
 const ME: u64 = 2;

@@ -9,8 +9,8 @@ use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::wal::{WalOptions, WalWriter};
 use tokio::sync::oneshot;
 
-use super::super::tests::open_stoppable;
 use super::*;
+use crate::raft::tests::open_stoppable;
 use crate::raft::{Blocking, DurableIndex, OpenReplica, runtime};
 
 const SHARD: ShardId = ShardId(2);
@@ -64,15 +64,15 @@ impl Bench {
         Self { disk, writer, replica }
     }
 
-    fn submit(&self, stamp_ms: i64) -> Outcome {
+    fn submit(&self, log_time_ms: i64) -> Outcome {
         let (sender, outcome) = oneshot::channel();
         self.replica
-            .submit(encode_tick(stamp_ms), Box::new(move |result| drop(sender.send(result))));
+            .submit(encode_tick(log_time_ms), Box::new(move |result| drop(sender.send(result))));
         outcome
     }
 
-    fn stamp(&self) -> i64 {
-        self.replica.inner.state.shared().read().state.stamp_ms()
+    fn log_time(&self) -> i64 {
+        self.replica.inner.state.shared().read().state.log_time_ms()
     }
 }
 
@@ -91,11 +91,11 @@ async fn outcomes_come_in_order_after_a_shared_sync() {
         (before.leader, before.is_leader, before.applied_index),
         (Some(NODE), true, before.last_log_index)
     );
-    let mut outcomes: Vec<Outcome> = (2..5).map(|stamp| bench.submit(stamp)).collect();
+    let mut outcomes: Vec<Outcome> = (2..5).map(|log_time| bench.submit(log_time)).collect();
     run_other_tasks().await;
     assert!(outcomes.iter_mut().all(|outcome| outcome.try_recv().is_err()), "nothing is synced");
     assert_eq!(
-        (bench.stamp(), bench.replica.status().applied_index),
+        (bench.log_time(), bench.replica.status().applied_index),
         (1, before.applied_index),
         "nor applied"
     );
@@ -108,7 +108,7 @@ async fn outcomes_come_in_order_after_a_shared_sync() {
             Ok(Committed { index: before.applied_index + n, parts: Vec::new() })
         );
     }
-    assert_eq!(bench.stamp(), 4);
+    assert_eq!(bench.log_time(), 4);
     assert_eq!(bench.replica.read_barrier().await, Ok(before.applied_index + 3));
 }
 
@@ -144,7 +144,7 @@ async fn failed_sync_stops_the_replica_and_fails_all_pending_commands() {
             Err(ReplicatorError::Stopped(why)) if why.contains("sync")
         ));
     }
-    assert_eq!(bench.stamp(), 1, "what is not on the disk is not applied");
+    assert_eq!(bench.log_time(), 1, "what is not on the disk is not applied");
     assert!(matches!(bench.submit(4).await.expect("told"), Err(ReplicatorError::Stopped(_))));
     let status = bench.replica.status();
     assert!(!status.is_leader && status.stopped.is_some_and(|why| why.contains("sync")));
@@ -169,14 +169,14 @@ async fn shutdown_fails_pending_commands_and_openraft_continues_from_the_log() {
     // The restart appends a tick after that entry.
     let again = Bench::start(disk).await;
     assert!(again.replica.status().applied_index > index);
-    assert_eq!(again.stamp(), 7);
+    assert_eq!(again.log_time(), 7);
 }
 
 #[tokio::test]
 async fn snapshot_truncates_the_log() {
     let mut bench = Bench::start(SimDisk::new()).await;
-    for stamp in 2..6 {
-        let outcome = bench.submit(stamp);
+    for log_time in 2..6 {
+        let outcome = bench.submit(log_time);
         bench.writer.step();
         outcome.await.expect("told").expect("written");
     }

@@ -27,7 +27,8 @@ impl DailyChecksum {
 
     /// Called after each entry. `before_ms` is the log time before it.
     pub(super) fn on_applied(&self, shard: ShardId, before_ms: i64, state: &ShardState) {
-        if is_due(shard, before_ms, state.stamp_ms()) && self.is_enabled.load(Ordering::Relaxed) {
+        if is_due(shard, before_ms, state.log_time_ms()) && self.is_enabled.load(Ordering::Relaxed)
+        {
             *self.pending.lock() = Some(state.save_plan());
         }
     }
@@ -57,7 +58,7 @@ impl DailyChecksum {
 fn is_due(shard: ShardId, before_ms: i64, after_ms: i64) -> bool {
     let spread = (u64::from(shard.0) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let moment_ms = ((spread * DAY_MS as u64) >> 32) as i64;
-    let day = |stamp_ms: i64| stamp_ms.saturating_sub(moment_ms).div_euclid(DAY_MS);
+    let day = |log_time_ms: i64| log_time_ms.saturating_sub(moment_ms).div_euclid(DAY_MS);
     before_ms > i64::MIN && day(before_ms) != day(after_ms)
 }
 
@@ -93,7 +94,7 @@ mod tests {
             );
             checksum.enable();
             for hour in 0..30 {
-                let before_ms = state.stamp_ms();
+                let before_ms = state.log_time_ms();
                 state
                     .apply(hour + 1, &encode_tick(1_767_225_600_000 + hour as i64 * 3_600_000))
                     .expect("applies");

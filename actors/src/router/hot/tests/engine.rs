@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 use tallymesh_protocol::hot::{AGREE_MS, HotEvents, LEAD_MS, PlannedWidths, Width};
 
-use super::super::engine::widen;
-use super::super::load::Load;
 use super::*;
+use crate::router::hot::engine::widen;
+use crate::router::hot::load::Load;
 
 const LOOK_MS: i64 = 10_000;
 

@@ -18,7 +18,7 @@ use crate::postgres::refusal::{
 use crate::postgres::rows::{End, Rows};
 use crate::postgres::send;
 use crate::postgres::statement::{Command, command};
-use crate::sql::Question;
+use crate::sql::SqlQuery;
 
 /// Maximum number of cursors with unread rows in a session. The SQL process keeps up to 64 MiB for
 /// each.
@@ -105,11 +105,11 @@ impl Connection {
             binary: portal.binary.clone(),
             copy: portal.copy.clone(),
         };
-        let question = Question {
+        let question = SqlQuery {
             sql: portal.sql.clone(),
             client: Some(client),
             rows_max,
-            ..Question::default()
+            ..SqlQuery::default()
         };
         let began = app.monotonic();
         let asking = async { Rows::begin(app.sql.ask(&caller, question).await?).await };

@@ -5,11 +5,11 @@ use axum::Json;
 use axum::extract::State;
 use serde_json::{Map, Value, json};
 
-use super::super::super::AppState;
-use super::super::super::openapi::PageProblems;
 use super::user_defined::{Listed, known};
+use crate::AppState;
 use crate::caller::Caller;
 use crate::named::{Kind, Parameter};
+use crate::openapi::PageProblems;
 
 /// Get the OpenAPI document of named queries
 ///

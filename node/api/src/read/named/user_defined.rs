@@ -19,20 +19,18 @@ use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::EMPTY_TEXT;
 use utoipa::ToSchema;
 
-use super::super::super::documents::{change, expected, find, may_write, signed};
-use super::super::super::openapi::{
-    FoundProblems, NAMED_PARAMETERS, PageProblems, ReplaceProblems,
-};
-use super::super::super::{App, AppState, HttpProblem, small_body};
-use super::super::sql::respond;
 use super::{NAMES, NamedQuery};
 use crate::caller::Caller;
+use crate::documents::{change, expected, find, may_write, signed};
 use crate::limits::RETRY_AFTER_MS;
 use crate::named::library::{
     NAME_BYTES_MAX, Origin, QUERIES, Saved, StoredQuery, is_name, text_of,
 };
 use crate::named::{EncodedRows, Engine, Format, Header, Kind, Parameter, Statement};
-use crate::sql::Question;
+use crate::openapi::{FoundProblems, NAMED_PARAMETERS, PageProblems, ReplaceProblems};
+use crate::read::sql::respond;
+use crate::sql::SqlQuery;
+use crate::{App, AppState, HttpProblem, small_body};
 
 /// Maximum size of an answer, in bytes. The SQL process never returns more.
 const ANSWER_BYTES_MAX: usize = 80 << 20;
@@ -235,7 +233,7 @@ impl Engine for NodeSql<'_> {
                 .sql
                 .ask(
                     caller,
-                    Question { sql: sql.to_string(), parameters, format, ..Question::default() },
+                    SqlQuery { sql: sql.to_string(), parameters, format, ..SqlQuery::default() },
                 )
                 .await?;
             let took = app.monotonic().saturating_sub(began);

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use super::envelope::{Refusal, Success, success};
 use super::request::Form;
-use super::{Asked, PrometheusProblems};
+use super::{FormParameters, PrometheusProblems};
 use crate::alerts::prometheus as alerts;
 use crate::caller::Caller;
 use crate::config::Config;
@@ -93,7 +93,7 @@ async fn get_other(
     caller: Caller,
     Path(what): Path<String>,
     uri: Uri,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     other(&app, &caller, &what, uri, form).await
 }
@@ -118,7 +118,7 @@ async fn post_other(
     caller: Caller,
     Path(what): Path<String>,
     uri: Uri,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     other(&app, &caller, &what, uri, form).await
 }
@@ -173,7 +173,7 @@ async fn get_status(
     caller: Caller,
     Path(what): Path<String>,
     uri: Uri,
-    Asked(form): Asked,
+    FormParameters(form): FormParameters,
 ) -> Result<Response, Refusal> {
     let data = match what.as_str() {
         "runtimeinfo" => runtime(&app),

@@ -69,7 +69,7 @@ const PEER_PORT: u16 = 7071;
 const PORTS_APART: u16 = 10;
 
 /// A node's name, and its address if one was given.
-type Asked = (String, Option<String>);
+type NodeArgument = (String, Option<String>);
 
 /// The part of a configuration that lists the nodes.
 #[derive(Serialize, Deserialize)]
@@ -79,7 +79,7 @@ struct Nodes {
 }
 
 pub fn run(args: CertsArgs) -> Result<(), CliError> {
-    let mut asked: Vec<Asked> = args.nodes.iter().map(|node| named(node)).collect();
+    let mut asked: Vec<NodeArgument> = args.nodes.iter().map(|node| named(node)).collect();
     asked.sort();
     asked.dedup_by(|a, b| a.0 == b.0);
     let fleet = CertsDir { dir: args.dir, days: args.days, renew: args.renew };
@@ -92,7 +92,7 @@ pub fn run(args: CertsArgs) -> Result<(), CliError> {
 }
 
 /// Parses `n1=10.0.0.1:7071`.
-fn named(node: &str) -> Asked {
+fn named(node: &str) -> NodeArgument {
     match node.split_once('=') {
         Some((name, host)) => (name.to_owned(), Some(host.to_owned())),
         None => (node.to_owned(), None),
@@ -101,7 +101,10 @@ fn named(node: &str) -> Asked {
 
 /// Creates the missing certificates and configuration entries. Returns the files, and all nodes in
 /// the configuration.
-fn make(fleet: &CertsDir, asked: &[Asked]) -> Result<(ClusterFiles, Vec<NodeEntry>), CliError> {
+fn make(
+    fleet: &CertsDir,
+    asked: &[NodeArgument],
+) -> Result<(ClusterFiles, Vec<NodeEntry>), CliError> {
     let path = fleet.dir.join(CONFIG);
     let cannot = |error: &dyn Display| CliError::Failed(format!("{}: {error}", path.display()));
     let text = match fs::read_to_string(&path) {
@@ -140,7 +143,7 @@ fn make(fleet: &CertsDir, asked: &[Asked]) -> Result<(ClusterFiles, Vec<NodeEntr
 }
 
 /// Creates entries for the `asked` nodes that are not `known`.
-fn missing(known: &[NodeEntry], asked: &[Asked]) -> Result<Vec<NodeEntry>, CliError> {
+fn missing(known: &[NodeEntry], asked: &[NodeArgument]) -> Result<Vec<NodeEntry>, CliError> {
     let entry_of = |name: &str| known.iter().find(|node| node.name == name);
     for (name, host) in asked {
         if let (Some(node), Some(host)) = (entry_of(name), host)
@@ -152,7 +155,8 @@ fn missing(known: &[NodeEntry], asked: &[Asked]) -> Result<Vec<NodeEntry>, CliEr
             )));
         }
     }
-    let new: Vec<&Asked> = asked.iter().filter(|(name, _)| entry_of(name).is_none()).collect();
+    let new: Vec<&NodeArgument> =
+        asked.iter().filter(|(name, _)| entry_of(name).is_none()).collect();
     let are_here = known.iter().all(is_here) && new.iter().all(|(_, host)| host.is_none());
     if !are_here && let Some((name, _)) = new.iter().find(|(_, host)| host.is_none()) {
         return Err(CliError::Usage(format!(
@@ -160,7 +164,7 @@ fn missing(known: &[NodeEntry], asked: &[Asked]) -> Result<Vec<NodeEntry>, CliEr
         )));
     }
     let mut taken: Vec<String> = known.iter().map(|node| node.peer.clone()).collect();
-    let entry = |(name, host): &Asked| {
+    let entry = |(name, host): &NodeArgument| {
         let (http, peer) = host.as_deref().map_or_else(|| addresses_here(&taken), addresses);
         taken.push(peer.clone());
         NodeEntry { name: name.clone(), http, peer, data_dir: format!("./tallymesh-data/{name}") }
@@ -290,9 +294,9 @@ mod tests {
 
     /// The configuration that each of the nodes loads.
     fn made(dir: &Path, nodes: &[&str]) -> Result<Vec<Config>, CliError> {
-        let asked: Vec<Asked> = nodes.iter().map(|node| named(node)).collect();
+        let asked: Vec<NodeArgument> = nodes.iter().map(|node| named(node)).collect();
         make(&CertsDir { dir: dir.to_owned(), days: 10, renew: false }, &asked)?;
-        let sources = |(name, _): &Asked| Sources {
+        let sources = |(name, _): &NodeArgument| Sources {
             file: Some(dir.join(CONFIG)),
             flags: vec![("node.name", name.clone())],
             ..Sources::default()

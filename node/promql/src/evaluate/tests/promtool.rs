@@ -5,8 +5,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::super::*;
 use super::world::World;
+use crate::evaluate::*;
 
 const SERIES: [&str; 8] = [
     r#"a{c="de",d="tv"} 1+2x20"#,

@@ -11,8 +11,8 @@ use std::process::Command;
 
 use regex::Regex;
 
-use super::super::*;
 use super::world::{World, parted, values};
+use crate::evaluate::*;
 use crate::expression::Leaf;
 use crate::grid::duration_ms;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use regex::Regex;
 use tallymesh_protocol::query::request::Aggregate;
 
-use super::super::numbers::{largest, mean, smallest, sum};
-use super::super::*;
+use crate::evaluate::numbers::{largest, mean, smallest, sum};
+use crate::evaluate::*;
 use crate::expression::{Leaf, Root, plan_with_window, selector};
 use crate::limits::PROMQL_LOOKBACK_MS;
 

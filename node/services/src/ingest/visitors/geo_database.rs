@@ -42,7 +42,7 @@ pub struct GeoDatabase {
 struct State {
     database: Option<Arc<Database>>,
     /// Fingerprint of the file that was read last, whether or not it could be used.
-    stamp: Option<FileFingerprint>,
+    fingerprint: Option<FileFingerprint>,
     warning: Option<String>,
 }
 
@@ -56,15 +56,15 @@ impl GeoDatabase {
     }
 
     pub fn has_changed(&self) -> bool {
-        FileFingerprint::of(&self.path) != self.state.read().stamp
+        FileFingerprint::of(&self.path) != self.state.read().fingerprint
     }
 
     pub fn reload(&self) {
         // Taken before the file is read, so that a change meanwhile causes another read.
-        let stamp = FileFingerprint::of(&self.path);
+        let fingerprint = FileFingerprint::of(&self.path);
         let read = Database::open_readfile(&self.path);
         let mut state = self.state.write();
-        state.stamp = stamp;
+        state.fingerprint = fingerprint;
         match read {
             Ok(database) => {
                 tracing::info!(

@@ -27,7 +27,7 @@ const LENT_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// A request between nodes.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Asked {
+enum PartRequest {
     /// Answered with a [`Part`].
     Part { tenant: String, table: String, shard: u16, time_ms: u64 },
     /// Answered with the bytes themselves.
@@ -56,7 +56,7 @@ impl Current {
         until: Instant,
     ) -> Result<TableSnapshot, String> {
         let left = until.saturating_duration_since(Instant::now());
-        let asked = Asked::Part {
+        let asked = PartRequest::Part {
             tenant: name.tenant.to_string(),
             table: name.table().to_owned(),
             shard: shard.0,
@@ -89,7 +89,7 @@ impl Current {
         let (mut read, mut from) = (Vec::new(), range.start);
         while from < range.end {
             let to = range.end.min(from.saturating_add(SENT_BYTES_MAX));
-            let asked = Asked::Read { loan, name: name.to_owned(), from, to };
+            let asked = PartRequest::Read { loan, name: name.to_owned(), from, to };
             let part = self
                 .router
                 .ask_for_tables(
@@ -147,10 +147,10 @@ impl Current {
     /// Why they cannot be lent or read.
     pub async fn answer(&self, asked: &str) -> Result<Bytes, String> {
         match serde_json::from_str(asked).map_err(|error| error.to_string())? {
-            Asked::Part { tenant, table, shard, time_ms } => {
+            PartRequest::Part { tenant, table, shard, time_ms } => {
                 self.lend(&tenant, &table, ShardId(shard), Duration::from_millis(time_ms)).await
             }
-            Asked::Read { loan, name, from, to } => {
+            PartRequest::Read { loan, name, from, to } => {
                 let found = self.loan(loan)?;
                 let file = found.files.iter().find(|(file, _)| file.name == name);
                 let (_, source) = file.ok_or_else(|| format!("{name} is not part of the loan"))?;

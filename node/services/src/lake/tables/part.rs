@@ -16,10 +16,10 @@ use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::shard::held::{HeldShard, TableOf};
 use tokio::time::Instant;
 
-use super::super::low_priority::at_low_priority;
-use super::super::{SHARD_TIMEOUT, columns, each_tenant};
 use super::{PublishError, PublisherState, Tables};
 use crate::config::tables::TableName;
+use crate::lake::low_priority::at_low_priority;
+use crate::lake::{SHARD_TIMEOUT, columns, each_tenant};
 
 /// If writing takes longer than this, the publisher pauses for an equal time to leave the CPU to
 /// other work, unless a client is waiting.

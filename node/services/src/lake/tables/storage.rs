@@ -15,7 +15,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::windows::KeptFile;
 
-use super::super::History;
+use crate::lake::History;
 
 /// Folder in the data directory.
 const FOLDER: &str = "tables";

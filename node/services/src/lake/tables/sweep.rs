@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_lake::iceberg::SNAPSHOTS_KEPT_MS;
 use tallymesh_protocol::hash::ShardId;
 
-use super::super::led;
 use super::shared::FOLDER;
 use super::{PublisherState, Tables};
 use crate::config::tables::TableName;
+use crate::lake::led;
 
 /// How often to search for such files.
 const SWEEP_EVERY_MS: i64 = 600_000;

@@ -69,8 +69,8 @@ fn answer(number: usize, answered: u32) -> Answer {
     Answer { data: Rows::default(), cursor: None, receipt }
 }
 
-fn question(text: &str, is_closed: bool) -> Question {
-    Question {
+fn question(text: &str, is_closed: bool) -> CacheKey {
+    CacheKey {
         tenant: Tenant::default(),
         kind: "query",
         text: text.to_owned(),
@@ -83,7 +83,7 @@ fn question(text: &str, is_closed: bool) -> Question {
 impl Bench {
     /// Runs a query, and returns the number of the evaluation that produced the answer, and the
     /// answer's age.
-    async fn ask(&self, question: Question) -> (usize, Option<u64>) {
+    async fn ask(&self, question: CacheKey) -> (usize, Option<u64>) {
         let evaluate = async { Ok(answer(self.evaluated.fetch_add(1, Ordering::Relaxed) + 1, 4)) };
         let got = self
             .cache
@@ -113,17 +113,17 @@ async fn tenants_do_not_share_answers() {
     let bench = bench(|_| {});
     assert_eq!(bench.ask(question("a", false)).await, (1, None));
     assert_eq!(
-        bench.ask(Question { tenant: Tenant::new("other"), ..question("a", false) }).await,
+        bench.ask(CacheKey { tenant: Tenant::new("other"), ..question("a", false) }).await,
         (2, None)
     );
-    assert_eq!(bench.ask(Question { kind: "ratio", ..question("a", false) }).await, (3, None));
+    assert_eq!(bench.ask(CacheKey { kind: "ratio", ..question("a", false) }).await, (3, None));
     assert_eq!(bench.ask(question("a", false)).await, (1, Some(0)));
 }
 
 #[tokio::test]
 async fn settings_and_definitions_are_part_of_the_key() {
     let bench = bench(|_| {});
-    let asked = |settings, definitions| Question {
+    let asked = |settings, definitions| CacheKey {
         agreed: Versions { settings, definitions },
         ..question("a", true)
     };

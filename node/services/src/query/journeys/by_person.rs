@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tallymesh_journeys::{People, Stop};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::journeys::{
-    Gathering, JourneyReceipt, PathsAnswer, PathsQuery, RetentionAnswer, RetentionQuery, RowsAsked,
-    SessionsAnswer, SessionsQuery, Step,
+    Gathering, JourneyReceipt, PathsAnswer, PathsQuery, RetentionAnswer, RetentionQuery,
+    SessionsAnswer, SessionsQuery, ShardRowsQuery, Step,
 };
 use tallymesh_protocol::query::request::{MetricQuery, TimeRange};
 use tokio::sync::OwnedSemaphorePermit;
@@ -20,7 +20,7 @@ use crate::request::caller::Caller;
 struct JourneyRequest {
     question: Arc<dyn Display + Send + Sync>,
     number: MetricQuery,
-    rows: RowsAsked,
+    rows: ShardRowsQuery,
     range: TimeRange,
     steps: Vec<Step>,
 }

@@ -15,7 +15,7 @@ use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::limits::{FILTER_VALUES_MAX, GROUP_BY_MAX};
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::answer::{Cell, PartialAnswer};
-use tallymesh_protocol::query::events::{EventsAsked, Place};
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::merge::Merger;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::request::{
@@ -389,7 +389,7 @@ impl Sql {
         shard: ShardId,
         until: Instant,
     ) -> Result<(Option<i64>, Option<i64>), Problem> {
-        let nothing = EventsAsked {
+        let nothing = ShardEventsQuery {
             tenant: tenant.as_str().to_owned(),
             names: None,
             filters: Vec::new(),

@@ -19,7 +19,7 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_protocol::sql::{ALL_ROWS, ASK, Asked, Delegate, MORE_ROWS};
+use tallymesh_protocol::sql::{ALL_ROWS, ASK, Delegate, MORE_ROWS, SqlStatement};
 use tallymesh_protocol::tenant::Tenant;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -130,7 +130,7 @@ impl Sql {
         let request = PeerRequest::StartFragment {
             tenant: lease.tenant.to_string(),
             loans: loans.into_iter().collect(),
-            asked: Box::new(Asked { time_ms, fragment: Some(fragment), ..asked }),
+            asked: Box::new(SqlStatement { time_ms, fragment: Some(fragment), ..asked }),
         };
         let started = self.ask_peer_for(member, &request, lease.until).await;
         let number = started.inspect_err(|problem| log_failure(member, problem))?;
@@ -165,14 +165,14 @@ impl Sql {
         self: &Arc<Self>,
         tenant: &Tenant,
         loans: &[u64],
-        asked: Asked,
+        asked: SqlStatement,
     ) -> Result<u64, String> {
         let table = asked.fragment.as_ref().ok_or("there is no fragment")?.table.clone();
         let time = Duration::from_millis(asked.time_ms).min(self.config.timeout.duration());
         let (lease, held) = self.lease(tenant, Instant::now() + time);
         let lent = Arc::new(self.current.lent(loans)?);
         lease.found.lock().await.insert(table, lent);
-        let asked = Asked {
+        let asked = SqlStatement {
             number: held.number,
             scope: self.hasher.hash_one(tenant.as_str()),
             spill_bytes_max: self.spill_bytes_max(),
@@ -209,7 +209,7 @@ impl Sql {
 
     async fn run_fragment(
         &self,
-        asked: &Asked,
+        asked: &SqlStatement,
         frames: &mpsc::Sender<Frame>,
     ) -> Result<(), String> {
         // The semaphore is never closed.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_cluster::services::TableRequest;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::sql::Asked;
+use tallymesh_protocol::sql::SqlStatement;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ pub enum PeerRequest {
     /// Answered as by [`Sql::kept_times`], in JSON.
     KeptTimes { tenant: String, shard: u16 },
     /// Starts a fragment over the files of these loans. Answered with its number, in JSON.
-    StartFragment { tenant: String, loans: Vec<u64>, asked: Box<Asked> },
+    StartFragment { tenant: String, loans: Vec<u64>, asked: Box<SqlStatement> },
     /// Answered as [`tallymesh_protocol::sql::Fetch`] is.
     FetchFragment { number: u64 },
     /// Answered with no bytes.

@@ -24,14 +24,14 @@ pub struct DashboardScope {
 /// The relevant parts of a dashboard. Ignores fields that newer builds may have added.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct DashboardQuestions {
-    panels: Vec<PanelQuestions>,
+struct DashboardQueries {
+    panels: Vec<PanelQueries>,
     variables: Vec<Variable>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct PanelQuestions {
+struct PanelQueries {
     query: Option<Value>,
     of: Option<Value>,
     promql: Option<String>,
@@ -56,7 +56,7 @@ impl DashboardScope {
         })
     }
 
-    fn dashboards(&self) -> Vec<DashboardQuestions> {
+    fn dashboards(&self) -> Vec<DashboardQueries> {
         let agreed = self.router.agreed();
         let documents = &agreed.state().documents;
         let read = |name: &String| {
@@ -81,7 +81,7 @@ impl DashboardScope {
     }
 }
 
-impl DashboardQuestions {
+impl DashboardQueries {
     fn asks(&self, query: &MetricQuery, own: &[Filter]) -> bool {
         let is_variable = |dimension: &String| {
             self.variables.iter().any(|variable| variable.dimension == *dimension)
@@ -123,7 +123,7 @@ mod tests {
             {"query": &errors, "of": {"metric": "*"}}, {"query": {"formula": "buy / view"}}
         ]);
         let dashboard = json!({"panels": panels, "variables": [{"dimension": "country"}]});
-        let dashboard: DashboardQuestions = serde_json::from_value(dashboard).expect("reads");
+        let dashboard: DashboardQueries = serde_json::from_value(dashboard).expect("reads");
         let asks = |query: Value| {
             dashboard.asks(
                 &question(&query).expect("a query"),
@@ -149,7 +149,7 @@ mod tests {
             assert!(asks(good.clone()), "{good}");
         }
         let one = json!({"panels": [{"query": errors}], "variables": [{"dimension": "country"}]});
-        let one: DashboardQuestions = serde_json::from_value(one).expect("reads");
+        let one: DashboardQueries = serde_json::from_value(one).expect("reads");
         let by_country = |of: Value| one.asks(&question(&of).expect("a query"), &[]);
         assert!(by_country(
             json!({"metric": "*", "filter": ["event:error"], "group_by": ["country"]})

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::super::ShardResult;
 use crate::aggregate::{Accumulator, Distinct, Extra, IdentitySet, Last, Wants, sketch_of};
 use crate::error::{ErrorCode, Problem};
 use crate::filter::Filter;
@@ -13,6 +12,7 @@ use crate::query::answer::{Cell, OtherEvents, PartialAnswer, StepCounts};
 use crate::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
+use crate::query::wire::ShardResult;
 use crate::time::Grain;
 
 const DAY_MS: i64 = crate::time::DAY_MS;

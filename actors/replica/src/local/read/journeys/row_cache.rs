@@ -8,7 +8,7 @@ use std::time::Duration;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::query::journeys::{Pattern, RowsAsked, TheirRuns};
+use tallymesh_protocol::query::journeys::{Pattern, ShardRowsQuery, TheirRuns};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::journeys::KnownRows;
@@ -35,26 +35,26 @@ pub struct CachedRows {
 
 /// A query that will probably be repeated.
 #[derive(Clone, Debug)]
-pub struct RecentQuestion {
-    pub asked: RowsAsked,
+pub struct RecentQuery {
+    pub asked: ShardRowsQuery,
     /// When the query was last run, in UTC milliseconds. `None` if it has not been run yet.
     pub asked_ms: Option<i64>,
 }
 
-impl RecentQuestion {
+impl RecentQuery {
     /// Returns the query that most users run first: all events of the last few days.
     fn expected(now_ms: i64) -> Self {
-        let asked = RowsAsked {
+        let asked = ShardRowsQuery {
             tenant: Tenant::default().as_str().to_owned(),
             patterns: vec![Pattern { bit: 0, names: None, filters: Vec::new() }],
             from_ms: now_ms - EXPECTED_MS,
             to_ms: now_ms,
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         };
         Self { asked, asked_ms: None }
     }
 
-    fn needs_rows_of(&self, other: &RowsAsked) -> bool {
+    fn needs_rows_of(&self, other: &ShardRowsQuery) -> bool {
         self.asked.tenant == other.tenant && self.asked.properties() == other.properties()
     }
 }
@@ -62,7 +62,7 @@ impl RecentQuestion {
 pub struct RowCache {
     rows: Cache<Key, Arc<CachedRows>>,
     /// Recent queries, newest last.
-    recent: parking_lot::Mutex<Vec<RecentQuestion>>,
+    recent: parking_lot::Mutex<Vec<RecentQuery>>,
 }
 
 impl RowCache {
@@ -103,33 +103,33 @@ impl RowCache {
     }
 
     /// Remembers a query. It replaces an earlier one that needs the same rows.
-    pub fn note(&self, asked: &RowsAsked, now_ms: i64) {
+    pub fn note(&self, asked: &ShardRowsQuery, now_ms: i64) {
         // The next query may be about other events.
         let patterns = asked.patterns.iter().map(|part| Pattern { names: None, ..part.clone() });
-        let asked = RowsAsked { patterns: patterns.collect(), known: None, ..asked.clone() };
+        let asked = ShardRowsQuery { patterns: patterns.collect(), known: None, ..asked.clone() };
         let mut recent = self.recent.lock();
         recent.retain(|question| !question.needs_rows_of(&asked));
         if recent.len() == RECENT_MAX {
             recent.remove(0);
         }
-        recent.push(RecentQuestion { asked, asked_ms: Some(now_ms) });
+        recent.push(RecentQuery { asked, asked_ms: Some(now_ms) });
     }
 
     /// Returns the queries whose rows should be kept up to date.
-    pub fn recent(&self, now_ms: i64) -> Vec<RecentQuestion> {
+    pub fn recent(&self, now_ms: i64) -> Vec<RecentQuery> {
         let mut recent = self.recent.lock();
         let is_recent = |asked_ms: i64| now_ms - asked_ms < IDLE_MAX.as_millis() as i64;
         recent.retain(|question| question.asked_ms.is_some_and(is_recent));
         let mut questions = recent.clone();
         drop(recent);
-        for RecentQuestion { asked, asked_ms } in &mut questions {
+        for RecentQuery { asked, asked_ms } in &mut questions {
             // The time range of a query about the last few days advances with time; that of a query
             // about last year does not.
             if asked_ms.is_some_and(|asked_ms| asked.to_ms >= asked_ms - DAY_MS) {
                 asked.to_ms = asked.to_ms.max(now_ms);
             }
         }
-        let expected = RecentQuestion::expected(now_ms);
+        let expected = RecentQuery::expected(now_ms);
         if !questions.iter().any(|question| question.needs_rows_of(&expected.asked)) {
             questions.push(expected);
         }
@@ -167,15 +167,15 @@ mod tests {
     const NOW_MS: i64 = 1_767_225_600_000;
     const HOUR_MS: i64 = DAY_MS / 24;
 
-    fn funnel(event: &str, groups: &[&str], from_ms: i64, to_ms: i64) -> RowsAsked {
+    fn funnel(event: &str, groups: &[&str], from_ms: i64, to_ms: i64) -> ShardRowsQuery {
         let names = Some([event.to_owned()].into());
-        RowsAsked {
+        ShardRowsQuery {
             tenant: "default".to_owned(),
             patterns: vec![Pattern { bit: 0, names, filters: Vec::new() }],
             groups: groups.iter().map(|&name| name.to_owned()).collect(),
             from_ms,
             to_ms,
-            ..RowsAsked::default()
+            ..ShardRowsQuery::default()
         }
     }
 

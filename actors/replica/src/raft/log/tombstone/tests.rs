@@ -69,11 +69,11 @@ fn run_removal(disk: &SimDisk, wal: &Wal, writer: &mut WalWriter) -> Result<u64,
 
 fn check_removed(disk: &SimDisk) {
     let (wal, _writer) = open(disk);
-    let remains = Remains::of(&wal, SHARD).expect("reads back");
+    let remains = ClosedReplica::of(&wal, SHARD).expect("reads back");
     let last = Some(codec::log_id(5, 9));
     assert_eq!(
         remains,
-        Remains {
+        ClosedReplica {
             term: 6,
             tombstone: Some(ReplicaTombstone { is_removed: true, last }),
             has_log: false
@@ -120,7 +120,8 @@ fn removed_replica_keeps_its_vote_and_its_last_entry() {
     while writer.step() > 0 {}
     assert!(threshold.is_reached(), "a snapshot of a later term");
     assert_eq!(run_removal(&disk, &wal, &mut writer).expect("removed again"), 0);
-    let last = Remains::of(&wal, SHARD).expect("reads back").tombstone.expect("given up").last;
+    let last =
+        ClosedReplica::of(&wal, SHARD).expect("reads back").tombstone.expect("given up").last;
     assert_eq!(last, Some(codec::log_id(6, 7)));
 }
 
@@ -144,7 +145,7 @@ fn power_cut_during_a_removal_leaves_an_intact_replica_or_the_removal_continues(
             disk.crash(PowerCut { unsynced, seed: point });
             let context = format!("cut after {point} of {changes}, {unsynced:?}: {removed:?}");
             let (wal, mut writer) = open(&disk);
-            let remains = Remains::of(&wal, SHARD).expect("reads back");
+            let remains = ClosedReplica::of(&wal, SHARD).expect("reads back");
             match remains.tombstone {
                 None => {
                     whole += 1;

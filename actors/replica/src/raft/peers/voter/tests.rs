@@ -22,10 +22,10 @@ fn replica_without_a_committed_entry_starts_no_election_but_votes_for_one_that_h
     let (old, whole) = (status(3, 7, 7), status(3, 9, 8));
     for waited in [NOW, 10 * ELECTION_WAIT_MAX] {
         assert_eq!(
-            reports(&[(2, whole)], 0).may_stand(&old, waited),
+            reports(&[(2, whole)], 0).may_campaign(&old, waited),
             Err(ElectionRefusal::MissingCommittedEntry)
         );
-        assert_eq!(reports(&[(3, old)], 0).may_stand(&whole, waited), Ok(3));
+        assert_eq!(reports(&[(3, old)], 0).may_campaign(&whole, waited), Ok(3));
         // The third voter is asked as well, although it is not a candidate.
         assert_eq!(
             reports(&[(2, whole)], 0).may_vote(&Vote::new(4, 3), old.last, waited),
@@ -42,13 +42,16 @@ fn replica_without_a_committed_entry_starts_no_election_but_votes_for_one_that_h
 #[test]
 fn after_a_restart_of_all_the_longest_log_goes_first_for_a_while() {
     let (behind, ahead) = (status(3, 8, 7), status(3, 9, 7));
-    assert_eq!(reports(&[(2, ahead)], 0).may_stand(&behind, NOW), Err(ElectionRefusal::ShorterLog));
+    assert_eq!(
+        reports(&[(2, ahead)], 0).may_campaign(&behind, NOW),
+        Err(ElectionRefusal::ShorterLog)
+    );
     assert_eq!(
         reports(&[(2, ahead)], 0).may_vote(&Vote::new(4, 3), behind.last, NOW),
         Err(ElectionRefusal::ShorterLog)
     );
     // The replica with the longer log may have another reason not to start an election.
-    assert_eq!(reports(&[(2, ahead)], 0).may_stand(&behind, ELECTION_WAIT_MAX), Ok(3));
+    assert_eq!(reports(&[(2, ahead)], 0).may_campaign(&behind, ELECTION_WAIT_MAX), Ok(3));
     assert_eq!(
         reports(&[(2, ahead)], 0).may_vote(&Vote::new(4, 3), behind.last, ELECTION_WAIT_MAX),
         Ok(())
@@ -58,12 +61,15 @@ fn after_a_restart_of_all_the_longest_log_goes_first_for_a_while() {
 #[test]
 fn only_the_first_election_after_a_restart_of_all_waits_for_unreachable_voters() {
     let same = status(3, 9, 9);
-    assert_eq!(reports(&[(2, same)], 1).may_stand(&same, NOW), Err(ElectionRefusal::VotersMissing));
-    assert_eq!(reports(&[(2, same)], 1).may_stand(&same, ELECTION_WAIT_MAX), Ok(3));
-    assert_eq!(reports(&[(2, same), (3, same)], 0).may_stand(&same, NOW), Ok(3));
+    assert_eq!(
+        reports(&[(2, same)], 1).may_campaign(&same, NOW),
+        Err(ElectionRefusal::VotersMissing)
+    );
+    assert_eq!(reports(&[(2, same)], 1).may_campaign(&same, ELECTION_WAIT_MAX), Ok(3));
+    assert_eq!(reports(&[(2, same), (3, same)], 0).may_campaign(&same, NOW), Ok(3));
     let ran_on = VoterStatus { is_confirmed: true, ..same };
     assert_eq!(
-        reports(&[(2, ran_on)], 1).may_stand(&same, NOW),
+        reports(&[(2, ran_on)], 1).may_campaign(&same, NOW),
         Ok(3),
         "the group lost one leader, not all of its voters"
     );
@@ -72,7 +78,7 @@ fn only_the_first_election_after_a_restart_of_all_waits_for_unreachable_voters()
 #[test]
 fn replica_that_may_have_forgotten_a_vote_only_votes_in_a_new_term() {
     let (mine, its) = (status(3, 9, 9), status(5, 9, 9));
-    assert_eq!(reports(&[(2, its)], 0).may_stand(&mine, NOW), Ok(5));
+    assert_eq!(reports(&[(2, its)], 0).may_campaign(&mine, NOW), Ok(5));
     let votes = |term, candidate| {
         reports(&[(2, its)], 0).may_vote(&Vote::new(term, candidate), mine.last, NOW)
     };

@@ -9,7 +9,7 @@ use tallymesh_protocol::alert::{Kind, Message};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::time::rfc3339;
 
-use super::super::About;
+use crate::alerts::channel::About;
 use crate::config::Secret;
 
 #[derive(Clone, Debug, PartialEq)]
