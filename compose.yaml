@@ -27,7 +27,7 @@ x-member: &member
     <<: *key
     TALLYMESH_PEER__ADDR: 0.0.0.0:7071
     TALLYMESH_PEER__COOKIE: ${TALLYMESH_COOKIE:-only-for-trying-it-on-one-machine}
-    # Every founder is named to every founder; they become one cluster once all of them are there.
+    # Every initial member gets the list of all; they become one cluster once all of them are there.
     TALLYMESH_CLUSTER__JOIN: '["n1:7071", "n2:7071", "n3:7071"]'
 
 services:

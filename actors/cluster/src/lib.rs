@@ -4,7 +4,7 @@
 //! The crate builds on the shards of this node ([`LocalShards`]), which it opens and closes.
 //! Background work is in [`detector`] (elections after a leader is lost), `placement::rebalancer`
 //! (members of Raft groups) and `placement::reconciler` (replicas that are open here). Requests
-//! of other nodes are answered in `messages/handler.rs`, from the shards and from the [`services`]
+//! of other nodes are answered in `handler.rs`, from the shards and from the [`services`]
 //! of this node.
 
 mod admin;

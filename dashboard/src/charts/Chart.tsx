@@ -1,4 +1,4 @@
-// One door to all drawing: recharts for panels, uPlot where there are many points; both load when first needed. Beside each stands its table.
+// The component for all charts: recharts for panels, uPlot where there are many points; both load when first needed. Each chart can also be shown as a table.
 import { ChartSpline, Flag, Table2 } from "lucide-react";
 import { lazy, Suspense, useId, useState } from "react";
 import { isShown } from "../api/client/session";

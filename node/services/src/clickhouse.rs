@@ -379,10 +379,9 @@ impl Export {
             f64::from(u8::from(status.failure.is_none())),
         );
         out.single(
-            "tallymesh_clickhouse_waiting_hours",
+            "tallymesh_clickhouse_pending_changes",
             Gauge,
-            "Changed hours that are not in ClickHouse yet, counted for each metric. This is not a \
-             waiting time.",
+            "Changed hours that are not in ClickHouse yet, counted for each metric.",
             status.waiting as f64,
         );
         out.single(

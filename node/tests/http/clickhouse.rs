@@ -432,7 +432,7 @@ async fn a_node_with_older_data_writes_nothing_until_somebody_says_that_it_shall
         200
     );
     until_equal(&node, &server, "before the loss").await;
-    node.until("tallymesh_clickhouse_waiting_hours", |waiting| waiting == 0.0).await;
+    node.until("tallymesh_clickhouse_pending_changes", |waiting| waiting == 0.0).await;
     let lost = of_the_node(&node).await;
     node.stop().await;
     std::fs::remove_dir_all(&data).expect("it is lost");

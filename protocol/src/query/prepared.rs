@@ -318,7 +318,7 @@ impl PreparedQuery {
             .collect()
     }
 
-    /// The same query, with these groups separately and all others combined.
+    /// Returns this query with rows of their own for `groups`; all others are combined into one.
     pub fn telling_apart(&self, groups: &[GroupKey]) -> Self {
         let earlier = self.earlier.as_ref().map(|query_range| query_range.telling_apart(groups));
         Self { current: self.current.telling_apart(groups), earlier, ..self.clone() }

@@ -363,7 +363,7 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
     );
     let refused = &app.clients.refused;
     out.family(
-        "tallymesh_client_limits_total",
+        "tallymesh_client_refusals_total",
         Counter,
         "Requests and connections refused by the limits of a client or tenant, or because of an \
          invalid key, by kind.",
@@ -376,7 +376,7 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
         ("tenant_events", &app.quotas.refused_requests),
         ("tenant_queries", &app.quotas.refused_queries),
     ] {
-        out.sample("tallymesh_client_limits_total", &[("kind", kind)], count.get() as f64);
+        out.sample("tallymesh_client_refusals_total", &[("kind", kind)], count.get() as f64);
     }
 }
 
@@ -417,7 +417,7 @@ fn expose_live(live: &LiveHub, out: &mut Exposition) {
     out.single(
         "tallymesh_live_conflated_total",
         Counter,
-        "Changes that were combined into one for slow clients.",
+        "Messages that combined several changes, because their client was slow.",
         figures.conflated.get() as f64,
     );
 }
@@ -462,9 +462,9 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
         log.written_bytes as f64,
     );
     out.single(
-        "tallymesh_log_batches_total",
+        "tallymesh_log_group_commits_total",
         Counter,
-        "Batches written to the log, with one sync each.",
+        "Writes to the log, each with the records of any number of shards and one sync.",
         log.batches as f64,
     );
     out.single(
@@ -508,7 +508,8 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     (
         "tallymesh_shard_duplicates_total",
         Kind::Counter,
-        "Events that were not counted again because they were duplicates.",
+        "Events that were not counted again because they were duplicates. Every replica reports \
+         them: take the maximum for each shard.",
         |s| s.duplicates as f64,
     ),
     (
@@ -630,9 +631,12 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
         "Disk space of the remembered event ids.",
         |s| s.dedup_disk_bytes as f64,
     ),
-    ("tallymesh_shard_snapshot_bytes", Kind::Gauge, "Size of the last snapshot on disk.", |s| {
-        s.snapshot_bytes as f64
-    }),
+    (
+        "tallymesh_shard_last_snapshot_written_bytes",
+        Kind::Gauge,
+        "Bytes that the last snapshot wrote, without the files that it shares with earlier ones.",
+        |s| s.snapshot_bytes as f64,
+    ),
 ];
 
 /// Maximum number of metrics that get their own series. Only the metrics with the most keys get
@@ -645,7 +649,8 @@ const METRIC_SERIES: [MetricSeries; 2] = [
     (
         "tallymesh_metric_keys",
         Kind::Gauge,
-        "Keys of the largest metrics. A key in several shards counts once for each.",
+        "Keys in this node's replicas, for the 50 largest metrics. A key in several shards counts \
+         once for each.",
         |m| m.keys as f64,
     ),
     (

@@ -152,7 +152,7 @@ async fn all_written(node: &ServerUnderTest) -> Result<f64, CliError> {
     loop {
         let gauges = Gauges::read(node.address()).await?;
         let rows = gauges.sum("tallymesh_clickhouse_rows_total");
-        if rows > 0.0 && gauges.sum("tallymesh_clickhouse_waiting_hours") == 0.0 {
+        if rows > 0.0 && gauges.sum("tallymesh_clickhouse_pending_changes") == 0.0 {
             return Ok(rows);
         }
         if began.elapsed() > WRITTEN_WITHIN {

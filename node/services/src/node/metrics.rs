@@ -198,12 +198,12 @@ impl Metrics {
             connections as f64,
         );
         out.family(
-            "tallymesh_append_seconds",
+            "tallymesh_ingest_commit_seconds",
             Kind::Summary,
             "Time from handing the events of a request to their shards until they are durable and \
-             applied.",
+             applied, or have failed.",
         );
-        self.append.lock().expose(now, "tallymesh_append_seconds", &[], out);
+        self.append.lock().expose(now, "tallymesh_ingest_commit_seconds", &[], out);
         out.single(
             "tallymesh_queries_evaluated_total",
             Kind::Counter,

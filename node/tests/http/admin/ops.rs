@@ -41,7 +41,7 @@ async fn metrics_are_well_formed_and_move() {
     for (name, at_least) in [
         ("tallymesh_events_total", 50.0),
         ("tallymesh_duplicates_total", 50.0),
-        ("tallymesh_append_seconds_count", 2.0),
+        ("tallymesh_ingest_commit_seconds_count", 2.0),
         ("tallymesh_http_request_seconds_count", 2.0),
         ("tallymesh_shard_dedup_memory_bytes", 1.0),
         ("tallymesh_log_written_bytes_total", 50.0),

@@ -47,7 +47,7 @@ async fn queries_a_second_are_limited_for_each_client() {
     assert!((1..=500).contains(&wait), "{refused:?}");
     in_time("the client's turn", async { while !get_as(&node, "9.9.9.9", QUERY).await.is_ok() {} })
         .await;
-    assert!(node.metric("tallymesh_client_limits_total").await >= 1.0);
+    assert!(node.metric("tallymesh_client_refusals_total").await >= 1.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

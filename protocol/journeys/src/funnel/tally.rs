@@ -19,7 +19,7 @@ pub struct Counts {
     pub excluded: Vec<u64>,
     /// People with an entry whose window for all steps has ended. Not counted by [`Series`].
     pub settled: u64,
-    /// Of the people in `settled`, those who reached the last step from such an entry.
+    /// The number of people in `settled` who reached the last step from such an entry.
     pub settled_converted: u64,
     /// For each of the people, the time from the step before to this one, in milliseconds.
     took_ms: Vec<Vec<i64>>,

@@ -1,4 +1,4 @@
-// What a node answers, checked at the door: a shape that is not the documented one is an error to show, not a number to draw.
+// Validates the answers of a node: a shape that is not the documented one is an error to show, not a number to draw.
 
 /** The time that a number is for. */
 export interface Covered {
