@@ -5,7 +5,16 @@ import { defineConfig } from "vitest/config";
 
 const node = process.env.TALLYMESH_URL ?? "http://127.0.0.1:7070";
 const sdk = (path: string) => fileURLToPath(new URL(`../sdk/${path}`, import.meta.url));
-const served = ["/v1", "/api", "/health", "/ready", "/metrics", "/openapi.json", "/docs", "/prometheus"];
+const served = [
+  "/v1",
+  "/api",
+  "/health",
+  "/ready",
+  "/metrics",
+  "/openapi.json",
+  "/docs",
+  "/prometheus",
+];
 
 export default defineConfig({
   plugins: [react(), tailwindcss()],

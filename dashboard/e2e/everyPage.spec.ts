@@ -50,7 +50,10 @@ async function violations(axe: AxeBuilder): Promise<string[]> {
 
 // One load of a page serves all of these checks: loading is most of what they cost.
 for (const [name, path] of Object.entries(PAGES)) {
-  test(`the page ${name} passes axe, dark and light, and fits the window`, async ({ page, node }) => {
+  test(`the page ${name} passes axe, dark and light, and fits the window`, async ({
+    page,
+    node,
+  }) => {
     await page.emulateMedia({ reducedMotion: "reduce" });
     await page.goto(node.url + path);
     await expect(page.locator("main h2").first()).toBeVisible();
@@ -64,7 +67,9 @@ for (const [name, path] of Object.entries(PAGES)) {
 
     for (const width of WIDTHS) {
       await page.setViewportSize({ width, height: 1180 });
-      await expect.poll(() => page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
+      await expect
+        .poll(() => page.evaluate(() => document.documentElement.scrollWidth))
+        .toBeLessThanOrEqual(width);
     }
   });
 }
@@ -73,7 +78,9 @@ test("the title of a panel leads to what its metric means", async ({ page, node 
   // Explore has a list of metrics of its own by then.
   await page.goto(`${node.url}/explore?metric=page_view`);
   await page.locator("main h2").getByRole("link", { name: "page_view" }).click();
-  await expect(page.getByRole("table", { name: "Metrics" }).locator("tr[aria-current]")).toContainText("page_view");
+  await expect(
+    page.getByRole("table", { name: "Metrics" }).locator("tr[aria-current]"),
+  ).toContainText("page_view");
 });
 
 test("axe finds nothing in the palette and the help", async ({ page, node }) => {
@@ -94,14 +101,18 @@ test("axe finds nothing in what opens over a page", async ({ page, node }) => {
   for (const [path, name] of OPENED) {
     await page.goto(node.url + path);
     await page.getByRole("button", { name }).first().click();
-    await expect(page.getByRole("dialog").or(page.getByRole("complementary")).first()).toBeVisible();
+    await expect(
+      page.getByRole("dialog").or(page.getByRole("complementary")).first(),
+    ).toBeVisible();
     expect(await violations(new AxeBuilder({ page })), path).toEqual([]);
   }
 });
 
 test("the first load is small, and its largest paint early", async ({ page, node }) => {
   const html = await (await fetch(node.url)).text();
-  const named = [...html.matchAll(/(?:src|href)="(\/assets\/[^"]+)"/g)].map((found) => found[1] ?? "");
+  const named = [...html.matchAll(/(?:src|href)="(\/assets\/[^"]+)"/g)].map(
+    (found) => found[1] ?? "",
+  );
   let bytes = 0;
   for (const path of named) {
     const response = await fetch(node.url + path);
@@ -136,6 +147,10 @@ test("the first load is small, and its largest paint early", async ({ page, node
     );
   }
   const shown = (times: number[]) => times.map(Math.round).join(", ");
-  console.log(`first load ${bytes} bytes compressed; scripts ready ${shown(ready)}, largest paint ${shown(paints)} ms`);
-  expect(Math.min(...paints)).toBeLessThan(Math.max(LCP_MAX_MS, LCP_PER_READY_MAX * Math.min(...ready)));
+  console.log(
+    `first load ${bytes} bytes compressed; scripts ready ${shown(ready)}, largest paint ${shown(paints)} ms`,
+  );
+  expect(Math.min(...paints)).toBeLessThan(
+    Math.max(LCP_MAX_MS, LCP_PER_READY_MAX * Math.min(...ready)),
+  );
 });

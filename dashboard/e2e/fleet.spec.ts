@@ -1,6 +1,9 @@
 import { complaints, expect, TestNode, test } from "./fixtures/node";
 
-/** A member counts as not reached once gossip has missed it for a while; on a busy machine that takes its time. */
+/**
+ * A member counts as not reached once gossip has missed it for a while; on a busy machine that
+ * takes its time.
+ */
 const NOTICED_WITHIN_MS = 45_000;
 
 test("a member of a fleet that is not reached makes the light yellow, with its name, until it is back", async ({
@@ -15,7 +18,9 @@ test("a member of a fleet that is not reached makes the light yellow, with its n
     const health = async () => await (await fetch(`${asked.url}/health`)).json();
     // A busy machine may miss a member for a moment, also after the light was green.
     const everybodyIsReached = () =>
-      expect.poll(async () => (await health()).unreached ?? [], { timeout: NOTICED_WITHIN_MS }).toEqual([]);
+      expect
+        .poll(async () => (await health()).unreached ?? [], { timeout: NOTICED_WITHIN_MS })
+        .toEqual([]);
     const light = page.locator("[data-light]");
     await page.goto(asked.url);
     await expect(light).toHaveAttribute("data-light", "green", { timeout: NOTICED_WITHIN_MS });
@@ -36,7 +41,9 @@ test("a member of a fleet that is not reached makes the light yellow, with its n
     await page.mouse.move(0, 400);
 
     await page.getByRole("link", { name: "Cluster" }).click();
-    const takeovers = page.getByRole("list", { name: "Takeovers, the latest first" }).getByRole("listitem");
+    const takeovers = page
+      .getByRole("list", { name: "Takeovers, the latest first" })
+      .getByRole("listitem");
     const lost = takeovers.filter({ hasText: "n3 was lost" });
     await expect(lost).toHaveCount(1);
     await expect(lost).toContainText(/n[12] took over \d+ shards?/);

@@ -1,4 +1,5 @@
-// What a screen reader is told: every picture has a name, a description with figures in it and a table; every list and table has a name.
+// What a screen reader is told: every picture has a name, a description with figures in it and a
+// table; every list and table has a name.
 import type { Locator, Page } from "@playwright/test";
 import { expect, TestNode, test } from "./fixtures/node";
 import { seed } from "./fixtures/seed";
@@ -46,15 +47,21 @@ async function isAllTold(page: Page, url: string, pictures: number): Promise<voi
   if (pictures) await expect(drawn.first()).toBeAttached();
   for (const picture of await drawn.all()) {
     expect(
-      await picture.evaluate((it) => [it.closest("figure") !== null, it.closest("[aria-hidden]") !== null]),
+      await picture.evaluate((it) => [
+        it.closest("figure") !== null,
+        it.closest("[aria-hidden]") !== null,
+      ]),
     ).toEqual([true, true]);
   }
   for (const figure of await main.getByRole("figure").all()) {
     await expect(figure).toHaveAccessibleName(/\w+ .*\w/);
     const described = await pointedAt(figure, "aria-describedby");
-    expect(described).toMatch(/^[\d,]+ steps from .* to .*: (lowest .* at .*, highest .* at .*|nothing known)/);
+    expect(described).toMatch(
+      /^[\d,]+ steps from .* to .*: (lowest .* at .*, highest .* at .*|nothing known)/,
+    );
     const name = await pointedAt(figure, "aria-labelledby");
-    const button = (word: string) => figure.getByRole("button", { name: new RegExp(`^${word} ?: .*\\w`) });
+    const button = (word: string) =>
+      figure.getByRole("button", { name: new RegExp(`^${word} ?: .*\\w`) });
     await button("Table").click();
     const table = figure.getByRole("table", { name });
     await expect(table.getByRole("columnheader").first()).toHaveText("Time");
@@ -62,14 +69,16 @@ async function isAllTold(page: Page, url: string, pictures: number): Promise<voi
     expect(await table.getByRole("rowheader").count()).toBeGreaterThan(1);
     await expect(button("Chart")).toHaveAttribute("aria-pressed", "true");
   }
-  for (const list of await main.locator("ol, ul").all()) await expect(list).toHaveAccessibleName(/\w/);
+  for (const list of await main.locator("ol, ul").all())
+    await expect(list).toHaveAccessibleName(/\w/);
   for (const table of await main.getByRole("table").all()) {
     await expect(table).toHaveAccessibleName(/\w/);
     const heads = await table.locator("thead th").all();
     expect(heads.length).toBeGreaterThan(0);
     for (const head of heads) await expect(head).toHaveRole("columnheader");
   }
-  for (const button of await main.getByRole("button").all()) await expect(button).toHaveAccessibleName(/\w/);
+  for (const button of await main.getByRole("button").all())
+    await expect(button).toHaveAccessibleName(/\w/);
 }
 
 for (const [path, pictures] of Object.entries(PAGES)) {
@@ -83,9 +92,15 @@ test("all that is shown of rejected events is also told", async ({ page }) => {
   const node = await TestNode.started();
   try {
     const headers = { "content-type": "application/json" };
-    await fetch(`${node.url}/v1/events`, { method: "POST", headers, body: '[{"user_id":"no name"}]' });
+    await fetch(`${node.url}/v1/events`, {
+      method: "POST",
+      headers,
+      body: '[{"user_id":"no name"}]',
+    });
     await isAllTold(page, `${node.url}/dead-letters`, 0);
-    await expect(page.getByRole("list", { name: "Rejected events, the newest first" })).toContainText("missing_field");
+    await expect(
+      page.getByRole("list", { name: "Rejected events, the newest first" }),
+    ).toContainText("missing_field");
   } finally {
     await node.remove();
   }

@@ -1,5 +1,6 @@
-// Pictures for the README, of a demo that runs: `npm run screenshots`, with the addresses of a demo and of a fleet. With the process id of the fleet's last node
-// in `KILL`, that one is killed for the last picture.
+// Pictures for the README, of a demo that runs: `npm run screenshots`, with the addresses of a demo
+// and of a fleet. With the process id of the fleet's last node in `KILL`, that one is killed for
+// the last picture.
 import { resolve } from "node:path";
 import { expect, test } from "@playwright/test";
 
@@ -25,8 +26,11 @@ for (const { file, url, width, theme = "dark" } of PICTURES) {
     await page.addInitScript((value) => localStorage.setItem("theme", value), theme);
     await page.goto(url);
     await expect(page.locator("main .animate-pulse")).toHaveCount(0);
-    await expect(page.locator("[data-light]")).toHaveAttribute("data-light", "green", { timeout: 90_000 });
-    if (!/cluster|alerts/.test(url)) await expect(page.getByRole("status").filter({ hasText: "Live" })).toBeVisible();
+    await expect(page.locator("[data-light]")).toHaveAttribute("data-light", "green", {
+      timeout: 90_000,
+    });
+    if (!/cluster|alerts/.test(url))
+      await expect(page.getByRole("status").filter({ hasText: "Live" })).toBeVisible();
     // Every shard has answered; rates need two readings.
     await expect(page.getByText("no leader", { exact: true })).toHaveCount(0);
     await page.waitForTimeout(3_000);
@@ -39,13 +43,18 @@ test("failover-1440", async ({ page }) => {
   test.skip(!pid, "KILL names no process");
   await page.setViewportSize({ width: 1440, height: 900 });
   await page.goto(`${fleet}/cluster`);
-  await expect(page.getByRole("list", { name: "Shards and their leaders" }).getByRole("listitem")).not.toHaveCount(0);
+  await expect(
+    page.getByRole("list", { name: "Shards and their leaders" }).getByRole("listitem"),
+  ).not.toHaveCount(0);
   await expect(page.getByText("no leader", { exact: true })).toHaveCount(0);
   await page.waitForTimeout(3_000);
   process.kill(pid, "SIGKILL");
   await page.waitForTimeout(2_000);
   // Two seconds are the promise: a picture that says less, or later, is none.
-  const latest = page.getByRole("list", { name: "Takeovers, the latest first" }).getByRole("listitem").first();
+  const latest = page
+    .getByRole("list", { name: "Takeovers, the latest first" })
+    .getByRole("listitem")
+    .first();
   await expect(latest).toContainText("was lost", { timeout: 100 });
   await expect(page.getByText("no leader", { exact: true })).toHaveCount(0, { timeout: 100 });
   await page.screenshot({ path: resolve(DIRECTORY, "failover-1440.png") });

@@ -26,7 +26,9 @@ test("a node without events says how to send the first, and a stopped one is red
     await expect(page.locator(light)).toHaveAttribute("data-light", "red");
     await expect(page.getByRole("status").filter({ hasText: "Unreachable" })).toBeVisible();
     const receipt = funnel.getByTestId("receipt");
-    await expect(receipt).toContainText(/^stale since \d\d:\d\d:\d\d · complete/, { timeout: 30_000 });
+    await expect(receipt).toContainText(/^stale since \d\d:\d\d:\d\d · complete/, {
+      timeout: 30_000,
+    });
     await expect(page.getByTestId("conversion-signup-counts")).toHaveText(seed.funnel);
 
     await node.start();
@@ -44,17 +46,25 @@ test("an answer that lacks a shard is marked, with how many answered", async ({ 
   await page.route("**/v1/query*", async (route) => {
     const response = await route.fetch();
     const answers = await response.text();
-    const body = answers.replaceAll('"complete":true', '"complete":false').replaceAll('"answered":16', '"answered":15');
+    const body = answers
+      .replaceAll('"complete":true', '"complete":false')
+      .replaceAll('"answered":16', '"answered":15');
     await route.fulfill({ response, body });
   });
   await page.goto(node.url);
-  await expect(page.getByTestId("receipt").filter({ hasText: /^partial · 15 of 16 shards/ })).toHaveCount(8);
+  await expect(
+    page.getByTestId("receipt").filter({ hasText: /^partial · 15 of 16 shards/ }),
+  ).toHaveCount(8);
   await expect(page.getByRole("status").filter({ hasText: "Partial" })).toBeVisible();
-  for (const rate of ["conversion-signup", "error-rate"]) await expect(page.getByTestId(rate)).toHaveText("–");
+  for (const rate of ["conversion-signup", "error-rate"])
+    await expect(page.getByTestId(rate)).toHaveText("–");
   await expect(page.locator("main path[stroke-dasharray]").first()).toBeAttached();
 });
 
-test("what is rejected is on the page of dead letters and can be sent again", async ({ page, node }) => {
+test("what is rejected is on the page of dead letters and can be sent again", async ({
+  page,
+  node,
+}) => {
   await fetch(`${node.url}/v1/events`, {
     method: "POST",
     headers: { "content-type": "application/json" },
@@ -108,17 +118,26 @@ test("a node that answers slowly is yellow, with the reason", async ({ page, nod
   await expect(page.locator(light)).toHaveAccessibleName(/^Slow: 95 % of answers come within/);
 });
 
-test("events of other names, without sessions, have the overview to themselves", async ({ page }) => {
+test("events of other names, without sessions, have the overview to themselves", async ({
+  page,
+}) => {
   const node = await TestNode.started();
   try {
     const timestamp = new Date(Date.now() - 60_000).toISOString();
-    const orders = Array.from({ length: 12 }, (_, i) => ({ event: "order_placed", user_id: `u${i % 5}`, timestamp }));
+    const orders = Array.from({ length: 12 }, (_, i) => ({
+      event: "order_placed",
+      user_id: `u${i % 5}`,
+      timestamp,
+    }));
     await node.send([...orders, { event: "order_cancelled", user_id: "u1", timestamp }] as never);
     await page.goto(node.url);
     await expect(page.getByTestId("active-users")).toHaveText("5");
     await expect(page.getByTestId("events")).toHaveText("13");
     const top = page.getByRole("region", { name: "Top events" });
-    await expect(top.getByRole("listitem")).toHaveText(["order_placed5 users92 %12", "order_cancelled1 user7.7 %1"]);
+    await expect(top.getByRole("listitem")).toHaveText([
+      "order_placed5 users92 %12",
+      "order_cancelled1 user7.7 %1",
+    ]);
     await top.getByRole("button", { name: /^order_cancelled/ }).click();
     await expect(page.getByTestId("events")).toHaveText("1");
   } finally {
@@ -134,7 +153,9 @@ test("a cluster without a definition counts features by itself", async ({ page }
     const features = page.getByRole("region", { name: "Top features" });
     await expect(page.getByText(/^curl -X POST/)).toContainText("/v1/events");
     await node.send(seed.events);
-    await expect(features.getByRole("listitem")).toHaveText(seed.features.map(({ shown }) => shown));
+    await expect(features.getByRole("listitem")).toHaveText(
+      seed.features.map(({ shown }) => shown),
+    );
   } finally {
     await node.remove();
   }

@@ -1,4 +1,9 @@
-import { createRootRoute, createRoute, createRouter, lazyRouteComponent } from "@tanstack/react-router";
+import {
+  createRootRoute,
+  createRoute,
+  createRouter,
+  lazyRouteComponent,
+} from "@tanstack/react-router";
 import { alertSearchSchema } from "./pages/alerts/edit/draft";
 import { questionSchema } from "./pages/explore/question";
 import { journeySchema } from "./pages/journeys/question";
@@ -6,7 +11,10 @@ import { sqlSearchSchema } from "./pages/sql/question";
 import { boardSchema, shownSchema, viewSchema } from "./search/view";
 import { NotFound, Shell } from "./shell/Shell";
 
-/** Pages of what is, not of what was counted: no range, comparison or filter holds there, and none is offered. */
+/**
+ * Pages of what is, not of what was counted: no range, comparison or filter holds there, and none
+ * is offered.
+ */
 const NOW = { isOfNow: true };
 
 /** On its way while the rest of the page begins. */

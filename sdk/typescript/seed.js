@@ -21,7 +21,8 @@ const options = {
 function read() {
   try {
     const { count = "50000", source = "web", ...where } = parseArgs({ options }).values;
-    if (!/^[1-9]\d{0,8}$/.test(count)) throw new Error(`--count ${count}: send a whole number from 1`);
+    if (!/^[1-9]\d{0,8}$/.test(count))
+      throw new Error(`--count ${count}: send a whole number from 1`);
     return { count: Number(count), source, ...where };
   } catch (error) {
     console.error(`${error.message}\n${usage}`);
@@ -48,13 +49,16 @@ function* visits() {
       at = Math.min(at + Math.random() * 60_000, Date.now());
       return { ...who, timestamp: Math.round(at), ...more };
     };
-    for (let view = Math.random() * 5; view > 0; view--) yield ["page_view", { page: pick(PAGES) }, fields()];
+    for (let view = Math.random() * 5; view > 0; view--)
+      yield ["page_view", { page: pick(PAGES) }, fields()];
     if (who.user_id) yield ["feature_used", { feature: pick(FEATURES) }, fields()];
     else if (Math.random() < 0.3) {
       yield ["signup_started", {}, fields()];
-      if (Math.random() < 0.4) yield ["signup_completed", { plan: pick(["free", "team"]) }, fields()];
+      if (Math.random() < 0.4)
+        yield ["signup_completed", { plan: pick(["free", "team"]) }, fields()];
     }
-    if (Math.random() < 0.05) yield ["purchase", { plan: "team" }, fields({ value: pick([12.5, 49, 99]) })];
+    if (Math.random() < 0.05)
+      yield ["purchase", { plan: "team" }, fields({ value: pick([12.5, 49, 99]) })];
     if (Math.random() < 0.03) yield ["error_occurred", { kind: "timeout" }, fields()];
   }
 }
@@ -76,7 +80,9 @@ for (const event of visits()) {
   tally.track(...event);
   sent++;
   if ((sent % AT_ONCE === 0 || sent === count) && !(await tally.flush())) {
-    console.error("no node takes these events: start one with `tallymesh serve`, or name another with --url");
+    console.error(
+      "no node takes these events: start one with `tallymesh serve`, or name another with --url",
+    );
     process.exit(3);
   }
   if (sent === count) break;

@@ -1,4 +1,5 @@
-// The files that every node serves below `/sdk/`: the client as a plain script, and what reads numbers as a module.
+// The files that every node serves below `/sdk/`: the client as a plain script, and what reads
+// numbers as a module.
 import { defineConfig } from "vite";
 
 export default defineConfig(({ mode }) => {

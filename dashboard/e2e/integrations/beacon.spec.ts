@@ -7,8 +7,10 @@ const WAYS: Record<string, (url: string, event: string) => unknown> = {
   beacon_json: (url, event) =>
     navigator.sendBeacon(url, new Blob([JSON.stringify({ event })], { type: "application/json" })),
   beacon_text: (url, event) => navigator.sendBeacon(url, JSON.stringify({ event })),
-  beacon_lines: (url, event) => navigator.sendBeacon(url, `${JSON.stringify({ event })}\n${JSON.stringify({ event })}`),
-  beacon_bytes: (url, event) => navigator.sendBeacon(url, new TextEncoder().encode(JSON.stringify({ event }))),
+  beacon_lines: (url, event) =>
+    navigator.sendBeacon(url, `${JSON.stringify({ event })}\n${JSON.stringify({ event })}`),
+  beacon_bytes: (url, event) =>
+    navigator.sendBeacon(url, new TextEncoder().encode(JSON.stringify({ event }))),
   fetch_credentials: (url, event) =>
     fetch(url, {
       method: "POST",
@@ -20,10 +22,17 @@ const WAYS: Record<string, (url: string, event: string) => unknown> = {
       body: JSON.stringify({ event }),
     }).then((response) => response.json()),
   fetch_plain: (url, event) =>
-    fetch(url, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify({ event }) }),
+    fetch(url, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify({ event }),
+    }),
 };
 
-test("events arrive from a page of another origin, however it sends them", async ({ page, node }) => {
+test("events arrive from a page of another origin, however it sends them", async ({
+  page,
+  node,
+}) => {
   const shop = createServer((_, response) =>
     response.setHeader("content-type", "text/html").end("<title>Shop</title>"),
   );
@@ -40,7 +49,9 @@ test("events arrive from a page of another origin, however it sends them", async
       });
       return Object.fromEntries(await Promise.all(answers));
     };
-    const expected = Object.fromEntries(Object.keys(WAYS).map((event) => [event, event === "beacon_lines" ? 2 : 1]));
+    const expected = Object.fromEntries(
+      Object.keys(WAYS).map((event) => [event, event === "beacon_lines" ? 2 : 1]),
+    );
     await expect.poll(counts).toEqual(expected);
   } finally {
     shop.close();

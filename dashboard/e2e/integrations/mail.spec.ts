@@ -1,5 +1,5 @@
-// Alerts by mail, to a server as people run them: encrypted from the first byte on, or as soon as it
-// offers that, and never to one that cannot prove who it is.
+// Alerts by mail, to a server as people run them: encrypted from the first byte on, or as soon as
+// it offers that, and never to one that cannot prove who it is.
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import type { AddressInfo } from "node:net";
@@ -12,7 +12,9 @@ const HOST = "localhost";
 
 /** A certificate for this machine, and who signed it. */
 function certificate(directory: string) {
-  execFileSync(BINARY, ["cluster", "certs", "--dir", directory, "--nodes", HOST], { stdio: "ignore" });
+  execFileSync(BINARY, ["cluster", "certs", "--dir", directory, "--nodes", HOST], {
+    stdio: "ignore",
+  });
   const read = (name: string) => readFileSync(join(directory, name));
   return { cert: read(`${HOST}.pem`), key: read(`${HOST}-key.pem`) };
 }
@@ -73,8 +75,17 @@ test("mail goes out encrypted, to a server that proves who it is and takes the l
   const node = await TestNode.started(["--set", "alerts.private_targets=true"], trusted);
   const tried = async (server: string): Promise<{ sent: boolean; failure: string | null }> => {
     const at = `${node.url}/v1/channels/mail`;
-    const body = JSON.stringify({ kind: "email", server, from: "t@a.example", to: ["ops@a.example"] });
-    const saved = await fetch(at, { method: "PUT", headers: { "content-type": "application/json" }, body });
+    const body = JSON.stringify({
+      kind: "email",
+      server,
+      from: "t@a.example",
+      to: ["ops@a.example"],
+    });
+    const saved = await fetch(at, {
+      method: "PUT",
+      headers: { "content-type": "application/json" },
+      body,
+    });
     expect(saved.ok).toBe(true);
     return (await fetch(`${at}/test`, { method: "POST" })).json();
   };

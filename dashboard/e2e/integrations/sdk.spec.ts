@@ -1,4 +1,5 @@
-// The packages in sdk/, as their users have them: the examples in a browser and in Node, against a node that is not always there.
+// The packages in sdk/, as their users have them: the examples in a browser and in Node, against a
+// node that is not always there.
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer, type Server } from "node:http";
@@ -24,7 +25,10 @@ class Site {
   ) {
     this.#server = server;
     server.on("request", (request, response) => {
-      const [type, body] = this.#pages.get(request.url ?? "") ?? ["text/html", "<title>Another page</title>"];
+      const [type, body] = this.#pages.get(request.url ?? "") ?? [
+        "text/html",
+        "<title>Another page</title>",
+      ];
       response.setHeader("content-type", type).end(body);
     });
   }
@@ -50,7 +54,9 @@ class Site {
   /** How many events of that name the node has counted, and of how many users. */
   async counted(event: string, range = "1h"): Promise<[number, number]> {
     const answer = await (
-      await fetch(`${this.node.url}/v1/query?metric=*&filter=event:${event}&agg=count,users&range=${range}`)
+      await fetch(
+        `${this.node.url}/v1/query?metric=*&filter=event:${event}&agg=count,users&range=${range}`,
+      )
     ).json();
     return [answer.data[0].values.count, answer.data[0].values.users];
   }
@@ -61,7 +67,11 @@ const test = base.extend<object, { site: Site }>({
     // biome-ignore lint/correctness/noEmptyPattern: Playwright reads the fixtures used from here
     async ({}, use) => {
       const site = await Site.open();
-      site.serve("/", "text/html", readFileSync(join(SDK, "typescript/examples/page.html"), "utf8"));
+      site.serve(
+        "/",
+        "text/html",
+        readFileSync(join(SDK, "typescript/examples/page.html"), "utf8"),
+      );
       await use(site);
       await site.close();
     },
@@ -71,17 +81,26 @@ const test = base.extend<object, { site: Site }>({
 
 /** The page's own client, without the example's button. */
 const track = (page: Page, event: string) =>
-  page.evaluate((name) => (window as unknown as { tallymesh: unknown[] }).tallymesh.push([name, {}]), event);
-const isReady = (page: Page) => page.waitForFunction(() => "track" in (window as { tallymesh?: object }).tallymesh!);
+  page.evaluate(
+    (name) => (window as unknown as { tallymesh: unknown[] }).tallymesh.push([name, {}]),
+    event,
+  );
+const isReady = (page: Page) =>
+  page.waitForFunction(() => "track" in (window as { tallymesh?: object }).tallymesh!);
 
 test("the script is small, and any page may load and keep it", async ({ site }) => {
   const response = await fetch(`${site.node.url}/sdk/tallymesh.js`);
   expect(response.headers.get("access-control-allow-origin")).toBe("*");
   expect(response.headers.get("cache-control")).toContain("max-age=3600");
-  expect(gzipSync(await response.arrayBuffer(), { level: 9 }).length).toBeLessThan(SCRIPT_BYTES_MAX);
+  expect(gzipSync(await response.arrayBuffer(), { level: 9 }).length).toBeLessThan(
+    SCRIPT_BYTES_MAX,
+  );
 });
 
-test("a web page counts itself and its sales, and shows them as they come", async ({ page, site }) => {
+test("a web page counts itself and its sales, and shows them as they come", async ({
+  page,
+  site,
+}) => {
   const wrong = complaints(page);
   await page.goto(site.url);
   await expect.poll(() => site.counted("page_view")).toEqual([1, 1]);
@@ -119,7 +138,10 @@ test("a page that is shown from the browser's memory, or by pushState, is a page
   await expect.poll(views).toBe(3);
 });
 
-test("what happens while no node answers is counted at the next visit, once", async ({ context, site }) => {
+test("what happens while no node answers is counted at the next visit, once", async ({
+  context,
+  site,
+}) => {
   const first = await context.newPage();
   await first.goto(site.url);
   await isReady(first);
@@ -132,12 +154,17 @@ test("what happens while no node answers is counted at the next visit, once", as
   const second = await context.newPage();
   await second.goto(site.url);
   await expect.poll(() => site.counted("offline")).toEqual([1, 1]);
-  expect(await second.evaluate(() => Object.keys(localStorage).filter((key) => key.startsWith("tallymesh.q")))).toEqual(
-    [],
-  );
+  expect(
+    await second.evaluate(() =>
+      Object.keys(localStorage).filter((key) => key.startsWith("tallymesh.q")),
+    ),
+  ).toEqual([]);
 });
 
-test("neither a wrong clock nor blocked storage loses an event or moves it to another day", async ({ page, site }) => {
+test("neither a wrong clock nor blocked storage loses an event or moves it to another day", async ({
+  page,
+  site,
+}) => {
   await page.clock.setFixedTime(Date.now() + 86_400_000);
   await page.addInitScript(() => {
     Object.defineProperty(window, "localStorage", {
@@ -189,11 +216,17 @@ test("a React chart moves by itself over one connection, and asks anew when its 
   } finally {
     rmSync(directory, { recursive: true, force: true });
   }
-  site.serve("/chart", "text/html", `<div id="root"></div><script type="module" src="/chart.js"></script>`);
+  site.serve(
+    "/chart",
+    "text/html",
+    `<div id="root"></div><script type="module" src="/chart.js"></script>`,
+  );
   await page.addInitScript(() => {
     const Native = EventSource;
     const open = new Set<EventSource>();
-    Object.assign(window, { open: () => [...open].filter((stream) => stream.readyState !== 2).length });
+    Object.assign(window, {
+      open: () => [...open].filter((stream) => stream.readyState !== 2).length,
+    });
     window.EventSource = class extends Native {
       constructor(url: string | URL, init?: EventSourceInit) {
         super(url, init);
@@ -220,7 +253,8 @@ test("a React chart moves by itself over one connection, and asks anew when its 
 
 test.describe("installed from their archives", () => {
   let directory = "";
-  const run = (file: string, args: string[], cwd = directory) => execFileSync(file, args, { cwd, encoding: "utf8" });
+  const run = (file: string, args: string[], cwd = directory) =>
+    execFileSync(file, args, { cwd, encoding: "utf8" });
 
   test.beforeAll(() => {
     directory = mkdtempSync(join(tmpdir(), "tallymesh-packed-"));
@@ -231,7 +265,9 @@ test.describe("installed from their archives", () => {
         .split("\n")
         .at(-1) ?? "";
     // The first builds both.
-    const archives = [pack("typescript"), pack("react", "--ignore-scripts")].map((name) => `./${name}`);
+    const archives = [pack("typescript"), pack("react", "--ignore-scripts")].map(
+      (name) => `./${name}`,
+    );
     run("npm", [
       "install",
       "--silent",
@@ -245,13 +281,21 @@ test.describe("installed from their archives", () => {
     run("tar", ["-xzf", archives[1] ?? ""]);
     run("mv", ["package", "node_modules/@tallymesh/react"]);
     for (const name of ["react", "react-dom", "@tanstack"]) {
-      symlinkSync(resolve(import.meta.dirname, "../../node_modules", name), join(directory, "node_modules", name));
+      symlinkSync(
+        resolve(import.meta.dirname, "../../node_modules", name),
+        join(directory, "node_modules", name),
+      );
     }
   });
   test.afterAll(() => rmSync(directory, { recursive: true, force: true }));
 
-  test("a Node service loses nothing while its node is killed, nor when it is stopped itself", async ({ site }) => {
-    writeFileSync(join(directory, "service.js"), readFileSync(join(SDK, "typescript/examples/service.js")));
+  test("a Node service loses nothing while its node is killed, nor when it is stopped itself", async ({
+    site,
+  }) => {
+    writeFileSync(
+      join(directory, "service.js"),
+      readFileSync(join(SDK, "typescript/examples/service.js")),
+    );
     const env = { ...process.env, TALLYMESH_URL: site.node.url, PORT: "0" };
     const service = spawn(process.execPath, ["service.js"], {
       cwd: directory,
@@ -260,7 +304,8 @@ test.describe("installed from their archives", () => {
     });
     const ended = new Promise<number | null>((done) => service.once("exit", done));
     const url = String(await new Promise((done) => service.stdout.once("data", done))).trim();
-    const visit = async (user: number) => (await fetch(url, { headers: { "x-user": `u${user}` } })).text();
+    const visit = async (user: number) =>
+      (await fetch(url, { headers: { "x-user": `u${user}` } })).text();
     for (let user = 0; user < 20; user++) await visit(user);
     await expect.poll(() => site.counted("request_served")).toEqual([20, 20]);
     await site.node.kill();
@@ -285,10 +330,16 @@ test.describe("installed from their archives", () => {
     run(process.execPath, ["--input-type=module", "--eval", program("")]);
     expect(await site.counted("ran_through")).toEqual([3, 1]);
     expect(performance.now() - began).toBeLessThan(5_000);
-    const cut = spawn(process.execPath, ["--input-type=module", "--eval", program("process.exit()")], {
-      cwd: directory,
-    });
-    expect(String(await new Promise((done) => cut.stderr.once("data", done)))).toContain("3 events were not sent");
+    const cut = spawn(
+      process.execPath,
+      ["--input-type=module", "--eval", program("process.exit()")],
+      {
+        cwd: directory,
+      },
+    );
+    expect(String(await new Promise((done) => cut.stderr.once("data", done)))).toContain(
+      "3 events were not sent",
+    );
   });
 
   test("React components render on a server", () => {
@@ -297,6 +348,8 @@ test.describe("installed from their archives", () => {
       import { useLive } from "@tallymesh/react";
       const Count = () => createElement("p", null, useLive({ metric: "*", range: "1h" }).isLoading ? "Loading" : "?");
       console.log(renderToString(createElement(Count)));`;
-    expect(run(process.execPath, ["--input-type=module", "--eval", page]).trim()).toBe("<p>Loading</p>");
+    expect(run(process.execPath, ["--input-type=module", "--eval", page]).trim()).toBe(
+      "<p>Loading</p>",
+    );
   });
 });

@@ -5,7 +5,10 @@ import { complaints, expect, TestNode, test } from "../fixtures/node";
 const MINUTE_MS = 60_000;
 const DOMAINS = ["gmail.com", "outlook.com", "icloud.com", "yahoo.com"];
 
-/** Of each provider somebody signs up every minute; mails to the first one are lost for 80 minutes now. */
+/**
+ * Of each provider somebody signs up every minute; mails to the first one are lost for 80 minutes
+ * now.
+ */
 function events(nowMs: number) {
   const of = (event: string, ago: number, mail_domain: string) => ({
     event,
@@ -43,7 +46,9 @@ test("an incident is on the first page, and two clicks lead to its cause", async
     await page.goto(node.url);
     await expect(page.getByRole("link", { name: "Alerts 1 firing" })).toBeVisible();
     // Under the chart that it comes from, and above all.
-    await expect(page.getByRole("list", { name: "Incidents" }).first()).toContainText("signups since");
+    await expect(page.getByRole("list", { name: "Incidents" }).first()).toContainText(
+      "signups since",
+    );
     await page.getByRole("list", { name: "Alerts that are firing" }).getByRole("link").click();
     const found = page.getByRole("list", { name: "What stands out" }).first();
     await expect(found).toContainText("mail_domain = gmail.com has no signup_completed any more");
@@ -52,16 +57,25 @@ test("an incident is on the first page, and two clicks lead to its cause", async
     await found.getByRole("link", { name: "mail_domain = gmail.com" }).click();
     await expect(page.getByRole("list", { name: "Legend" })).toContainText("gmail.com");
     // The chart that it comes from shows it as well.
-    await expect(page.getByRole("figure").first()).toHaveAccessibleDescription(/An incident of signups since/);
+    await expect(page.getByRole("figure").first()).toHaveAccessibleDescription(
+      /An incident of signups since/,
+    );
     // What was found stays with the incident, for whoever looks next.
     await page.goto(`${node.url}/alerts`);
-    await expect(page.getByRole("list", { name: "What stands out" }).first()).toContainText("mail_domain = gmail.com");
+    await expect(page.getByRole("list", { name: "What stands out" }).first()).toContainText(
+      "mail_domain = gmail.com",
+    );
 
     // As after a restore.
     const silence = JSON.stringify({ why: "the old cluster tells of the same" });
-    expect((await fetch(`${node.url}/v1/alerts/*/silence`, { method: "POST", headers, body: silence })).ok).toBe(true);
+    expect(
+      (await fetch(`${node.url}/v1/alerts/*/silence`, { method: "POST", headers, body: silence }))
+        .ok,
+    ).toBe(true);
     await page.reload();
-    const silenced = page.getByText("Every alert is silenced until somebody ends it: the old cluster");
+    const silenced = page.getByText(
+      "Every alert is silenced until somebody ends it: the old cluster",
+    );
     await expect(silenced).toBeVisible();
     await page.getByRole("button", { name: "End this silence" }).click();
     await expect(silenced).toHaveCount(0);
@@ -71,15 +85,22 @@ test("an incident is on the first page, and two clicks lead to its cause", async
   }
 });
 
-test("a panel's bell makes an alert of what it shows, tried on the past", async ({ page, untouched: node }) => {
+test("a panel's bell makes an alert of what it shows, tried on the past", async ({
+  page,
+  untouched: node,
+}) => {
   await page.goto(node.url);
   await page.getByRole("link", { name: /^Alert me: Error rate/ }).click();
   const form = page.getByRole("form", { name: "Alert" });
-  await expect(form.getByRole("combobox", { name: "a metric", exact: true })).toHaveValue("error_occurred");
+  await expect(form.getByRole("combobox", { name: "a metric", exact: true })).toHaveValue(
+    "error_occurred",
+  );
   await expect(form.getByLabel("as a share of")).toHaveValue("*");
   await expect(form.getByRole("status").first()).toContainText("In the last week");
   await form.getByRole("button", { name: "Save" }).click();
-  await expect(page.getByRole("region", { name: "Alerts", exact: true })).toContainText("error_occurred_high");
+  await expect(page.getByRole("region", { name: "Alerts", exact: true })).toContainText(
+    "error_occurred_high",
+  );
 });
 
 test("an alert that cannot be judged yet says so, and a limit that works today is one click away", async ({
@@ -90,14 +111,20 @@ test("an alert that cannot be judged yet says so, and a limit that works today i
   const minutes = Array.from({ length: 180 }, (_, ago) => Date.now() - (ago + 1) * 60_000);
   const events = JSON.stringify(minutes.map((timestamp) => ({ event: "order_placed", timestamp })));
   const headers = { "content-type": "application/json" };
-  expect((await fetch(`${node.url}/v1/events`, { method: "POST", headers, body: events })).ok).toBe(true);
+  expect((await fetch(`${node.url}/v1/events`, { method: "POST", headers, body: events })).ok).toBe(
+    true,
+  );
   await page.goto(`${node.url}/alerts?metric=order_placed`);
   const form = page.getByRole("form", { name: "Alert" });
-  await expect(form.getByRole("status").first()).toContainText("Needs a day of history: judged from");
+  await expect(form.getByRole("status").first()).toContainText(
+    "Needs a day of history: judged from",
+  );
   await form.getByRole("button", { name: "Save" }).click();
   const list = page.getByRole("region", { name: "Alerts", exact: true });
   await expect(list).toContainText("Needs a day of history: judged from");
-  await expect(page.getByRole("region", { name: "Incidents", exact: true })).toContainText("There can be none of");
+  await expect(page.getByRole("region", { name: "Incidents", exact: true })).toContainText(
+    "There can be none of",
+  );
   await list.getByRole("button", { name: "Use a limit that works today" }).click();
   await form.getByRole("button", { name: /^Use a limit that works today: less than/ }).click();
   await form.getByRole("button", { name: "Save" }).click();
@@ -120,7 +147,9 @@ test("a channel is added where an alert needs it, and says at once that it takes
   await expect(form.getByRole("checkbox", { name: "slack" })).toBeChecked();
   // What is typed next corrects it, and under no name takes the place of no other.
   await channel.getByLabel("Address of an incoming webhook").fill("http://127.0.0.1:9/y");
-  await expect(channel.getByRole("button", { name: "Replace slack and send a test" })).toBeEnabled();
+  await expect(
+    channel.getByRole("button", { name: "Replace slack and send a test" }),
+  ).toBeEnabled();
   await channel.getByLabel("Name").fill("");
   await channel.getByRole("button", { name: "Add it and send a test" }).click();
   await expect(form.getByRole("checkbox", { name: "slack-2" })).toBeChecked();

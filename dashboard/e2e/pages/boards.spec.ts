@@ -1,4 +1,5 @@
-// Dashboards as people make them: composed, moved by keyboard, changed by two at once, marked, and shown to others.
+// Dashboards as people make them: composed, moved by keyboard, changed by two at once, marked, and
+// shown to others.
 import AxeBuilder from "@axe-core/playwright";
 import type { Page } from "@playwright/test";
 import { complaints, expect, TestNode, test } from "../fixtures/node";
@@ -22,7 +23,9 @@ test("a dashboard is composed, arranged by keyboard and saved; what two change a
   await page.getByRole("button", { name: "Add the first panel" }).click();
   await pick(page, "Count", "page_view");
   await pick(page, "By", "country_code");
-  await expect(region(page, "Page view by country code").getByRole("listitem").first()).toBeVisible();
+  await expect(
+    region(page, "Page view by country code").getByRole("listitem").first(),
+  ).toBeVisible();
   await page.getByRole("button", { name: "Done" }).click();
   await page.getByRole("button", { name: "Add panel" }).click();
   await page.getByRole("button", { name: "Text", exact: true }).click();
@@ -45,7 +48,9 @@ test("a dashboard is composed, arranged by keyboard and saved; what two change a
   const held = await (await fetch(`${node.url}/v1/dashboards/growth`)).json();
   const headers = { "content-type": "application/json", "if-match": String(held.version) };
   const body = JSON.stringify({ ...held.dashboard, title: "Growth and more" });
-  expect((await fetch(`${node.url}/v1/dashboards/growth`, { method: "PUT", headers, body })).ok).toBe(true);
+  expect(
+    (await fetch(`${node.url}/v1/dashboards/growth`, { method: "PUT", headers, body })).ok,
+  ).toBe(true);
   await page.getByRole("button", { name: "Save" }).click();
   const conflict = page.getByRole("dialog", { name: "Changed meanwhile" });
   await expect(conflict).toContainText("changed the title");
@@ -60,12 +65,19 @@ test("a dashboard is composed, arranged by keyboard and saved; what two change a
   expect(wrong).toEqual([]);
 });
 
-test("pages that are sent by any property are proposed, and a note is on every chart", async ({ page }) => {
+test("pages that are sent by any property are proposed, and a note is on every chart", async ({
+  page,
+}) => {
   const node = await TestNode.started();
   try {
-    await node.send(["/home", "/home", "/about"].map((path) => ({ event: "page_view", page: path })) as never);
+    await node.send(
+      ["/home", "/home", "/about"].map((path) => ({ event: "page_view", page: path })) as never,
+    );
     await page.goto(node.url);
-    await expect(region(page, "Top pages").getByRole("listitem")).toHaveText(["/home67 %2", "/about33 %1"]);
+    await expect(region(page, "Top pages").getByRole("listitem")).toHaveText([
+      "/home67 %2",
+      "/about33 %1",
+    ]);
     const views = region(page, "Page view");
     await views.getByRole("button", { name: /^Note/ }).click();
     await page.getByPlaceholder("release 4.2").fill("release 5");
@@ -77,7 +89,10 @@ test("pages that are sent by any property are proposed, and a note is on every c
   }
 });
 
-test("a link shows one dashboard to whoever has it, live, until it is ended", async ({ page, browser }) => {
+test("a link shows one dashboard to whoever has it, live, until it is ended", async ({
+  page,
+  browser,
+}) => {
   const node = await TestNode.started();
   try {
     await node.send(seed.events);
@@ -103,7 +118,9 @@ test("a link shows one dashboard to whoever has it, live, until it is ended", as
     await page.getByRole("button", { name: "End it now" }).click();
     await expect(page.getByRole("list", { name: "Links that work" })).toHaveCount(0);
     await other.reload();
-    await expect(other.getByRole("heading", { name: "This link does not work any more" })).toBeVisible();
+    await expect(
+      other.getByRole("heading", { name: "This link does not work any more" }),
+    ).toBeVisible();
   } finally {
     await node.remove();
   }

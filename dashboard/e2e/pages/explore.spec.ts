@@ -16,7 +16,9 @@ test("a question is asked by clicking, is in the address, and a row of its answe
   const expected = seed.byCountry("page_view");
   await expect(rows).toHaveCount(expected.length);
   const shown = (await rows.allTextContents()).map((text) => text.replace(/\d+ %/, "")).sort();
-  expect(shown).toEqual(expected.map(({ country, count }) => `${country ?? "(none)"}${count}`).sort());
+  expect(shown).toEqual(
+    expected.map(({ country, count }) => `${country ?? "(none)"}${count}`).sort(),
+  );
 
   const other = await context.newPage();
   await other.goto(page.url());
@@ -29,12 +31,19 @@ test("a question is asked by clicking, is in the address, and a row of its answe
   await expect(rows).toHaveCount(expected.length);
 });
 
-test("the question behind a panel is asked alone, and leaves the other pages as they were", async ({ page, node }) => {
-  await page.goto(`${node.url}/explore?metric=login&group=${encodeURIComponent('["source"]')}&user=ada`);
+test("the question behind a panel is asked alone, and leaves the other pages as they were", async ({
+  page,
+  node,
+}) => {
+  await page.goto(
+    `${node.url}/explore?metric=login&group=${encodeURIComponent('["source"]')}&user=ada`,
+  );
   await page.getByRole("link", { name: "Overview", exact: true }).click();
   await expect(page).not.toHaveURL(/ada|login/);
   await page.getByRole("link", { name: "Open Sign-up funnel in Explore" }).click();
-  await expect(page.getByRole("combobox", { name: "Formula" })).toHaveValue("signup_completed / signup_started");
+  await expect(page.getByRole("combobox", { name: "Formula" })).toHaveValue(
+    "signup_completed / signup_started",
+  );
   await page.getByRole("link", { name: "Overview", exact: true }).click();
   await page.getByRole("link", { name: "Open Top features in Explore" }).click();
   await expect(page.getByRole("list", { name: "Only where" })).toHaveText("feature is set");
@@ -43,7 +52,10 @@ test("the question behind a panel is asked alone, and leaves the other pages as 
   await expect(page.getByRole("list", { name: "Filters" })).toHaveCount(0);
 });
 
-test("everything is in reach of the keyboard, and nothing breaks the policy of the page", async ({ page, node }) => {
+test("everything is in reach of the keyboard, and nothing breaks the policy of the page", async ({
+  page,
+  node,
+}) => {
   const wrong = complaints(page);
   await page.goto(node.url);
   await expect(page.getByTestId("conversion-signup")).toHaveText(seed.conversion);
@@ -95,7 +107,10 @@ test("more than two thousand points are drawn on a canvas that can be read, clic
   await page.mouse.up();
   await expect(page.getByRole("list", { name: "Filters" })).toContainText("country_code:");
   // The events behind it, with all that they said.
-  const event = page.getByRole("list", { name: "Events, the newest first" }).getByRole("listitem").first();
+  const event = page
+    .getByRole("list", { name: "Events, the newest first" })
+    .getByRole("listitem")
+    .first();
   await event.locator("summary").click();
   await expect(event.locator("pre")).toContainText('"event": "page_view"');
   // All of the day is there: as many page views as were sent.
@@ -111,7 +126,10 @@ test("more than two thousand points are drawn on a canvas that can be read, clic
   expect(wrong).toEqual([]);
 });
 
-test("a breakdown shows the largest groups and what is left, and can be taken along", async ({ page, node }) => {
+test("a breakdown shows the largest groups and what is left, and can be taken along", async ({
+  page,
+  node,
+}) => {
   await page.goto(`${node.url}/explore?group=${encodeURIComponent('["event"]')}&picture=breakdown`);
   const rows = page.getByRole("list", { name: "in order" }).getByRole("listitem");
   await expect(rows).toHaveCount(6);
@@ -131,10 +149,15 @@ test("a breakdown shows the largest groups and what is left, and can be taken al
   await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
   await page.getByRole("button", { name: "curl" }).click();
   await expect(page.getByRole("button", { name: "Copied" })).toBeVisible();
-  expect(await page.evaluate(() => navigator.clipboard.readText())).toContain(`curl '${node.url}/v1/query?metric=*`);
+  expect(await page.evaluate(() => navigator.clipboard.readText())).toContain(
+    `curl '${node.url}/v1/query?metric=*`,
+  );
 });
 
-test("a formula, a part of a text and a running total are asked for by typing and choosing", async ({ page, node }) => {
+test("a formula, a part of a text and a running total are asked for by typing and choosing", async ({
+  page,
+  node,
+}) => {
   const wrong = complaints(page);
   await page.goto(`${node.url}/explore?metric=signup_completed&picture=breakdown&range=7d`);
   await page.getByRole("button", { name: "Formula" }).click();
@@ -146,7 +169,9 @@ test("a formula, a part of a text and a running total are asked for by typing an
   await page.getByRole("button", { name: "Show", exact: true }).click();
   await expect(page).toHaveURL(/formula=signup_completed/);
   const rows = page.getByRole("list", { name: "in order" }).getByRole("listitem");
-  await expect(rows).toHaveText([`All${seed.conversion.replace(".0 %", " %").replace(" ", "\u00a0")}`]);
+  await expect(rows).toHaveText([
+    `All${seed.conversion.replace(".0 %", " %").replace(" ", "\u00a0")}`,
+  ]);
 
   await page.goto(`${node.url}/explore?metric=page_view&picture=breakdown`);
   await page.getByRole("button", { name: "Filter", exact: true }).click();
@@ -154,18 +179,24 @@ test("a formula, a part of a text and a running total are asked for by typing an
   await page.getByPlaceholder("Type a value").fill("d");
   // What there is with a d in it, whatever its case.
   await page.getByRole("option", { name: /^DE/ }).click();
-  await expect(rows).toHaveText([`All${seed.byCountry("page_view").find((e) => e.country === "DE")?.count}`]);
+  await expect(rows).toHaveText([
+    `All${seed.byCountry("page_view").find((e) => e.country === "DE")?.count}`,
+  ]);
   await page.getByRole("button", { name: "Filter", exact: true }).click();
   await page.getByRole("combobox", { name: "Condition" }).selectOption("does not contain");
   await page.getByPlaceholder("Type a value").fill("pi");
   await page.keyboard.press("Enter");
-  await expect(page.getByRole("list", { name: "Filters" })).toContainText("source does not contain pi");
+  await expect(page.getByRole("list", { name: "Filters" })).toContainText(
+    "source does not contain pi",
+  );
 
   await page.getByRole("button", { name: "Clear all" }).click();
   await page.getByRole("button", { name: "bar" }).click();
   await page.getByRole("button", { name: "1d" }).click();
   await page.getByRole("combobox", { name: "Each step" }).selectOption("Running total");
   const all = seed.byCountry("page_view").reduce((total, { count }) => total + count, 0);
-  await expect(page.getByRole("main").getByRole("figure")).toHaveAccessibleDescription(new RegExp(`highest ${all} at`));
+  await expect(page.getByRole("main").getByRole("figure")).toHaveAccessibleDescription(
+    new RegExp(`highest ${all} at`),
+  );
   expect(wrong).toEqual([]);
 });

@@ -2,7 +2,8 @@ import AxeBuilder from "@axe-core/playwright";
 import { complaints, expect, test } from "../fixtures/node";
 import { seed } from "../fixtures/seed";
 
-const of = (name: string) => new Set(seed.events.filter((e) => e.event === name).map((e) => e.user_id)).size;
+const of = (name: string) =>
+  new Set(seed.events.filter((e) => e.event === name).map((e) => e.user_id)).size;
 
 test("a funnel is of people, and says who is missing and why", async ({ page, untouched }) => {
   const wrong = complaints(page);
@@ -30,7 +31,10 @@ test("visits are counted, and told apart by where they came from", async ({ page
   expect(wrong).toEqual([]);
 });
 
-test("a step is filtered and an event excluded; in any order, rows are numbers of steps", async ({ page, node }) => {
+test("a step is filtered and an event excluded; in any order, rows are numbers of steps", async ({
+  page,
+  node,
+}) => {
   const wrong = complaints(page);
   await page.goto(`${node.url}/journeys?steps=["feature_used","signup_started"]`);
   const rows = page.getByRole("list", { name: "Steps" }).getByRole("listitem");
@@ -51,7 +55,9 @@ test("a step is filtered and an event excluded; in any order, rows are numbers o
 });
 
 test("a slow funnel is estimated until its first exact answer", async ({ page, node }) => {
-  const exact = await (await fetch(`${node.url}/v1/funnel?steps=signup_started,signup_completed&window=1h`)).json();
+  const exact = await (
+    await fetch(`${node.url}/v1/funnel?steps=signup_started,signup_completed&window=1h`)
+  ).json();
   const estimate = structuredClone(exact);
   estimate.data[0].conversion = 0.5;
   estimate.data[0].steps[0].people = 3_200;
@@ -68,7 +74,9 @@ test("a slow funnel is estimated until its first exact answer", async ({ page, n
   await expect(page.getByTestId("conversion")).toHaveText("≈ 50 %");
   await expect(page.getByText("Estimate from one person in 32")).toBeVisible();
   answer();
-  await expect(page.getByTestId("conversion")).toHaveText(`${(100 * exact.data[0].conversion).toFixed(1)} %`);
+  await expect(page.getByTestId("conversion")).toHaveText(
+    `${(100 * exact.data[0].conversion).toFixed(1)} %`,
+  );
   await expect(page.locator("main")).not.toContainText(/≈|Estimate/);
 });
 

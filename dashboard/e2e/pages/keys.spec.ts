@@ -21,8 +21,12 @@ test("the first key is made on the page, which goes on with it; everybody else l
     const form = other.getByRole("form", { name: "Log in" });
     await form.getByLabel("Key").fill("tm_a_nonsense");
     await form.getByRole("button", { name: "Log in" }).click();
-    await expect(form.getByRole("alert")).toHaveText("this is not a valid key: a character is missing or wrong");
-    const live = other.waitForResponse((answer) => answer.url().includes("/v1/live") && answer.ok());
+    await expect(form.getByRole("alert")).toHaveText(
+      "this is not a valid key: a character is missing or wrong",
+    );
+    const live = other.waitForResponse(
+      (answer) => answer.url().includes("/v1/live") && answer.ok(),
+    );
     await form.getByLabel("Key").fill(key);
     await form.getByRole("button", { name: "Log in" }).click();
     await expect(other.getByTestId("active-users")).toHaveText(seed.activeUsers);

@@ -20,17 +20,26 @@ test("the numbers on the overview are those of the events sent", async ({ page, 
   expect(wrong).toEqual([]);
 });
 
-test("under every panel stands how far it can be trusted, and behind it why, in words", async ({ page, node }) => {
+test("under every panel stands how far it can be trusted, and behind it why, in words", async ({
+  page,
+  node,
+}) => {
   const wrong = complaints(page);
   await page.goto(node.url);
   const receipts = page.getByTestId("receipt");
-  await expect(receipts.filter({ hasText: /^complete · 16 of 16 shards · exact · (under 1|\d+) ms/ })).toHaveCount(8);
+  await expect(
+    receipts.filter({ hasText: /^complete · 16 of 16 shards · exact · (under 1|\d+) ms/ }),
+  ).toHaveCount(8);
   const ofErrors = page.getByRole("region", { name: "Error rate" }).getByTestId("receipt");
   await ofErrors.focus();
   await page.keyboard.press("Enter");
   const said = page.getByRole("dialog", { name: "Receipt of Error rate" });
-  await expect(said).toContainText("Count of all events, where event is error_occurred, per minute, from ");
-  await expect(said).toContainText("All 16 shards answered. Every acknowledged event of that time is in it, once.");
+  await expect(said).toContainText(
+    "Count of all events, where event is error_occurred, per minute, from ",
+  );
+  await expect(said).toContainText(
+    "All 16 shards answered. Every acknowledged event of that time is in it, once.",
+  );
   const { violations } = await new AxeBuilder({ page }).analyze();
   expect(violations.map((v) => v.id)).toEqual([]);
   const href = await said.getByRole("link").first().getAttribute("href");
@@ -70,8 +79,13 @@ test("a feature that is clicked filters the page, and panels that cannot be filt
   await node.remove();
 });
 
-test("a filter by any property holds for every panel, out of the events themselves", async ({ page, untouched }) => {
-  await page.goto(`${untouched.url}/?filter=${encodeURIComponent(JSON.stringify(["feature:export"]))}`);
+test("a filter by any property holds for every panel, out of the events themselves", async ({
+  page,
+  untouched,
+}) => {
+  await page.goto(
+    `${untouched.url}/?filter=${encodeURIComponent(JSON.stringify(["feature:export"]))}`,
+  );
   const used = seed.events.filter((event) => JSON.stringify(event).includes('"export"')).length;
   await expect(page.getByRole("region", { name: "Error rate" })).toContainText(`0 of ${used}`);
 });
@@ -96,13 +110,18 @@ test("a comparison with a period before the first event says that there is nothi
   await expect(page.getByTestId("conversion-signup-counts")).toHaveText(seed.funnel);
 });
 
-test("a custom range is in the address in UTC and on the screen in the zone", async ({ page, node }) => {
+test("a custom range is in the address in UTC and on the screen in the zone", async ({
+  page,
+  node,
+}) => {
   await page.goto(`${node.url}/?tz=Asia%2FKathmandu`);
   await page.getByRole("button", { name: "Range: Custom" }).click();
   await page.getByLabel("From").fill("2026-01-01T05:45");
   await page.getByLabel("To, not included").fill("2026-01-01T11:45");
   await page.getByRole("button", { name: "Show", exact: true }).click();
-  await expect(page).toHaveURL(/from=2026-01-01T00%3A00%3A00\.000Z.*to=2026-01-01T06%3A00%3A00\.000Z/);
+  await expect(page).toHaveURL(
+    /from=2026-01-01T00%3A00%3A00\.000Z.*to=2026-01-01T06%3A00%3A00\.000Z/,
+  );
   await expect(page.getByRole("button", { name: /Range: Thu.*05:45 – Thu.*11:45/ })).toBeVisible();
 });
 
@@ -132,7 +151,9 @@ test("a week is drawn minute by minute, soon and from a small answer; longer ran
   const errors = page.getByRole("region", { name: "Error rate" });
   await expect(errors.locator("canvas")).toBeVisible();
   const drawnMs = Date.now() - began;
-  await expect(errors.getByText("error_occurred as a share of all events, per minute")).toBeVisible();
+  await expect(
+    errors.getByText("error_occurred as a share of all events, per minute"),
+  ).toBeVisible();
   await expect(page.getByTestId("error-rate")).toHaveText(seed.errorRate);
   await errors.getByRole("button", { name: /^Table/ }).click();
   await expect(errors.getByText(/^The last 500 of 10,08[01] steps$/)).toBeVisible();
@@ -150,7 +171,9 @@ test("a week is drawn minute by minute, soon and from a small answer; longer ran
   );
   await node.send([seed.oneMore(`week-${Date.now()}`)]);
   const longestMs = await busy;
-  console.log(`a week of minutes: ${sizes.join(", ")} bytes, drawn after ${drawnMs} ms, a change ${longestMs} ms`);
+  console.log(
+    `a week of minutes: ${sizes.join(", ")} bytes, drawn after ${drawnMs} ms, a change ${longestMs} ms`,
+  );
   expect(sizes.length).toBeGreaterThanOrEqual(1);
   expect(Math.max(...sizes)).toBeLessThan(2 * 1_024 * 1_024);
   await page.goto(`${node.url}/?range=8d&tz=UTC`);

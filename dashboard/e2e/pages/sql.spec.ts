@@ -3,7 +3,12 @@ import type { Page } from "@playwright/test";
 import { complaints, expect, test } from "../fixtures/node";
 
 const problem = { type: "/docs", title: "-", request_id: "r" };
-const NOT_YET = { ...problem, status: 503, code: "shard_unavailable", detail: "SQL is being built: 212 of 380 parts" };
+const NOT_YET = {
+  ...problem,
+  status: 503,
+  code: "shard_unavailable",
+  detail: "SQL is being built: 212 of 380 parts",
+};
 const WRONG = {
   ...problem,
   status: 422,
@@ -13,12 +18,16 @@ const WRONG = {
 };
 const HOURS = Array.from({ length: 5 }, (_, i) => [`2026-12-20T0${i}:00:00Z`, 10 + i]);
 
-/** The node's SQL has a process of its own; what the page makes of its answers is looked at here. */
+/**
+ * The node's SQL has a process of its own; what the page makes of its answers is looked at here.
+ */
 async function withSql(page: Page) {
   const state = { isThere: false, asked: [] as { query: string; parameters: unknown }[] };
   await page.route("**/v1/sql/schema", (route) =>
     state.isThere
-      ? route.fulfill({ json: { tables: [{ name: "events", columns: [{ name: "country_code", type: "text" }] }] } })
+      ? route.fulfill({
+          json: { tables: [{ name: "events", columns: [{ name: "country_code", type: "text" }] }] },
+        })
       : route.fulfill({ status: 503, json: NOT_YET }),
   );
   await page.route("**/v1/sql", (route) => {
@@ -37,12 +46,17 @@ async function withSql(page: Page) {
           ["DE", 7],
           [null, 3],
         ];
-    return route.fulfill({ json: { columns, rows, row_count: rows.length, is_truncated: false, took_ms: 5 } });
+    return route.fulfill({
+      json: { columns, rows, row_count: rows.length, is_truncated: false, took_ms: 5 },
+    });
   });
   return state;
 }
 
-test("a question waits for SQL, is drawn, and is in the link; an error has its place", async ({ page, node }) => {
+test("a question waits for SQL, is drawn, and is in the link; an error has its place", async ({
+  page,
+  node,
+}) => {
   const wrong = complaints(page);
   const sql = await withSql(page);
   await page.goto(`${node.url}/sql`);
@@ -75,7 +89,10 @@ test("a question waits for SQL, is drawn, and is in the link; an error has its p
   await page.keyboard.type("select events.country");
   await expect(page.getByRole("option", { name: /^country_code/ })).toBeVisible();
   await page.keyboard.press("Control+Enter");
-  await expect(page.getByRole("list", { name: "events" }).getByRole("listitem")).toHaveText(["DE7", "–3"]);
+  await expect(page.getByRole("list", { name: "events" }).getByRole("listitem")).toHaveText([
+    "DE7",
+    "–3",
+  ]);
   const { violations } = await new AxeBuilder({ page }).analyze();
   expect(violations.map((v) => `${v.id}: ${v.nodes.map((n) => n.html).join(" | ")}`)).toEqual([]);
   await page.goBack();

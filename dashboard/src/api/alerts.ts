@@ -130,7 +130,10 @@ export const triedSchema = z.object({
   ),
   warnings: z.array(z.string()),
   /** It needs more past to be judged by; then with the moment from which there is enough. */
-  young: z.object({ needs: z.string(), judged_from: z.string().nullable() }).nullable().default(null),
+  young: z
+    .object({ needs: z.string(), judged_from: z.string().nullable() })
+    .nullable()
+    .default(null),
 });
 export type Tried = z.infer<typeof triedSchema>;
 const channelSchema = z.object({
@@ -170,21 +173,43 @@ const at = (kind: "alerts" | "channels", name: string) => `/v1/${kind}/${encodeU
 const read = (signal?: AbortSignal) => (signal ? { signal } : {});
 
 export const alerts = (signal?: AbortSignal) => request("/v1/alerts", alertsSchema, read(signal));
-export const incidents = (signal?: AbortSignal) => request("/v1/incidents", incidentsSchema, read(signal));
+export const incidents = (signal?: AbortSignal) =>
+  request("/v1/incidents", incidentsSchema, read(signal));
 export const findCause = (incident: string, signal?: AbortSignal) =>
   request(`/v1/incidents/${encodeURIComponent(incident)}/cause`, causeSchema, read(signal));
-export const templates = (signal?: AbortSignal) => request("/v1/alerts/templates", templatesSchema, read(signal));
-export const channels = (signal?: AbortSignal) => request("/v1/channels", channelsSchema, read(signal));
-export const saveAlert = ({ name, rule, version }: { name: string; rule: Rule; version?: number }) =>
-  request(`${at("alerts", name)}${version === undefined ? "" : `?version=${version}`}`, savedSchema, json("PUT", rule));
-export const removeAlert = (name: string) => request(at("alerts", name), alertsSchema, { method: "DELETE" });
+export const templates = (signal?: AbortSignal) =>
+  request("/v1/alerts/templates", templatesSchema, read(signal));
+export const channels = (signal?: AbortSignal) =>
+  request("/v1/channels", channelsSchema, read(signal));
+export const saveAlert = ({
+  name,
+  rule,
+  version,
+}: {
+  name: string;
+  rule: Rule;
+  version?: number;
+}) =>
+  request(
+    `${at("alerts", name)}${version === undefined ? "" : `?version=${version}`}`,
+    savedSchema,
+    json("PUT", rule),
+  );
+export const removeAlert = (name: string) =>
+  request(at("alerts", name), alertsSchema, { method: "DELETE" });
 export const tryRule = (rule: Rule, range: string, signal?: AbortSignal) =>
   request("/v1/alerts/test", triedSchema, { ...json("POST", { rule, range }), ...read(signal) });
-export const silences = (signal?: AbortSignal) => request("/v1/silences", silencesSchema, read(signal));
+export const silences = (signal?: AbortSignal) =>
+  request("/v1/silences", silencesSchema, read(signal));
 /** Until somebody ends it, where `lasts` says nothing. */
 export const silence = ({ name, lasts }: { name: string; lasts: string }) =>
-  request(`${at("alerts", name)}/silence`, silencesSchema, json("POST", lasts ? { for: lasts } : {}));
-export const lift = (name: string) => request(`${at("alerts", name)}/silence`, silencesSchema, { method: "DELETE" });
+  request(
+    `${at("alerts", name)}/silence`,
+    silencesSchema,
+    json("POST", lasts ? { for: lasts } : {}),
+  );
+export const lift = (name: string) =>
+  request(`${at("alerts", name)}/silence`, silencesSchema, { method: "DELETE" });
 export type NewChannel = { name: string; kind: string; url?: string; key?: string } & {
   server?: string;
   from?: string;
@@ -192,5 +217,7 @@ export type NewChannel = { name: string; kind: string; url?: string; key?: strin
 };
 export const saveChannel = ({ name, ...channel }: NewChannel) =>
   request(at("channels", name), channelsSchema, json("PUT", channel));
-export const removeChannel = (name: string) => request(at("channels", name), channelsSchema, { method: "DELETE" });
-export const tryChannel = (name: string) => request(`${at("channels", name)}/test`, sentSchema, { method: "POST" });
+export const removeChannel = (name: string) =>
+  request(at("channels", name), channelsSchema, { method: "DELETE" });
+export const tryChannel = (name: string) =>
+  request(`${at("channels", name)}/test`, sentSchema, { method: "POST" });

@@ -21,7 +21,8 @@ const fieldsSchema = z.looseObject({
   compare: z.string().optional(),
 });
 /** Programs write null for what they do not say, which the node keeps as it is. */
-const said = (asked: unknown) => Object.fromEntries(Object.entries(asked ?? {}).filter(([, value]) => value !== null));
+const said = (asked: unknown) =>
+  Object.fromEntries(Object.entries(asked ?? {}).filter(([, value]) => value !== null));
 /** As in the body of `POST /v1/query`; what this page does not know stays in it. */
 const askedSchema: z.ZodType<Asked> = z.preprocess(said, fieldsSchema);
 export interface Asked {
@@ -85,7 +86,9 @@ export const dashboardSchema: z.ZodType<Dashboard> = z.looseObject({
   title: z.string(),
   description: z.string().optional(),
   panels: z.array(panelSchema),
-  variables: z.array(z.object({ label: z.string(), dimension: z.string(), default: z.string().optional() })).optional(),
+  variables: z
+    .array(z.object({ label: z.string(), dimension: z.string(), default: z.string().optional() }))
+    .optional(),
   range: z.string().optional(),
   applied: z.boolean().optional(),
 });
@@ -98,7 +101,12 @@ export interface Dashboard {
   applied?: boolean | undefined;
 }
 
-const version = { name: z.string(), version: z.number(), changed: z.string(), by: z.string().nullable() };
+const version = {
+  name: z.string(),
+  version: z.number(),
+  changed: z.string(),
+  by: z.string().nullable(),
+};
 export const heldSchema = z.object({ ...version, dashboard: dashboardSchema });
 export type Held = z.infer<typeof heldSchema>;
 export const listedSchema = z.object({
@@ -109,12 +117,16 @@ export type Listed = z.infer<typeof listedSchema>;
 const pathOf = (name: string) => `/v1/dashboards/${encodeURIComponent(name)}`;
 const withSignal = (signal?: AbortSignal) => (signal ? { signal } : {});
 
-export const dashboards = (signal?: AbortSignal) => request("/v1/dashboards", listedSchema, withSignal(signal));
-export const dashboard = (name: string, signal?: AbortSignal) => request(pathOf(name), heldSchema, withSignal(signal));
-export const dashboardAt = (name: string, version: number) => request(`${pathOf(name)}?version=${version}`, heldSchema);
+export const dashboards = (signal?: AbortSignal) =>
+  request("/v1/dashboards", listedSchema, withSignal(signal));
+export const dashboard = (name: string, signal?: AbortSignal) =>
+  request(pathOf(name), heldSchema, withSignal(signal));
+export const dashboardAt = (name: string, version: number) =>
+  request(`${pathOf(name)}?version=${version}`, heldSchema);
 export const versionsOf = (name: string, signal?: AbortSignal) =>
   request(`${pathOf(name)}/versions`, listedSchema, withSignal(signal));
-export const removeDashboard = (name: string) => request(pathOf(name), heldSchema, { method: "DELETE" });
+export const removeDashboard = (name: string) =>
+  request(pathOf(name), heldSchema, { method: "DELETE" });
 
 const json = (body: unknown, headers: Record<string, string> = {}) => ({
   headers: { "content-type": "application/json", ...headers },

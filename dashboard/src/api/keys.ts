@@ -54,8 +54,10 @@ const json = (method: string, body: unknown) => ({
   headers: { "content-type": "application/json" },
   body: JSON.stringify(body),
 });
-export const whoAmI = (headers: Record<string, string>) => request("/v1/whoami", whoAmISchema, { headers });
-export const keys = (signal?: AbortSignal) => request("/v1/keys", keysSchema, signal ? { signal } : {});
+export const whoAmI = (headers: Record<string, string>) =>
+  request("/v1/whoami", whoAmISchema, { headers });
+export const keys = (signal?: AbortSignal) =>
+  request("/v1/keys", keysSchema, signal ? { signal } : {});
 export async function createKey(key: NewKey) {
   const made = await request("/v1/keys", keyMadeSchema, json("POST", key));
   if (key.scopes.includes("admin")) goOnWith(made.key);
@@ -63,4 +65,5 @@ export async function createKey(key: NewKey) {
 }
 export const rotateKey = (id: string) =>
   request(`/v1/keys/${encodeURIComponent(id)}/rotate`, keyMadeSchema, json("POST", {}));
-export const revokeKey = (id: string) => request(`/v1/keys/${encodeURIComponent(id)}`, keySchema, { method: "DELETE" });
+export const revokeKey = (id: string) =>
+  request(`/v1/keys/${encodeURIComponent(id)}`, keySchema, { method: "DELETE" });

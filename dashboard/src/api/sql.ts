@@ -18,7 +18,10 @@ export type Rows = z.infer<typeof rowsSchema>;
 const described = { name: z.string(), about: z.string().nullish() };
 export const sqlSchemaSchema = z.object({
   tables: z.array(
-    z.object({ ...described, columns: z.array(z.object({ ...described, type: z.string() })).default([]) }),
+    z.object({
+      ...described,
+      columns: z.array(z.object({ ...described, type: z.string() })).default([]),
+    }),
   ),
   functions: z.array(z.object({ ...described, signature: z.string().nullish() })).default([]),
 });
@@ -28,7 +31,8 @@ export type Values = Record<string, string | number | boolean | null>;
 
 const json = { "content-type": "application/json" };
 
-export const sqlSchema = (signal?: AbortSignal) => request("/v1/sql/schema", sqlSchemaSchema, signal ? { signal } : {});
+export const sqlSchema = (signal?: AbortSignal) =>
+  request("/v1/sql/schema", sqlSchemaSchema, signal ? { signal } : {});
 
 export const askSql = (query: string, parameters: Values, signal?: AbortSignal) =>
   request("/v1/sql", rowsSchema, {
@@ -50,7 +54,8 @@ export async function sqlFile(query: string, parameters: Values): Promise<Blob> 
 }
 
 /** Whether SQL is still being made ready: the same request is answered soon. */
-export const isOnItsWay = (error: unknown): error is Problem => error instanceof Problem && error.body.status === 503;
+export const isOnItsWay = (error: unknown): error is Problem =>
+  error instanceof Problem && error.body.status === 503;
 
 const placedSchema = z.object({ position: z.object({ line: z.number(), column: z.number() }) });
 export type Place = z.infer<typeof placedSchema>["position"];
@@ -73,11 +78,14 @@ export const namedSchema = z.object({
   ),
 });
 export type Named = z.infer<typeof namedSchema>["data"][number];
-const textsSchema = z.object({ data: z.array(z.object({ version: z.number().nullable(), sql: z.string() })) });
+const textsSchema = z.object({
+  data: z.array(z.object({ version: z.number().nullable(), sql: z.string() })),
+});
 
 const pathOf = (name: string) => `/v1/named/${encodeURIComponent(name)}`;
 
-export const namedQueries = (signal?: AbortSignal) => request("/v1/named", namedSchema, signal ? { signal } : {});
+export const namedQueries = (signal?: AbortSignal) =>
+  request("/v1/named", namedSchema, signal ? { signal } : {});
 
 export const textOfNamed = async (name: string): Promise<string> =>
   (await request(`${pathOf(name)}/versions`, textsSchema)).data[0]?.sql ?? "";
@@ -86,6 +94,9 @@ export const textOfNamed = async (name: string): Promise<string> =>
 export const saveNamed = (name: string, from: number | null, text: string) =>
   request(pathOf(name), z.object({ name: z.string() }), {
     method: "PUT",
-    headers: { "content-type": "application/sql", ...(from === null ? {} : { "if-match": `"${from}"` }) },
+    headers: {
+      "content-type": "application/sql",
+      ...(from === null ? {} : { "if-match": `"${from}"` }),
+    },
     body: text,
   });

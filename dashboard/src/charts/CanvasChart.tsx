@@ -8,7 +8,8 @@ import { marksAt } from "./incidents";
 import type { ChartProps } from "./model";
 import { notesAt } from "./notes";
 
-const role = (name: string) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+const role = (name: string) =>
+  getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
 /** `var(--x)` as the canvas needs it. */
 const resolve = (color: string) => (color.startsWith("var(") ? role(color.slice(4, -1)) : color);
@@ -40,7 +41,10 @@ export default function CanvasChart(props: ChartProps) {
 
   const data = useMemo((): uPlot.AlignedData => {
     const half = stepOf(times, props.stepMs) / 2;
-    return [times.map((t) => (t + half) / 1_000), ...series.map((s) => closedValues(s, times, props.openFromMs))];
+    return [
+      times.map((t) => (t + half) / 1_000),
+      ...series.map((s) => closedValues(s, times, props.openFromMs)),
+    ];
   }, [times, series, props.stepMs, props.openFromMs]);
   const shown = useRef(data);
   shown.current = data;
@@ -62,12 +66,22 @@ export default function CanvasChart(props: ChartProps) {
     };
   }, [looks]);
   // biome-ignore lint/correctness/useExhaustiveDependencies: notes are drawn with the data
-  useEffect(() => plot.current?.setData(data), [data, JSON.stringify([props.notes, props.incidents])]);
+  useEffect(
+    () => plot.current?.setData(data),
+    [data, JSON.stringify([props.notes, props.incidents])],
+  );
 
   const start = hover ? times[hover.at] : undefined;
-  const side = hover && hover.left > hover.width - HOVER_WIDTH ? { right: hover.width - hover.left + 12 } : null;
+  const side =
+    hover && hover.left > hover.width - HOVER_WIDTH
+      ? { right: hover.width - hover.left + 12 }
+      : null;
   return (
-    <div ref={host} className={`relative h-full w-full ${props.onPick ? "cursor-pointer" : ""}`} data-testid="canvas">
+    <div
+      ref={host}
+      className={`relative h-full w-full ${props.onPick ? "cursor-pointer" : ""}`}
+      data-testid="canvas"
+    >
       {hover && start !== undefined ? (
         <div
           className="pointer-events-none absolute top-2 z-10 rounded-lg border border-line bg-surface px-3 py-2 text-xs shadow-lg"
@@ -82,11 +96,13 @@ export default function CanvasChart(props: ChartProps) {
               ⚑ {note.text}
             </p>
           ))}
-          {marksAt(props.incidents, start, stepOf(times, props.stepMs)).map(({ id, rule, says }) => (
-            <p key={id} className="mb-1 max-w-64 text-bad">
-              {says || rule}
-            </p>
-          ))}
+          {marksAt(props.incidents, start, stepOf(times, props.stepMs)).map(
+            ({ id, rule, says }) => (
+              <p key={id} className="mb-1 max-w-64 text-bad">
+                {says || rule}
+              </p>
+            ),
+          )}
           {series.map((s) => (
             <p key={s.key} className="tabular flex items-center gap-2">
               <span
@@ -94,7 +110,9 @@ export default function CanvasChart(props: ChartProps) {
                 style={{ background: s.color, opacity: s.isFaint || s.isNoise ? 0.5 : 1 }}
               />
               <span className="max-w-40 flex-1 truncate">{s.label}</span>
-              <span className="font-medium">{(props.format ?? number)(s.values[hover.at] ?? null, s)}</span>
+              <span className="font-medium">
+                {(props.format ?? number)(s.values[hover.at] ?? null, s)}
+              </span>
             </p>
           ))}
         </div>
@@ -116,7 +134,8 @@ function optionsOf(
   const left = axes?.left ?? short;
   const right = axes?.right ?? ((value: number) => percent(value, 0));
   /** Thresholds are worth seeing though nothing reaches them. */
-  const highest = (max: number) => Math.max(max, ...(latest.current.lines ?? []).map((l) => l.value));
+  const highest = (max: number) =>
+    Math.max(max, ...(latest.current.lines ?? []).map((l) => l.value));
   return {
     width: element.clientWidth,
     height: element.clientHeight,
@@ -134,7 +153,12 @@ function optionsOf(
       right: { range: [0, 1] },
     },
     axes: [
-      { ...axis, grid: { show: false }, size: 26, values: (_, at) => at.map((s) => tick(s * 1_000, tz, spanMs())) },
+      {
+        ...axis,
+        grid: { show: false },
+        size: 26,
+        values: (_, at) => at.map((s) => tick(s * 1_000, tz, spanMs())),
+      },
       { ...axis, grid, size: 52, values: (_, at) => at.map(left) },
       ...(hasRight
         ? [
@@ -167,13 +191,18 @@ function optionsOf(
       }),
     ],
     hooks: {
-      drawClear: [(plot) => shadeOpenStep(plot, latest.current), (plot) => shadeIncidents(plot, latest.current)],
+      drawClear: [
+        (plot) => shadeOpenStep(plot, latest.current),
+        (plot) => shadeIncidents(plot, latest.current),
+      ],
       draw: [(plot) => drawLines(plot, latest.current), (plot) => drawNotes(plot, latest.current)],
       setCursor: [
         (plot) => {
           const { idx, left: x } = plot.cursor;
           const isOver = idx !== null && idx !== undefined && x !== undefined && x >= 0;
-          setHover(isOver ? { at: idx, left: x + plot.over.offsetLeft, width: element.clientWidth } : null);
+          setHover(
+            isOver ? { at: idx, left: x + plot.over.offsetLeft, width: element.clientWidth } : null,
+          );
         },
       ],
       ready: [
@@ -197,13 +226,19 @@ function shadeOpenStep(plot: uPlot, { openFromMs }: ChartProps): void {
 
 function shadeIncidents(plot: uPlot, { incidents = [] }: ChartProps): void {
   const { left, top, width, height } = plot.bbox;
-  const inside = (ms: number) => Math.min(Math.max(plot.valToPos(ms / 1_000, "x", true), left), left + width);
+  const inside = (ms: number) =>
+    Math.min(Math.max(plot.valToPos(ms / 1_000, "x", true), left), left + width);
   for (const { fromMs, untilMs } of incidents) {
     const from = inside(fromMs);
     plot.ctx.save();
     plot.ctx.globalAlpha = 0.12;
     plot.ctx.fillStyle = role("--bad");
-    plot.ctx.fillRect(from, top, (untilMs === null ? left + width : inside(untilMs)) - from, height);
+    plot.ctx.fillRect(
+      from,
+      top,
+      (untilMs === null ? left + width : inside(untilMs)) - from,
+      height,
+    );
     plot.ctx.restore();
   }
 }
@@ -240,7 +275,8 @@ function drawLines(plot: uPlot, { lines = [] }: ChartProps): void {
 function drawNotes(plot: uPlot, { notes = [] }: ChartProps): void {
   const { left, top, width, height } = plot.bbox;
   const scale = window.devicePixelRatio || 1;
-  const inside = (ms: number) => Math.min(Math.max(plot.valToPos(ms / 1_000, "x", true), left), left + width);
+  const inside = (ms: number) =>
+    Math.min(Math.max(plot.valToPos(ms / 1_000, "x", true), left), left + width);
   for (const note of notes) {
     const x = inside(note.atMs);
     plot.ctx.save();

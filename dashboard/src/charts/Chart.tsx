@@ -1,4 +1,5 @@
-// The component for all charts: recharts for panels, uPlot where there are many points; both load when first needed. Each chart can also be shown as a table.
+// The component for all charts: recharts for panels, uPlot where there are many points; both load
+// when first needed. Each chart can also be shown as a table.
 import { ChartSpline, Flag, Table2 } from "lucide-react";
 import { lazy, Suspense, useId, useState } from "react";
 import { isShown } from "../api/client/session";
@@ -35,7 +36,11 @@ export function Chart(given: ChartProps) {
   const details = useId();
   const [isTable, setTable] = useState(false);
   return (
-    <figure className="m-0 flex h-full min-h-0 flex-col" aria-labelledby={summary} aria-describedby={details}>
+    <figure
+      className="m-0 flex h-full min-h-0 flex-col"
+      aria-labelledby={summary}
+      aria-describedby={details}
+    >
       <figcaption id={summary} className="sr-only">
         {props.summary}
       </figcaption>
@@ -81,7 +86,10 @@ export function Chart(given: ChartProps) {
         <Suspense>
           <NotesDialog
             notes={notes}
-            atMs={Math.min(Date.now(), (props.times.at(-1) ?? Date.now()) + stepOf(props.times, props.stepMs))}
+            atMs={Math.min(
+              Date.now(),
+              (props.times.at(-1) ?? Date.now()) + stepOf(props.times, props.stepMs),
+            )}
             tz={props.tz}
             onClose={() => setNoting(false)}
           />
@@ -91,9 +99,21 @@ export function Chart(given: ChartProps) {
   );
 }
 
-/** The picture in a few sentences: from when to when, and of each series the extremes and the last full step. */
+/**
+ * The picture in a few sentences: from when to when, and of each series the extremes and the last
+ * full step.
+ */
 function inWords(props: ChartProps): string {
-  const { times, series, tz, lines = [], notes = [], incidents = [], openFromMs, isPartial } = props;
+  const {
+    times,
+    series,
+    tz,
+    lines = [],
+    notes = [],
+    incidents = [],
+    openFromMs,
+    isPartial,
+  } = props;
   const [first, last] = [times[0], times.at(-1)];
   if (first === undefined || last === undefined) return "There is nothing to show.";
   const print = props.format ?? ((value) => number(value));
@@ -108,14 +128,21 @@ function inWords(props: ChartProps): string {
       if (low < 0 || value < (s.values[low] ?? 0)) low = i;
       if (high < 0 || value > (s.values[high] ?? 0)) high = i;
     });
-    const at = (i: number) => `${print(s.values[i] ?? null, s)} at ${moment(times[i] ?? first, tz)}`;
-    const recent = s.values.findLastIndex((value, i) => value !== null && !(isOpen && (times[i] ?? 0) >= openFromMs));
+    const at = (i: number) =>
+      `${print(s.values[i] ?? null, s)} at ${moment(times[i] ?? first, tz)}`;
+    const recent = s.values.findLastIndex(
+      (value, i) => value !== null && !(isOpen && (times[i] ?? 0) >= openFromMs),
+    );
     const lately = recent < 0 ? "" : `, at last ${print(s.values[recent] ?? null, s)}`;
-    parts.push(`${s.label}: ${high < 0 ? "nothing known" : `lowest ${at(low)}, highest ${at(high)}${lately}`}`);
+    parts.push(
+      `${s.label}: ${high < 0 ? "nothing known" : `lowest ${at(low)}, highest ${at(high)}${lately}`}`,
+    );
   }
-  if (series.length > SERIES_SAID_MAX) parts.push(`The table has ${series.length - SERIES_SAID_MAX} more series`);
+  if (series.length > SERIES_SAID_MAX)
+    parts.push(`The table has ${series.length - SERIES_SAID_MAX} more series`);
   for (const line of lines) parts.push(`A line marks ${line.label}`);
-  for (const note of notes.slice(0, NOTES_SAID_MAX)) parts.push(`A note at ${moment(note.atMs, tz)}: ${note.text}`);
+  for (const note of notes.slice(0, NOTES_SAID_MAX))
+    parts.push(`A note at ${moment(note.atMs, tz)}: ${note.text}`);
   for (const { rule, fromMs, untilMs, says } of incidents.slice(0, NOTES_SAID_MAX)) {
     const until = untilMs === null ? "and lasts" : `until ${moment(untilMs, tz)}`;
     parts.push(`An incident of ${rule} since ${moment(fromMs, tz)} ${until}: ${says}`);

@@ -30,7 +30,9 @@ export function IncidentLinks({ marks, tz }: { marks: readonly Mark[]; tz: strin
           </Link>
         </li>
       ))}
-      {marks.length > SHOWN_MAX ? <li className="text-muted">and {marks.length - SHOWN_MAX} more</li> : null}
+      {marks.length > SHOWN_MAX ? (
+        <li className="text-muted">and {marks.length - SHOWN_MAX} more</li>
+      ) : null}
     </ul>
   );
 }
@@ -40,6 +42,9 @@ const DAY_MS = 86_400_000;
 /** The same of a metric where no chart is, of the last day. */
 export function IncidentsOf({ metric, tz }: { metric: string; tz: string }) {
   const now = Date.now();
-  const marks = marksOf(useIncidents().data?.data ?? [], [metric], { fromMs: now - DAY_MS, toMs: now });
+  const marks = marksOf(useIncidents().data?.data ?? [], [metric], {
+    fromMs: now - DAY_MS,
+    toMs: now,
+  });
   return <IncidentLinks marks={marks} tz={tz} />;
 }

@@ -72,12 +72,20 @@ export default function NotesDialog({ notes, atMs, tz, onClose }: NotesProps) {
           Add the note
         </button>
         {notes.length ? (
-          <ul aria-label="Notes of this time" className="max-h-40 overflow-y-auto border-t border-line pt-2">
+          <ul
+            aria-label="Notes of this time"
+            className="max-h-40 overflow-y-auto border-t border-line pt-2"
+          >
             {notes.map((note) => (
               <li key={note.id} className="flex items-center gap-2 py-1">
                 <span className="min-w-0 flex-1">
                   {note.link ? (
-                    <a href={note.link} target="_blank" rel="noreferrer" className="text-accent underline">
+                    <a
+                      href={note.link}
+                      target="_blank"
+                      rel="noreferrer"
+                      className="text-accent underline"
+                    >
                       {note.text}
                     </a>
                   ) : (
@@ -99,7 +107,9 @@ export default function NotesDialog({ notes, atMs, tz, onClose }: NotesProps) {
         ) : null}
         <div className="text-xs text-muted">
           <p className="mb-1">From a script that deploys:</p>
-          <CopyLine text={`${curl()} ${window.location.origin}/v1/annotations -d '{"text":"release 4.2"}'`} />
+          <CopyLine
+            text={`${curl()} ${window.location.origin}/v1/annotations -d '{"text":"release 4.2"}'`}
+          />
         </div>
       </form>
     </Dialog>

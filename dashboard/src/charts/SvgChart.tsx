@@ -17,7 +17,9 @@ import { marksAt } from "./incidents";
 import type { ChartProps, Series } from "./model";
 import { notesAt } from "./notes";
 
-/** A step is drawn over its middle, so that bars and the shade of the open step lie within the axes. */
+/**
+ * A step is drawn over its middle, so that bars and the shade of the open step lie within the axes.
+ */
 type Point = { middle: number; start: number } & Record<string, number | null>;
 
 const TICK = { fill: "var(--muted)", fontSize: 11 };
@@ -28,7 +30,9 @@ export default function SvgChart(props: ChartProps) {
   const first = times[0] ?? 0;
   const end = (times.at(-1) ?? 0) + step;
   const openFrom =
-    props.openFromMs !== null && props.openFromMs !== undefined && props.openFromMs < end ? props.openFromMs : null;
+    props.openFromMs !== null && props.openFromMs !== undefined && props.openFromMs < end
+      ? props.openFromMs
+      : null;
   const drawn = series.map((s) => ({ ...s, values: closedValues(s, times, openFrom) }));
   const points = times.map((start, i) => {
     const point: Point = { start, middle: start + step / 2 };
@@ -140,12 +144,23 @@ export default function SvgChart(props: ChartProps) {
             />
           );
           if (until <= at) return [mark];
-          const area = { yAxisId: "left", x1: at, x2: until, fill: "var(--muted)", fillOpacity: 0.12 } as const;
+          const area = {
+            yAxisId: "left",
+            x1: at,
+            x2: until,
+            fill: "var(--muted)",
+            fillOpacity: 0.12,
+          } as const;
           return [mark, <ReferenceArea key={`${note.id} while`} {...area} ifOverflow="hidden" />];
         })}
         <Tooltip
           isAnimationActive={false}
-          cursor={{ stroke: "var(--muted)", strokeDasharray: "3 3", fill: "var(--raised)", fillOpacity: 0.6 }}
+          cursor={{
+            stroke: "var(--muted)",
+            strokeDasharray: "3 3",
+            fill: "var(--raised)",
+            fillOpacity: 0.6,
+          }}
           content={({ active, payload }) => {
             const start = payload?.length ? startOf(payload[0]) : undefined;
             const at = start === undefined ? -1 : times.indexOf(start);
@@ -172,7 +187,9 @@ export default function SvgChart(props: ChartProps) {
                       style={{ background: s.color, opacity: s.isFaint ? 0.5 : 1 }}
                     />
                     <span className="flex-1">{s.label}</span>
-                    <span className="font-medium">{(props.format ?? number)(s.values[at] ?? null, s)}</span>
+                    <span className="font-medium">
+                      {(props.format ?? number)(s.values[at] ?? null, s)}
+                    </span>
                   </p>
                 ))}
               </div>
@@ -206,7 +223,9 @@ export default function SvgChart(props: ChartProps) {
             dot: onlyPoint(s.values, s.color),
             activeDot: {
               r: 4,
-              ...(onPick ? { onClick: (_: unknown, point: unknown) => pickable(s).onClick?.(point) } : {}),
+              ...(onPick
+                ? { onClick: (_: unknown, point: unknown) => pickable(s).onClick?.(point) }
+                : {}),
             },
             connectNulls: false,
             isAnimationActive: false,
@@ -239,7 +258,11 @@ function onlyPoint(values: (number | null)[], color: string) {
   const isKnown = (i: number) => values[i] !== null && values[i] !== undefined;
   if (!values.some((_, i) => isKnown(i) && !isKnown(i - 1) && !isKnown(i + 1))) return false;
   return ({ cx, cy, index }: { cx?: number; cy?: number; index?: number }) =>
-    index !== undefined && cy !== undefined && isKnown(index) && !isKnown(index - 1) && !isKnown(index + 1) ? (
+    index !== undefined &&
+    cy !== undefined &&
+    isKnown(index) &&
+    !isKnown(index - 1) &&
+    !isKnown(index + 1) ? (
       <circle key={index} cx={cx} cy={cy} r={2.5} fill={color} />
     ) : (
       <g key={index} />

@@ -39,7 +39,8 @@ export const useIncidents = () =>
     enabled: !isGuest(),
   });
 
-const isOfName = (character: string | undefined) => character !== undefined && /[\p{L}\p{N}_:.-]/u.test(character);
+const isOfName = (character: string | undefined) =>
+  character !== undefined && /[\p{L}\p{N}_:.-]/u.test(character);
 
 /** Whether a text is the name of a metric, or has it as a word. */
 export function names(text: string, metric: string): boolean {
@@ -79,5 +80,11 @@ export function useMarks(times: readonly number[], stepMs: number): Mark[] {
 }
 
 /** What stands beside the pointer: of the step that it is over. */
-export const marksAt = (marks: readonly Mark[] | undefined, startMs: number, stepMs: number): Mark[] =>
-  (marks ?? []).filter((mark) => mark.fromMs < startMs + stepMs && (mark.untilMs ?? Infinity) > startMs);
+export const marksAt = (
+  marks: readonly Mark[] | undefined,
+  startMs: number,
+  stepMs: number,
+): Mark[] =>
+  (marks ?? []).filter(
+    (mark) => mark.fromMs < startMs + stepMs && (mark.untilMs ?? Infinity) > startMs,
+  );

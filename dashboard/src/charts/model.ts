@@ -31,7 +31,9 @@ export interface ChartProps {
   stepMs?: number;
   /** How the axes write their values; `right` is a share unless said otherwise. */
   axes?: { left?: (value: number) => string; right?: (value: number) => string };
-  /** Where what was read begins: a step that began before it is cut off, and would look like a fall. */
+  /**
+   * Where what was read begins: a step that began before it is cut off, and would look like a fall.
+   */
   readFromMs?: number | undefined;
   /** From here on the step is not over yet: drawn as such. */
   openFromMs?: number | null;

@@ -33,7 +33,13 @@ export function useNotes(times: readonly number[], stepMs: number): Note[] {
   const [first, last] = [times[0], times.at(-1)];
   if (first === undefined || last === undefined) return [];
   const notes = (all.data?.data ?? []).map(({ id, text, link, at, until }) => {
-    return { id, text, link, atMs: Date.parse(at), untilMs: until === null ? null : Date.parse(until) };
+    return {
+      id,
+      text,
+      link,
+      atMs: Date.parse(at),
+      untilMs: until === null ? null : Date.parse(until),
+    };
   });
   return named(
     notes.filter(({ atMs, untilMs }) => atMs < last + stepMs && (untilMs ?? atMs) >= first),
@@ -48,10 +54,19 @@ export function named(notes: Omit<Note, "name">[], spanMs: number): Note[] {
     if (note.atMs < free) return { ...note, name: null };
     free = note.atMs + ROOM * spanMs;
     const { text } = note;
-    return { ...note, name: text.length > NAME_CHARS_MAX ? `${text.slice(0, NAME_CHARS_MAX - 1)}…` : text };
+    return {
+      ...note,
+      name: text.length > NAME_CHARS_MAX ? `${text.slice(0, NAME_CHARS_MAX - 1)}…` : text,
+    };
   });
 }
 
 /** What stands beside the pointer: of the step that it is over. */
-export const notesAt = (notes: readonly Note[] | undefined, startMs: number, stepMs: number): Note[] =>
-  (notes ?? []).filter(({ atMs, untilMs }) => atMs < startMs + stepMs && (untilMs ?? atMs) >= startMs);
+export const notesAt = (
+  notes: readonly Note[] | undefined,
+  startMs: number,
+  stepMs: number,
+): Note[] =>
+  (notes ?? []).filter(
+    ({ atMs, untilMs }) => atMs < startMs + stepMs && (untilMs ?? atMs) >= startMs,
+  );

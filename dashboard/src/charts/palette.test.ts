@@ -1,4 +1,5 @@
-// Colours that stand beside each other differ also for those who do not see red or green: measured, not judged by eye.
+// Colours that stand beside each other differ also for those who do not see red or green: measured,
+// not judged by eye.
 import { readFileSync } from "node:fs";
 import { describe, expect, it } from "vitest";
 import { SERIES_COLORS } from "./model";
@@ -37,7 +38,8 @@ const TO_XYZ: Matrix = [
   [0.0193339, 0.119192, 0.9503041],
 ];
 
-const times = (matrix: Matrix, [x, y, z]: Triple) => matrix.map(([a, b, c]) => a * x + b * y + c * z) as Triple;
+const times = (matrix: Matrix, [x, y, z]: Triple) =>
+  matrix.map(([a, b, c]) => a * x + b * y + c * z) as Triple;
 
 function linear(hex: string): Triple {
   expect(hex).toMatch(/^#[0-9a-f]{6}$/);
@@ -93,21 +95,30 @@ function contrast(a: string, b: string): number {
 function roles(selector: string): Map<string, string> {
   const css = readFileSync(new URL("../styles.css", import.meta.url), "utf8");
   const block = css.slice(css.indexOf(`${selector} {`)).split("}")[0] ?? "";
-  return new Map([...block.matchAll(/--([\w-]+): (#[0-9a-f]{6});/g)].map(([, name = "", hex = ""]) => [name, hex]));
+  return new Map(
+    [...block.matchAll(/--([\w-]+): (#[0-9a-f]{6});/g)].map(([, name = "", hex = ""]) => [
+      name,
+      hex,
+    ]),
+  );
 }
 
 /** Pairs that are less apart than they must be, to be read in the failure. */
 function tooClose(theme: Map<string, string>, pairs: [string, string][], min: number): string[] {
   return pairs.flatMap(([a, b]) =>
     Object.entries(SIGHT).flatMap(([sight, matrix]) => {
-      const [x, y] = [a, b].map((name) => lab(times(matrix, linear(theme.get(name) ?? "")))) as [Triple, Triple];
+      const [x, y] = [a, b].map((name) => lab(times(matrix, linear(theme.get(name) ?? "")))) as [
+        Triple,
+        Triple,
+      ];
       const apart = difference(x, y);
       return apart < min ? [`${a} and ${b}, ${sight}: ${apart.toFixed(1)}`] : [];
     }),
   );
 }
 
-const pairsOf = (names: string[]) => names.flatMap((a, i) => names.slice(i + 1).map((b): [string, string] => [a, b]));
+const pairsOf = (names: string[]) =>
+  names.flatMap((a, i) => names.slice(i + 1).map((b): [string, string] => [a, b]));
 const series = SERIES_COLORS.map((color) => color.slice("var(--".length, -1));
 
 describe("the difference of two colours", () => {
@@ -147,7 +158,9 @@ for (const [name, selector] of [
     });
 
     it("has series that stand out from what is behind them", () => {
-      const faint = series.filter((s) => contrast(theme.get(s) ?? "", theme.get("surface") ?? "") < CONTRAST_MIN);
+      const faint = series.filter(
+        (s) => contrast(theme.get(s) ?? "", theme.get("surface") ?? "") < CONTRAST_MIN,
+      );
       expect(faint).toEqual([]);
     });
   });

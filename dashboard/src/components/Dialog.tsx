@@ -1,7 +1,18 @@
 import { type ReactNode, useEffect, useRef } from "react";
 
-/** The browser's own modal dialog: it keeps the focus and closes on Escape, without styles of its own in the page. Mounted while open. */
-export function Dialog({ label, onClose, children }: { label: string; onClose: () => void; children: ReactNode }) {
+/**
+ * The browser's own modal dialog: it keeps the focus and closes on Escape, without styles of its
+ * own in the page. Mounted while open.
+ */
+export function Dialog({
+  label,
+  onClose,
+  children,
+}: {
+  label: string;
+  onClose: () => void;
+  children: ReactNode;
+}) {
   const dialog = useRef<HTMLDialogElement>(null);
   const isPressedBeside = useRef(false);
   useEffect(() => {

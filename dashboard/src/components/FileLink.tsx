@@ -9,7 +9,10 @@ interface FileLinkProps extends ComponentProps<"a"> {
   file: string;
 }
 
-/** A link to what the node answers. Browsers send no key with a link: whoever has one gets the file from the page. */
+/**
+ * A link to what the node answers. Browsers send no key with a link: whoever has one gets the file
+ * from the page.
+ */
 export function FileLink({ href, file, onClick, children, ...others }: FileLinkProps) {
   const [refusal, setRefusal] = useState("");
   const save = async () => {

@@ -48,7 +48,9 @@ export function Picker({ label, shown, options, selected, onToggle, isMany }: Pi
             className="w-full border-b border-line bg-transparent px-3 py-2 outline-none"
           />
           <Command.List className="max-h-72 overflow-auto p-1">
-            <Command.Empty className="px-3 py-4 text-center text-muted">Nothing found</Command.Empty>
+            <Command.Empty className="px-3 py-4 text-center text-muted">
+              Nothing found
+            </Command.Empty>
             {found.slice(0, SHOWN_MAX).map((option) => (
               <Command.Item
                 key={option.value}
@@ -66,7 +68,9 @@ export function Picker({ label, shown, options, selected, onToggle, isMany }: Pi
                 />
                 <span className="min-w-0 flex-1">
                   <span className="block truncate">{option.value}</span>
-                  {option.hint ? <span className="block truncate text-xs text-muted">{option.hint}</span> : null}
+                  {option.hint ? (
+                    <span className="block truncate text-xs text-muted">{option.hint}</span>
+                  ) : null}
                 </span>
               </Command.Item>
             ))}

@@ -22,7 +22,11 @@ interface TableProps {
 /** A table that scrolls within its panel. */
 export function Table({ name, of, columns, isWhole = false, children }: TableProps) {
   return (
-    <section aria-label={`Table of ${of}`} className={`overflow-auto ${isWhole ? "" : "max-h-80"}`} tabIndex={0}>
+    <section
+      aria-label={`Table of ${of}`}
+      className={`overflow-auto ${isWhole ? "" : "max-h-80"}`}
+      tabIndex={0}
+    >
       <table className="w-full text-left" aria-label={name}>
         <thead className="text-xs text-muted">
           <tr>

@@ -1,4 +1,5 @@
-// What somebody means who types a part of it: names before descriptions, and those that begin with it before those that have it somewhere.
+// What somebody means who types a part of it: names before descriptions, and those that begin with
+// it before those that have it somewhere.
 
 export interface Named {
   value: string;
@@ -11,7 +12,8 @@ export function fitOf({ value, hint }: Named, wanted: string): number {
   if (word === "" || name === word) return 1;
   if (name.startsWith(word)) return 0.9;
   // As words of a name begin: `view` in `page_view`.
-  if (new RegExp(`[^\\p{L}\\p{N}]${word.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")}`, "u").test(name)) return 0.8;
+  if (new RegExp(`[^\\p{L}\\p{N}]${word.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")}`, "u").test(name))
+    return 0.8;
   if (name.includes(word)) return 0.7;
   const all = `${name} ${hint?.toLowerCase() ?? ""}`;
   if (all.includes(word)) return 0.4;

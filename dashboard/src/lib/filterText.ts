@@ -11,7 +11,8 @@ const LIKE: Record<Likeness, [string, string]> = {
 /** `event is login`, `feature is set`, `path contains price in any case`. */
 export function filterInWords(filter: string): string {
   const { dimension, how, isNot, anyCase, values } = conditionOf(filter);
-  if (how === "is" && values.every((value) => value === null)) return `${dimension} is ${isNot ? "set" : "not set"}`;
+  if (how === "is" && values.every((value) => value === null))
+    return `${dimension} is ${isNot ? "set" : "not set"}`;
   const texts = values.map((value) => (value === "" ? "the empty text" : (value ?? "none")));
   return `${dimension} ${LIKE[how][isNot ? 1 : 0]} ${texts.join(isNot ? " nor " : " or ")}${anyCase ? " in any case" : ""}`;
 }

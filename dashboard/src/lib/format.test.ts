@@ -1,18 +1,36 @@
 import { describe, expect, it } from "vitest";
-import { asWord, change, moment, number, percent, percentTick, plusMinus, short, UNKNOWN } from "./format";
+import {
+  asWord,
+  change,
+  moment,
+  number,
+  percent,
+  percentTick,
+  plusMinus,
+  short,
+  UNKNOWN,
+} from "./format";
 
 const utc = (text: string) => Date.parse(text);
 
 describe("commands to copy", () => {
   it("have names as one word, and run nothing of them", () => {
-    expect(["page_view", "a b", "$(x)'; y"].map(asWord)).toEqual(["page_view", "'a b'", "'$(x)'\\''; y'"]);
+    expect(["page_view", "a b", "$(x)'; y"].map(asWord)).toEqual([
+      "page_view",
+      "'a b'",
+      "'$(x)'\\''; y'",
+    ]);
   });
 });
 
 describe("numbers as people read them", () => {
   it("never shows unknown as nought", () => {
     for (const unknown of [null, undefined]) {
-      expect([number(unknown), short(unknown), percent(unknown)]).toEqual([UNKNOWN, UNKNOWN, UNKNOWN]);
+      expect([number(unknown), short(unknown), percent(unknown)]).toEqual([
+        UNKNOWN,
+        UNKNOWN,
+        UNKNOWN,
+      ]);
       expect(change(unknown, 1)).toBeNull();
       expect(change(1, unknown)).toBeNull();
     }
@@ -44,7 +62,10 @@ describe("numbers as people read them", () => {
     expect(change(50, 100)).toBe("−50.0 %");
     expect(change(0.021, 0.02, true)).toBe("+0.10 points");
     expect(change(3_900, 100)).toBe("39 times");
-    expect([change(-10, -5), change(5, -5)], "of less than nothing").toEqual(["−100.0 %", "+200.0 %"]);
+    expect([change(-10, -5), change(5, -5)], "of less than nothing").toEqual([
+      "−100.0 %",
+      "+200.0 %",
+    ]);
     expect(change(5, 0)).toBeNull();
     expect(change(0, 0)).toBe("no change");
   });
@@ -54,6 +75,8 @@ describe("moments", () => {
   it("have their year where a day and a month may be those of another", () => {
     const now = utc("2026-12-17T12:00:00Z");
     expect(moment(utc("2026-12-16T23:00:00Z"), "Europe/Berlin", now)).toBe("Thu 17 Dec, 00:00");
-    expect(moment(utc("2023-12-23T23:00:00Z"), "Europe/Berlin", now)).toBe("Sun, 24 Dec 2023, 00:00");
+    expect(moment(utc("2023-12-23T23:00:00Z"), "Europe/Berlin", now)).toBe(
+      "Sun, 24 Dec 2023, 00:00",
+    );
   });
 });

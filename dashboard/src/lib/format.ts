@@ -9,7 +9,9 @@ export const UNKNOWN = "–";
 export function number(value: number | null | undefined): string {
   if (value === null || value === undefined) return UNKNOWN;
   // Four digits of a large number would look like a whole one that it is not.
-  return Number.isInteger(value) || Math.abs(value) >= 1_000 ? whole.format(value) : fine.format(value);
+  return Number.isInteger(value) || Math.abs(value) >= 1_000
+    ? whole.format(value)
+    : fine.format(value);
 }
 
 /** `35 %`; what is not known has no unit. */
@@ -17,9 +19,13 @@ export const withUnit = (text: string, unit: string | undefined): string =>
   unit && text !== UNKNOWN ? `${text}\u00a0${unit}` : text;
 
 /** `1 shard`, `1,200 shards`. */
-export const count = (n: number, one: string, many = `${one}s`): string => `${number(n)} ${n === 1 ? one : many}`;
+export const count = (n: number, one: string, many = `${one}s`): string =>
+  `${number(n)} ${n === 1 ? one : many}`;
 
-/** One word for a shell, whatever is in it: whoever copies a command did not choose the names of events. */
+/**
+ * One word for a shell, whatever is in it: whoever copies a command did not choose the names of
+ * events.
+ */
 export const asWord = (text: string): string =>
   /^\w[\w./:-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
@@ -37,11 +43,13 @@ export const shareText = (value: number | null): string =>
   value === null ? "" : percent(value, value < 0.0995 ? 1 : 0);
 
 /** A value of a dimension, as people read it: the empty text is one, too. */
-export const shownName = (name: string | null): string => (name === "" ? "(empty text)" : (name ?? "(none)"));
+export const shownName = (name: string | null): string =>
+  name === "" ? "(empty text)" : (name ?? "(none)");
 
 /** On an axis: as many digits as the value has, two at most. */
 export function percentTick(value: number): string {
-  const digits = [0, 1].find((n) => Math.abs(Number((value * 100).toFixed(n)) - value * 100) < 1e-9) ?? 2;
+  const digits =
+    [0, 1].find((n) => Math.abs(Number((value * 100).toFixed(n)) - value * 100) < 1e-9) ?? 2;
   return percent(value, digits);
 }
 
@@ -84,7 +92,9 @@ function formatter(tz: string, options: Intl.DateTimeFormatOptions): Intl.DateTi
 /** A tick on a time axis: the hour within two days, else the day. */
 export function tick(ms: number, tz: string, spanMs: number): string {
   const options: Intl.DateTimeFormatOptions =
-    spanMs <= 2 * 86_400_000 ? { hour: "2-digit", minute: "2-digit" } : { day: "numeric", month: "short" };
+    spanMs <= 2 * 86_400_000
+      ? { hour: "2-digit", minute: "2-digit" }
+      : { day: "numeric", month: "short" };
   return formatter(tz, options).format(ms);
 }
 
@@ -105,7 +115,8 @@ export function moment(ms: number, tz: string, nowMs = Date.now()): string {
 
 /** `14:05 tomorrow`: a moment that somebody waits for. */
 export function soon(ms: number, tz: string, nowMs = Date.now()): string {
-  const day = (at: number) => formatter(tz, { year: "numeric", month: "numeric", day: "numeric" }).format(at);
+  const day = (at: number) =>
+    formatter(tz, { year: "numeric", month: "numeric", day: "numeric" }).format(at);
   const time = formatter(tz, { hour: "2-digit", minute: "2-digit" }).format(ms);
   if (day(ms) === day(nowMs)) return `${time} today`;
   return day(ms) === day(nowMs + 86_400_000) ? `${time} tomorrow` : moment(ms, tz, nowMs);

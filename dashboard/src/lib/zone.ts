@@ -3,7 +3,14 @@
 export const browserZone = (): string => Intl.DateTimeFormat().resolvedOptions().timeZone || "UTC";
 
 /** Names in use today that browsers list by an older one only, if at all. */
-const RENAMED = ["Asia/Kolkata", "Asia/Kathmandu", "Asia/Ho_Chi_Minh", "Asia/Yangon", "Europe/Kyiv", "America/Nuuk"];
+const RENAMED = [
+  "Asia/Kolkata",
+  "Asia/Kathmandu",
+  "Asia/Ho_Chi_Minh",
+  "Asia/Yangon",
+  "Europe/Kyiv",
+  "America/Nuuk",
+];
 
 /** All zones that can be chosen, the browser's own and UTC first. */
 export function zones(): string[] {
@@ -46,7 +53,9 @@ export function offsetMs(ms: number, tz: string): number {
     });
     clocks.set(tz, clock);
   }
-  const part = Object.fromEntries(clock.formatToParts(ms).map(({ type, value }) => [type, Number(value)]));
+  const part = Object.fromEntries(
+    clock.formatToParts(ms).map(({ type, value }) => [type, Number(value)]),
+  );
   const { year = 0, month = 1, day = 1, hour = 0, minute = 0, second = 0 } = part;
   return Date.UTC(year, month - 1, day, hour, minute, second) - Math.floor(ms / 1_000) * 1_000;
 }
@@ -55,7 +64,10 @@ export function offsetMs(ms: number, tz: string): number {
 export const wallClock = (ms: number, tz: string): string =>
   new Date(ms + offsetMs(ms, tz)).toISOString().slice(0, "2026-01-31T09:30".length);
 
-/** The moment of a wall clock; one that a change of clocks leaves out is the moment that far after the change. Null when it cannot be read. */
+/**
+ * The moment of a wall clock; one that a change of clocks leaves out is the moment that far after
+ * the change. Null when it cannot be read.
+ */
 export function momentOf(wall: string, tz: string): number | null {
   const asUtc = Date.parse(`${wall}Z`);
   if (Number.isNaN(asUtc)) return null;

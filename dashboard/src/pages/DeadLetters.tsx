@@ -1,7 +1,12 @@
 import { useInfiniteQuery, useMutation, useQueryClient } from "@tanstack/react-query";
 import { CheckCircle2, RotateCcw } from "lucide-react";
 import { useState } from "react";
-import { type DeadLetter, deadLetters, type Retried, retryDeadLetters } from "../api/events/deadLetters";
+import {
+  type DeadLetter,
+  deadLetters,
+  type Retried,
+  retryDeadLetters,
+} from "../api/events/deadLetters";
 import { count, moment, number } from "../lib/format";
 import { Panel } from "../panels/Panel";
 import { Failed, Skeleton } from "../panels/states";
@@ -25,7 +30,8 @@ export function DeadLetters() {
     mutationFn: retryDeadLetters,
     onSettled: () => client.invalidateQueries({ queryKey: ["dead-letters"] }),
   });
-  if (list.isError && !list.data) return <Failed error={list.error} onRetry={() => void list.refetch()} />;
+  if (list.isError && !list.data)
+    return <Failed error={list.error} onRetry={() => void list.refetch()} />;
   if (!list.data) return <Skeleton height="h-96" />;
   const first = list.data.pages[0];
   const letters = list.data.pages.flatMap((page) => page.data);
@@ -51,7 +57,9 @@ export function DeadLetters() {
             onClick={() => retry.mutate(code ? shown.map((l) => l.id) : null)}
           >
             <RotateCcw size={14} aria-hidden />{" "}
-            {code ? `Retry ${shown.length === 1 ? "this one" : `these ${shown.length}`}` : "Retry all"}
+            {code
+              ? `Retry ${shown.length === 1 ? "this one" : `these ${shown.length}`}`
+              : "Retry all"}
           </button>
         }
       >
@@ -88,7 +96,10 @@ export function DeadLetters() {
                 </li>
               ))}
             </ul>
-            <ol aria-label="Rejected events, the newest first" className="flex flex-col divide-y divide-line">
+            <ol
+              aria-label="Rejected events, the newest first"
+              className="flex flex-col divide-y divide-line"
+            >
               {shown.map((letter) => (
                 <Letter
                   key={letter.id}
@@ -100,7 +111,11 @@ export function DeadLetters() {
               ))}
             </ol>
             {list.hasNextPage ? (
-              <button type="button" className={`${button} mt-3`} onClick={() => void list.fetchNextPage()}>
+              <button
+                type="button"
+                className={`${button} mt-3`}
+                onClick={() => void list.fetchNextPage()}
+              >
                 Show older ones
               </button>
             ) : null}
@@ -122,8 +137,10 @@ function counted(letters: DeadLetter[]): [string, number][] {
 function outcome(retried: Retried): string {
   const parts = [`${number(retried.accepted)} of ${number(retried.retried)} count now`];
   if (retried.duplicates) parts.push(`${number(retried.duplicates)} had been counted before`);
-  if (retried.still_rejected) parts.push(`${count(retried.still_rejected, "was", "were")} rejected again`);
-  if (retried.not_retryable) parts.push(`${count(retried.not_retryable, "is", "are")} cut and cannot be sent`);
+  if (retried.still_rejected)
+    parts.push(`${count(retried.still_rejected, "was", "were")} rejected again`);
+  if (retried.not_retryable)
+    parts.push(`${count(retried.not_retryable, "is", "are")} cut and cannot be sent`);
   return parts.join(", ");
 }
 
@@ -162,7 +179,9 @@ function Letter({
         </button>
       </div>
       <details className="mt-1 text-xs">
-        <summary className="cursor-pointer text-muted">What came, request {letter.request_id}</summary>
+        <summary className="cursor-pointer text-muted">
+          What came, request {letter.request_id}
+        </summary>
         <pre
           className="mt-1 max-h-60 overflow-auto rounded-md bg-raised p-3 font-mono break-all whitespace-pre-wrap"
           tabIndex={0}

@@ -10,7 +10,13 @@ const FIELDS = [
 ] as const;
 
 /** Says in words what a metric means. */
-export function DescribeMetric({ metric, onClose }: { metric: DescribedMetric; onClose: () => void }) {
+export function DescribeMetric({
+  metric,
+  onClose,
+}: {
+  metric: DescribedMetric;
+  onClose: () => void;
+}) {
   const client = useQueryClient();
   const { name, meaning, owner, unit } = metric;
   const [words, setWords] = useState({ meaning, owner, unit });
@@ -38,7 +44,9 @@ export function DescribeMetric({ metric, onClose }: { metric: DescribedMetric; o
               className="rounded-md border border-line bg-surface px-2.5 py-1.5 text-sm text-ink"
               placeholder={field.placeholder}
               value={words[field.name]}
-              onChange={(event) => setWords((old) => ({ ...old, [field.name]: event.target.value }))}
+              onChange={(event) =>
+                setWords((old) => ({ ...old, [field.name]: event.target.value }))
+              }
             />
           </label>
         ))}
@@ -46,7 +54,11 @@ export function DescribeMetric({ metric, onClose }: { metric: DescribedMetric; o
           {save.error?.message}
         </p>
         <div className="flex justify-end gap-2">
-          <button type="button" className="rounded-md border border-line px-3 py-1.5 hover:bg-raised" onClick={onClose}>
+          <button
+            type="button"
+            className="rounded-md border border-line px-3 py-1.5 hover:bg-raised"
+            onClick={onClose}
+          >
             Cancel
           </button>
           <button

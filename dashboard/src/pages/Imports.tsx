@@ -9,7 +9,12 @@ import { useView } from "../search/useView";
 
 const POLL_MS = 2_000;
 const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
-const STATES = { planned: "was only tried", running: "under way", done: "gone", failed: "stopped" } as const;
+const STATES = {
+  planned: "was only tried",
+  running: "under way",
+  done: "gone",
+  failed: "stopped",
+} as const;
 
 /** What came with a label, and can be taken back as one. */
 export function Imports() {
@@ -17,11 +22,16 @@ export function Imports() {
   const client = useQueryClient();
   const [asked, setAsked] = useState<string | null>(null);
   // All events are read for it: once is enough.
-  const list = useQuery({ queryKey: ["imports"], queryFn: ({ signal }) => imports(signal), staleTime: Infinity });
+  const list = useQuery({
+    queryKey: ["imports"],
+    queryFn: ({ signal }) => imports(signal),
+    staleTime: Infinity,
+  });
   const gone = useQuery({
     queryKey: ["deletions"],
     queryFn: async ({ signal }) => (await deletions(signal)).data,
-    refetchInterval: ({ state }) => (state.data?.some((of) => of.state === "running") ? POLL_MS : false),
+    refetchInterval: ({ state }) =>
+      state.data?.some((of) => of.state === "running") ? POLL_MS : false,
   });
   const isUnderWay = gone.data?.some((of) => of.state === "running") ?? false;
   useEffect(() => {
@@ -33,7 +43,9 @@ export function Imports() {
     mutationFn: takeBack,
     onSuccess: () => {
       setAsked(null);
-      return Promise.all(["deletions", "imports"].map((key) => client.invalidateQueries({ queryKey: [key] })));
+      return Promise.all(
+        ["deletions", "imports"].map((key) => client.invalidateQueries({ queryKey: [key] })),
+      );
     },
   });
   const error = begin.error ?? trial.error ?? list.error ?? gone.error;
@@ -44,7 +56,11 @@ export function Imports() {
     trial.mutate({ label, isTrial: true });
   };
   return (
-    <Panel title="Imports" hint="Events of the last 30 days that came with a label: they can be taken back" tz={tz}>
+    <Panel
+      title="Imports"
+      hint="Events of the last 30 days that came with a label: they can be taken back"
+      tz={tz}
+    >
       <p role="status" className="min-h-5 text-xs break-words text-muted">
         {error ? error.message : isBusy || list.isPending ? "Looking for them" : ""}
       </p>
@@ -52,7 +68,11 @@ export function Imports() {
         <Table
           name="Imports"
           of="imports"
-          columns={[{ name: "Label" }, { name: "Events", isNumber: true }, { name: "Change", isNameless: true }]}
+          columns={[
+            { name: "Label" },
+            { name: "Events", isNumber: true },
+            { name: "Change", isNameless: true },
+          ]}
         >
           {list.data.map((of) => (
             <Line key={of.label} of={of} isBusy={isBusy} onChoose={() => choose(of.label)} />
@@ -64,8 +84,8 @@ export function Imports() {
       {asked !== null && trial.data && !trial.isPending ? (
         <section aria-label="What would go" className="mt-3 rounded-md border border-line p-3">
           <p>
-            {count(trial.data.events, "event")} of <b className="break-all">{asked}</b> would go for good:{" "}
-            {namesOf(trial.data)}. Every number is made anew without them.
+            {count(trial.data.events, "event")} of <b className="break-all">{asked}</b> would go for
+            good: {namesOf(trial.data)}. Every number is made anew without them.
           </p>
           <div className="mt-2 flex gap-2">
             <button
@@ -86,8 +106,11 @@ export function Imports() {
         <ul aria-label="Taken back" className="mt-3 flex flex-col gap-1 text-xs text-muted">
           {gone.data.map((of) => (
             <li key={of.name} className="break-words">
-              {moment(Date.parse(of.began), tz)} {of.name}: {count(of.events, "event")}, {STATES[of.state]}
-              {of.state === "running" && of.to_read ? ` (${number(of.read)} of ${number(of.to_read)} read)` : ""}
+              {moment(Date.parse(of.began), tz)} {of.name}: {count(of.events, "event")},{" "}
+              {STATES[of.state]}
+              {of.state === "running" && of.to_read
+                ? ` (${number(of.read)} of ${number(of.to_read)} read)`
+                : ""}
               {of.failure ? `: ${of.failure}` : ""}
               {of.waits ? `: it ${of.waits}` : ""}
             </li>

@@ -9,17 +9,26 @@ import { useView } from "../search/useView";
 const POLL_MS = 10_000;
 const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
 const field = "rounded-md border border-line bg-transparent px-2.5 py-1.5 text-ink";
-const SCOPES = { ingest: "Send events", query: "Ask for numbers", admin: "Everything (an admin)" } as const;
+const SCOPES = {
+  ingest: "Send events",
+  query: "Ask for numbers",
+  admin: "Everything (an admin)",
+} as const;
 
 export function Keys() {
   const { tz } = useView();
   const client = useQueryClient();
-  const list = useQuery({ queryKey: ["keys"], queryFn: ({ signal }) => keys(signal), refetchInterval: POLL_MS });
+  const list = useQuery({
+    queryKey: ["keys"],
+    queryFn: ({ signal }) => keys(signal),
+    refetchInterval: POLL_MS,
+  });
   const onSettled = () => client.invalidateQueries({ queryKey: ["keys"] });
   const create = useMutation({ mutationFn: createKey, onSettled });
   const rotate = useMutation({ mutationFn: rotateKey, onSettled });
   const revoke = useMutation({ mutationFn: revokeKey, onSettled });
-  if (list.isError && !list.data) return <Failed error={list.error} onRetry={() => void list.refetch()} />;
+  if (list.isError && !list.data)
+    return <Failed error={list.error} onRetry={() => void list.refetch()} />;
   if (!list.data) return <Skeleton height="h-96" />;
   const error = create.error ?? rotate.error ?? revoke.error;
   const made = create.data ?? rotate.data;
@@ -49,17 +58,21 @@ export function Keys() {
       </Panel>
       <Panel title="Keys" staleSinceMs={list.isError ? list.dataUpdatedAt : null} tz={tz}>
         {list.data.data.length === 0 ? (
-          <p className="py-6 text-center text-muted">There are none: only the node's own machine is let in.</p>
+          <p className="py-6 text-center text-muted">
+            There are none: only the node's own machine is let in.
+          </p>
         ) : (
           <div className="overflow-x-auto">
             <table aria-label="Keys" className="w-full text-left">
               <thead className="text-xs text-muted">
                 <tr>
-                  {["Key", "May", "Only", "Made", "Ends", "Last used here", "Change"].map((name) => (
-                    <th key={name} scope="col" className="py-1 pr-4 font-normal">
-                      {name}
-                    </th>
-                  ))}
+                  {["Key", "May", "Only", "Made", "Ends", "Last used here", "Change"].map(
+                    (name) => (
+                      <th key={name} scope="col" className="py-1 pr-4 font-normal">
+                        {name}
+                      </th>
+                    ),
+                  )}
                 </tr>
               </thead>
               <tbody>
@@ -154,10 +167,18 @@ function Create({ isBusy, onCreate }: { isBusy: boolean; onCreate: (key: NewKey)
   );
 }
 
-function Line(props: { of: Key; tz: string; isBusy: boolean; onRotate: () => void; onRevoke: () => void }) {
+function Line(props: {
+  of: Key;
+  tz: string;
+  isBusy: boolean;
+  onRotate: () => void;
+  onRevoke: () => void;
+}) {
   const { of: key, tz, isBusy } = props;
   const [isSure, setSure] = useState(false);
-  const only = [key.events, key.metrics, key.queries, key.filter, key.origins].flatMap((names) => names ?? []);
+  const only = [key.events, key.metrics, key.queries, key.filter, key.origins].flatMap(
+    (names) => names ?? [],
+  );
   const cell = (content: ReactNode) => <td className="py-1.5 pr-4 align-top">{content}</td>;
   const time = (at: string | null) => (at ? moment(Date.parse(at), tz) : "–");
   return (
@@ -165,7 +186,9 @@ function Line(props: { of: Key; tz: string; isBusy: boolean; onRotate: () => voi
       {cell(
         <>
           <span className="font-mono">{key.id}</span> {key.name}
-          {key.tenant === "default" ? null : <span className="block text-xs text-muted">{key.tenant}</span>}
+          {key.tenant === "default" ? null : (
+            <span className="block text-xs text-muted">{key.tenant}</span>
+          )}
         </>,
       )}
       {cell(key.scopes.join(", "))}

@@ -30,7 +30,8 @@ export function Metrics() {
   useEffect(() => {
     if (isThere && wanted) document.getElementById(wanted)?.scrollIntoView({ block: "center" });
   }, [isThere, wanted]);
-  if (list.isError && !list.data) return <Failed error={list.error} onRetry={() => void list.refetch()} />;
+  if (list.isError && !list.data)
+    return <Failed error={list.error} onRetry={() => void list.refetch()} />;
   if (!list.data) return <Skeleton height="h-96" />;
   const all = list.data.data;
   const found = all.filter((metric) => textOf(metric).includes(word.trim().toLowerCase()));
@@ -89,7 +90,11 @@ export function Metrics() {
       </Panel>
       {described ? <DescribeMetric metric={described} onClose={() => setDescribed(null)} /> : null}
       {first ? (
-        <Panel title="In Git" hint="What they mean can lie in a file beside the code that sends the events" tz={tz}>
+        <Panel
+          title="In Git"
+          hint="What they mean can lie in a file beside the code that sends the events"
+          tz={tz}
+        >
           <pre className="mb-3 overflow-auto text-xs text-muted" tabIndex={0}>
             {`[[metrics]]\nname = ${JSON.stringify(first.name)}\ndescription = "…"\nowner = "…"`}
           </pre>
@@ -100,7 +105,8 @@ export function Metrics() {
   );
 }
 
-const textOf = ({ name, meaning, owner }: DescribedMetric) => `${name} ${meaning} ${owner}`.toLowerCase();
+const textOf = ({ name, meaning, owner }: DescribedMetric) =>
+  `${name} ${meaning} ${owner}`.toLowerCase();
 
 interface LineProps {
   metric: DescribedMetric;
@@ -114,7 +120,11 @@ function Line({ metric, isWanted, tz, onDescribe }: LineProps) {
   return (
     <tr id={name} className={isWanted ? "bg-raised" : ""} aria-current={isWanted || undefined}>
       <Cell className="break-all">
-        <Link to="/explore" search={(old) => ({ ...heldOf(old), metric: name }) as never} className="underline">
+        <Link
+          to="/explore"
+          search={(old) => ({ ...heldOf(old), metric: name }) as never}
+          className="underline"
+        >
           {name}
         </Link>
         <AlertMe question={{ metric: name }} title={name} />
@@ -141,7 +151,10 @@ function Line({ metric, isWanted, tz, onDescribe }: LineProps) {
                 <Link
                   to={(user.kind === "alert" ? "/alerts" : `/dashboards/${user.name}`) as string}
                   search={(old: object) =>
-                    ({ ...heldOf(old), ...(user.kind === "alert" ? { rule: user.name } : {}) }) as never
+                    ({
+                      ...heldOf(old),
+                      ...(user.kind === "alert" ? { rule: user.name } : {}),
+                    }) as never
                   }
                   className="underline"
                 >

@@ -8,7 +8,11 @@ import { useView } from "../search/useView";
 
 const POLL_MS = 5_000;
 /** What becomes of an event that differs. */
-const MODES = { observe: "counts", warn: "counts, and the sender is told", enforce: "is rejected and kept" } as const;
+const MODES = {
+  observe: "counts",
+  warn: "counts, and the sender is told",
+  enforce: "is rejected and kept",
+} as const;
 
 export function Schemas() {
   const { tz } = useView();
@@ -17,7 +21,8 @@ export function Schemas() {
     queryFn: ({ signal }) => schemas(signal),
     refetchInterval: POLL_MS,
   });
-  if (list.isError && !list.data) return <Failed error={list.error} onRetry={() => void list.refetch()} />;
+  if (list.isError && !list.data)
+    return <Failed error={list.error} onRetry={() => void list.refetch()} />;
   if (!list.data) return <Skeleton height="h-96" />;
   const held = list.data.data.flatMap((of) => of.schemas);
   const without = list.data.data.filter((of) => of.schemas.length === 0);
@@ -32,7 +37,9 @@ export function Schemas() {
         tz={tz}
       >
         {held.length === 0 ? (
-          <p className="py-6 text-center text-muted">No event has one: events may look as they like.</p>
+          <p className="py-6 text-center text-muted">
+            No event has one: events may look as they like.
+          </p>
         ) : (
           <Table
             name="Schemas"
@@ -60,10 +67,17 @@ export function Schemas() {
           tz={tz}
         >
           <CopyLine text={`tallymesh schemas suggest ${asWord(without[0].event)} > schema.json`} />
-          <section aria-label="List of their names" className="mt-3 max-h-80 overflow-auto" tabIndex={0}>
+          <section
+            aria-label="List of their names"
+            className="mt-3 max-h-80 overflow-auto"
+            tabIndex={0}
+          >
             <ul className="flex flex-wrap gap-2">
               {without.map(({ event, samples }) => (
-                <li key={event} className="rounded-full border border-line px-3 py-1 text-xs break-all">
+                <li
+                  key={event}
+                  className="rounded-full border border-line px-3 py-1 text-xs break-all"
+                >
                   {event} <span className="text-muted">{count(samples, "sample")}</span>
                 </li>
               ))}
@@ -95,7 +109,8 @@ function Line({ of: { schema, found } }: { of: HeldSchema }) {
               <li key={`${kind.field} ${kind.code}`} className="break-words">
                 {kind.detail}
                 <span className="block text-xs text-muted">
-                  {count(kind.events, "event")} from {kind.sources.map((source) => source ?? "no source").join(", ")}
+                  {count(kind.events, "event")} from{" "}
+                  {kind.sources.map((source) => source ?? "no source").join(", ")}
                 </span>
               </li>
             ))}

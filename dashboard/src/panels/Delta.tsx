@@ -13,7 +13,10 @@ interface DeltaProps {
   isTerse?: boolean;
 }
 
-/** How much a figure differs from the compared period. Direction is in the arrow and the sign, never in colour alone. */
+/**
+ * How much a figure differs from the compared period. Direction is in the arrow and the sign, never
+ * in colour alone.
+ */
 export function Delta({ now, before, comparedWith, isShare, good, isTerse }: DeltaProps) {
   if (comparedWith === null) return null;
   const text = change(now, before, isShare);
@@ -24,7 +27,10 @@ export function Delta({ now, before, comparedWith, isShare, good, isTerse }: Del
   const isGood = direction > 0 === (good === "up");
   const tone = !good || direction === 0 ? "text-muted" : isGood ? "text-good" : "text-bad";
   return (
-    <span className={`tabular inline-flex items-center gap-0.5 text-xs ${tone}`} data-testid="delta">
+    <span
+      className={`tabular inline-flex items-center gap-0.5 text-xs ${tone}`}
+      data-testid="delta"
+    >
       {text === null ? null : <Arrow size={12} aria-hidden />}
       {text ?? (isTerse ? <span aria-hidden>{UNKNOWN}</span> : "nothing to compare")}{" "}
       <span className={isTerse ? "sr-only" : "ml-1 text-muted"}>

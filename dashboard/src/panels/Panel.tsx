@@ -1,4 +1,5 @@
-// The frame of every panel: title, figure, honesty. What is missing, stale or estimated is said here once, so that no chart can forget it.
+// The frame of every panel: title, figure, honesty. What is missing, stale or estimated is said
+// here once, so that no chart can forget it.
 import { conditionOf, type MetricQuery } from "@tallymesh/react";
 import { Link, useMatches } from "@tanstack/react-router";
 import { Clock3, FilterX } from "lucide-react";
@@ -61,17 +62,29 @@ export function Panel(props: PanelProps) {
         <div className="flex shrink-0 items-center gap-2">{actions}</div>
       </header>
       {figure ? <div className="mb-2">{figure}</div> : null}
-      <div aria-busy={isBusy} className={`min-h-0 flex-1 transition-opacity ${isBusy ? "opacity-60" : ""}`}>
+      <div
+        aria-busy={isBusy}
+        className={`min-h-0 flex-1 transition-opacity ${isBusy ? "opacity-60" : ""}`}
+      >
         <About.Provider value={asks ? [asks] : answers.flatMap(({ asked }) => namesIn(asked))}>
           {children}
         </About.Provider>
       </div>
-      <Honesty title={title} answers={answers} staleSinceMs={staleSinceMs} withoutFilters={withoutFilters} tz={tz} />
+      <Honesty
+        title={title}
+        answers={answers}
+        staleSinceMs={staleSinceMs}
+        withoutFilters={withoutFilters}
+        tz={tz}
+      />
     </section>
   );
 }
 
-/** What a question is about: of every event those of one name, of a formula the first that it names; nothing for all of them. */
+/**
+ * What a question is about: of every event those of one name, of a formula the first that it names;
+ * nothing for all of them.
+ */
 export function metricIn({ metric, formula, filters = [] }: MetricQuery): string {
   if (formula) {
     const [, quoted, plain] =
@@ -79,14 +92,18 @@ export function metricIn({ metric, formula, filters = [] }: MetricQuery): string
     return quoted?.replace(/\\(.)/g, "$1") ?? plain ?? "";
   }
   if (metric !== "*") return metric;
-  const named = filters.map(conditionOf).find(({ dimension, isNot }) => dimension === "event" && !isNot);
+  const named = filters
+    .map(conditionOf)
+    .find(({ dimension, isNot }) => dimension === "event" && !isNot);
   return (named?.how === "is" && named.values[0]) || "";
 }
 
 /** Leads to what the metric means, whose it is and who else uses it. */
 function Title({ text, metric }: { text: string; metric: string | undefined }) {
   // Whoever was sent a link to a dashboard sees no other page.
-  const isShared = useMatches({ select: (matches) => matches.some((match) => match.staticData.isBare) });
+  const isShared = useMatches({
+    select: (matches) => matches.some((match) => match.staticData.isBare),
+  });
   if (metric === undefined || isShared) return text;
   return (
     <Link
@@ -101,7 +118,10 @@ function Title({ text, metric }: { text: string; metric: string | undefined }) {
   );
 }
 
-/** One line, in the same place under every panel. What is wrong is also told to those who do not see it, when it begins. */
+/**
+ * One line, in the same place under every panel. What is wrong is also told to those who do not see
+ * it, when it begins.
+ */
 function Honesty(props: {
   title: string;
   answers: Result[];

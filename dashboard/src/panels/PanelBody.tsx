@@ -2,7 +2,15 @@ import { Problem } from "@tallymesh/react";
 import type { ReactNode } from "react";
 import type { Together } from "../api/answers/completeness";
 import type { Result } from "../api/answers/useAnswer";
-import { Failed, ForeignFilter, isBlank, NoEventsYet, NothingMatches, NothingThen, Skeleton } from "./states";
+import {
+  Failed,
+  ForeignFilter,
+  isBlank,
+  NoEventsYet,
+  NothingMatches,
+  NothingThen,
+  Skeleton,
+} from "./states";
 import { foreignFilter, type PanelView } from "./usePanel";
 
 interface PanelBodyProps {
@@ -21,7 +29,8 @@ export const Held = ({ state }: { state: Together["state"] }) =>
 const LATELY = { range: "24h", from: undefined, to: undefined };
 
 /** A metric is there with its first event. */
-const isUnknown = (error: unknown) => error instanceof Problem && error.body.code === "unknown_metric";
+const isUnknown = (error: unknown) =>
+  error instanceof Problem && error.body.code === "unknown_metric";
 
 /** The picture, or why there is none. */
 export function PanelBody({ panel, results, event, isEmpty, children }: PanelBodyProps) {
@@ -38,11 +47,17 @@ export function PanelBody({ panel, results, event, isEmpty, children }: PanelBod
   const failed = results.find((r) => r.isError && !r.data);
   if (failed && isUnknown(failed.error)) return <NoEventsYet event={event} />;
   if (failed) {
-    return <Failed error={failed.error} onRetry={() => void Promise.all(results.map((r) => r.refetch()))} />;
+    return (
+      <Failed
+        error={failed.error}
+        onRetry={() => void Promise.all(results.map((r) => r.refetch()))}
+      />
+    );
   }
   if (results.some((r) => !r.data)) return <Skeleton height="h-full" />;
   if (isEmpty) {
-    if (panel.filters.length) return <NothingMatches onClear={() => panel.set({ filter: undefined })} />;
+    if (panel.filters.length)
+      return <NothingMatches onClear={() => panel.set({ filter: undefined })} />;
     if (isBlank(results.map((r) => r.data))) return <NoEventsYet event={event} />;
     return <NothingThen onLater={panel.isRelative ? undefined : () => panel.set(LATELY)} />;
   }

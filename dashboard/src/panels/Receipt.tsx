@@ -44,7 +44,10 @@ export function Receipt({ told, staleSinceMs, isLive, title, tz }: ReceiptProps)
           {stale ? (
             <>
               <dt className="text-muted">Stale</dt>
-              <dd>Nothing newer has come since {clock(staleSinceMs ?? 0, tz)}: the node does not answer.</dd>
+              <dd>
+                Nothing newer has come since {clock(staleSinceMs ?? 0, tz)}: the node does not
+                answer.
+              </dd>
             </>
           ) : null}
           {sentences(told, tz, isLive && !isStale).map(({ term, text }) => (

@@ -1,4 +1,5 @@
-// Answers over time as columns. Answers of two questions are brought together by time, not by place: one may be a step ahead of the other.
+// Answers over time as columns. Answers of two questions are brought together by time, not by
+// place: one may be a step ahead of the other.
 import type { Answer } from "@tallymesh/react";
 
 type Column = (number | null)[];
@@ -6,7 +7,12 @@ type Column = (number | null)[];
 export const timesOf = (answer: Answer | undefined): number[] =>
   (answer?.data ?? []).map((row) => Date.parse(row.time ?? ""));
 
-export function columnAt(times: readonly number[], answer: Answer | undefined, name: string, isBefore = false): Column {
+export function columnAt(
+  times: readonly number[],
+  answer: Answer | undefined,
+  name: string,
+  isBefore = false,
+): Column {
   const known = new Map<number, number | null>();
   for (const row of answer?.data ?? []) {
     const values = isBefore ? row.compare?.values : row.values;
@@ -21,7 +27,10 @@ export function sum(column: Column): number | null {
   return known.length ? known.reduce((total, value) => total + value, 0) : null;
 }
 
-/** Sums of what is known of the steps around each, in a time that does not grow with their number: a week has ten thousand minutes. */
+/**
+ * Sums of what is known of the steps around each, in a time that does not grow with their number: a
+ * week has ten thousand minutes.
+ */
 function around(column: Column, width: number): (i: number) => number | null {
   const half = Math.floor(width / 2);
   const [total, known] = [[0], [0]];
@@ -36,7 +45,9 @@ function around(column: Column, width: number): (i: number) => number | null {
   };
 }
 
-/** Shares over the steps around each, `width` of them: few events a step make a share that jumps. */
+/**
+ * Shares over the steps around each, `width` of them: few events a step make a share that jumps.
+ */
 export function smoothed(parts: Column, wholes: Column, width: number): Column {
   const [part, whole] = [around(parts, width), around(wholes, width)];
   // Unknown stays unknown, whatever is known around it.
@@ -44,13 +55,19 @@ export function smoothed(parts: Column, wholes: Column, width: number): Column {
 }
 
 /** Null where there is nothing to divide by, or one of both is not known. */
-export function share(part: number | null | undefined, whole: number | null | undefined): number | null {
+export function share(
+  part: number | null | undefined,
+  whole: number | null | undefined,
+): number | null {
   return part === null || part === undefined || !whole ? null : part / whole;
 }
 
 export const MINUTE_MS = 60_000;
 
-/** Where the last minute ends that is over, epoch milliseconds; an answer of now ends with the one that runs. */
+/**
+ * Where the last minute ends that is over, epoch milliseconds; an answer of now ends with the one
+ * that runs.
+ */
 export function wholeMinutesTo(answer: Answer | undefined): number | null {
   const to = Date.parse(answer?.receipt.to ?? "");
   return Number.isNaN(to) ? null : to - MINUTE_MS;
@@ -58,6 +75,7 @@ export function wholeMinutesTo(answer: Answer | undefined): number | null {
 
 /** What people are counted by: their ids, unless most sessions have none. */
 export function unitOf(answer: Answer | undefined): "users" | "sessions" {
-  const total = (unit: string) => (answer?.data ?? []).reduce((all, row) => all + (row.values[unit] ?? 0), 0);
+  const total = (unit: string) =>
+    (answer?.data ?? []).reduce((all, row) => all + (row.values[unit] ?? 0), 0);
   return 2 * total("users") < total("sessions") ? "sessions" : "users";
 }

@@ -28,8 +28,12 @@ describe("the line under a panel", () => {
     expect(line([told({ error: { count: 0, users: 0.023 }, took_ms: 0 })])).toBe(
       "complete · 16 of 16 shards · users ± 2.3 % · under 1 ms",
     );
-    expect(line([told({ other_share: 0.04 })])).toBe("complete · 16 of 16 shards · 4.0 % in __other__ · 3 ms");
-    expect(line([told({ sampled: 0.1 }), told()])).toBe("complete · 16 of 16 shards · 10.0 % sampled · 3 ms");
+    expect(line([told({ other_share: 0.04 })])).toBe(
+      "complete · 16 of 16 shards · 4.0 % in __other__ · 3 ms",
+    );
+    expect(line([told({ sampled: 0.1 }), told()])).toBe(
+      "complete · 16 of 16 shards · 10.0 % sampled · 3 ms",
+    );
   });
 
   it("is as good as the worst answer of the panel", () => {
@@ -52,7 +56,12 @@ describe("what is behind it", () => {
     sentences(...args).map(({ term, text }) => `${term}: ${text}`);
 
   it("says in words what was asked, counted, how exact and how fresh", () => {
-    const asked = { agg: ["users", "count"], groupBy: ["feature"], step: "1h", filters: ["!feature:", "event:a|b"] };
+    const asked = {
+      agg: ["users", "count"],
+      groupBy: ["feature"],
+      step: "1h",
+      filters: ["!feature:", "event:a|b"],
+    };
     expect(said([told({ error: { users: 0.02 } }, asked)], "UTC", true)).toEqual([
       "Asked: Users and count of all events, where feature is set and event is a or b, by feature, per hour, from Thu 1 Jan, 00:00 to Fri 2 Jan, 00:00",
       "Counted: All 16 shards answered. Every acknowledged event of that time is in it, once.",

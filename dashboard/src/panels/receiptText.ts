@@ -23,7 +23,8 @@ function estimates(told: Told[]): [string, string][] {
   return [...errors].map(([name, error]) => [name, plusMinus(error) ?? ""]);
 }
 
-const largest = (told: Told[], of: (receipt: Receipt) => number) => Math.max(...told.map((t) => of(t.receipt)));
+const largest = (told: Told[], of: (receipt: Receipt) => number) =>
+  Math.max(...told.map((t) => of(t.receipt)));
 const keptOf = (told: Told[]) => -largest(told, (r) => -r.sampled);
 const millis = (ms: number) =>
   ms < 1 ? "under 1 ms" : ms < 10_000 ? `${number(ms)} ms` : `${Math.round(ms / 1_000)} s`;
@@ -33,7 +34,10 @@ export const isPartial = (told: Told[]): boolean => told.some((t) => !t.receipt.
 /** An answer that was kept for longer than this says so, in milliseconds. */
 const OLD_MS = 5_000;
 
-/** `complete · 16 of 16 shards · exact · 3 ms`, of all answers of a panel together: the worst of them counts. */
+/**
+ * `complete · 16 of 16 shards · exact · 3 ms`, of all answers of a panel together: the worst of
+ * them counts.
+ */
 export function line(told: Told[]): string {
   const { asked, answered } = leastOf(told);
   const rounded = estimates(told).map(([name, error]) => `${name} ${error}`);
@@ -43,7 +47,11 @@ export function line(told: Told[]): string {
   if (other > 0) rounded.push(`${percent(other)} in __other__`);
   // What is missing is not exact, however well the rest is known.
   if (rounded.length === 0 && !isPartial(told)) rounded.push("exact");
-  const parts = [isPartial(told) ? "partial" : "complete", `${answered} of ${count(asked, "shard")}`, ...rounded];
+  const parts = [
+    isPartial(told) ? "partial" : "complete",
+    `${answered} of ${count(asked, "shard")}`,
+    ...rounded,
+  ];
   const age = largest(told, (r) => r.cache_age_ms ?? 0);
   if (age >= OLD_MS) parts.push(`as of ${millis(age)} ago`);
   return [...parts, millis(largest(told, (r) => r.took_ms))].join(" · ");
@@ -61,12 +69,14 @@ const list = (words: string[]) => words.join(", ").replace(/, ([^,]*)$/, " and $
 function question({ asked, receipt }: Told, tz: string): string {
   const { step, running, groupBy = [], filters = [] } = asked;
   const parts = [
-    asked.formula ?? `${list(asked.agg ?? ["count"])} of ${asked.metric === "*" ? "all events" : asked.metric}`,
+    asked.formula ??
+      `${list(asked.agg ?? ["count"])} of ${asked.metric === "*" ? "all events" : asked.metric}`,
   ];
   if (filters.length) parts.push(`where ${filters.map(filterInWords).join(" and ")}`);
   if (groupBy.length) parts.push(`by ${list(groupBy)}`);
   if (step) parts.push(STEPS[step] ?? `per ${step}`);
-  if (running) parts.push(running === "total" ? "each with all before it" : `the average of ${running}`);
+  if (running)
+    parts.push(running === "total" ? "each with all before it" : `the average of ${running}`);
   const text = `${parts.join(", ")}, from ${moment(Date.parse(receipt.from), tz)} to ${moment(Date.parse(receipt.to), tz)}`;
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
@@ -88,12 +98,18 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   const rounded = estimates(told);
   const exact = rounded.length
     ? [`Estimated: ${list(rounded.map(([name, error]) => `${name} ${error}`))}. All else is exact.`]
-    : [isPartial(told) ? "What was counted is exact." : "Exact: every event was counted, none was estimated."];
+    : [
+        isPartial(told)
+          ? "What was counted is exact."
+          : "Exact: every event was counted, none was estimated.",
+      ];
   const kept = keptOf(told);
   const other = largest(told, (r) => r.other_share);
   if (kept < 1) exact.push(`Only ${percent(kept)} of the events were kept; figures are scaled up.`);
   if (other > 0) {
-    exact.push(`${percent(other)} of the events are beyond the metric's budget of groups and stand in __other__.`);
+    exact.push(
+      `${percent(other)} of the events are beyond the metric's budget of groups and stand in __other__.`,
+    );
   }
   const age = largest(told, (r) => Math.max(r.freshness_ms ?? 0, r.cache_age_ms ?? 0));
   const fresh = `Shows what was acknowledged until ${millis(age)} before the answer. ${

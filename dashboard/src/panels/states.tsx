@@ -1,4 +1,5 @@
-// What a panel shows when it has no picture: loading, nothing yet, nothing that matches, an error. Never an empty frame, never a nought.
+// What a panel shows when it has no picture: loading, nothing yet, nothing that matches, an error.
+// Never an empty frame, never a nought.
 import { type Answer, dimensionOf, Problem, Unreachable } from "@tallymesh/react";
 import { CalendarX2, Check, Copy, FilterX, PlugZap, SearchX, Unplug } from "lucide-react";
 import { type ReactNode, useState } from "react";
@@ -13,7 +14,15 @@ export function Skeleton({ height = "h-56" }: { height?: string }) {
   );
 }
 
-function Message({ icon, title, children }: { icon: ReactNode; title: string; children?: ReactNode }) {
+function Message({
+  icon,
+  title,
+  children,
+}: {
+  icon: ReactNode;
+  title: string;
+  children?: ReactNode;
+}) {
   return (
     <div className="flex h-full min-h-40 flex-col items-center justify-center gap-2 px-4 py-6 text-center">
       <span aria-hidden className="text-muted">
@@ -25,7 +34,10 @@ function Message({ icon, title, children }: { icon: ReactNode; title: string; ch
   );
 }
 
-/** A command that works as it stands against this very node, for whoever has its key in the environment. */
+/**
+ * A command that works as it stands against this very node, for whoever has its key in the
+ * environment.
+ */
 export function curlFor(event: string): string {
   const page = /page|screen|visit/i.test(event) ? { page: "/home" } : {};
   const body = JSON.stringify([{ event, user_id: "u1", session_id: "s1", source: "web", ...page }]);
@@ -35,7 +47,9 @@ export function curlFor(event: string): string {
 export function NoEventsYet({ event }: { event: string }) {
   return (
     <Message icon={<PlugZap size={22} />} title="No events yet">
-      <p className="max-w-md text-xs text-muted">Send the first one; it shows here within a second.</p>
+      <p className="max-w-md text-xs text-muted">
+        Send the first one; it shows here within a second.
+      </p>
       <CopyLine text={curlFor(event)} />
     </Message>
   );
@@ -46,7 +60,11 @@ export function NothingThen({ onLater }: { onLater?: (() => void) | undefined })
   return (
     <Message icon={<CalendarX2 size={22} />} title="Nothing in this time">
       {onLater ? (
-        <button type="button" onClick={onLater} className="rounded-md border border-line px-3 py-1.5 hover:bg-raised">
+        <button
+          type="button"
+          onClick={onLater}
+          className="rounded-md border border-line px-3 py-1.5 hover:bg-raised"
+        >
           Show the last 24 hours
         </button>
       ) : null}
@@ -58,11 +76,17 @@ export function NothingThen({ onLater }: { onLater?: (() => void) | undefined })
 export const isBlank = (answers: readonly (Answer | undefined)[]): boolean =>
   answers.every((answer) => !answer?.receipt.watermark);
 
-/** The page is filtered by what this panel's metric does not count by: leaving the filter out unasked would show another number under the same name. */
+/**
+ * The page is filtered by what this panel's metric does not count by: leaving the filter out
+ * unasked would show another number under the same name.
+ */
 export function ForeignFilter(props: { filter: string; onDrop: () => void; onRemove: () => void }) {
   const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised";
   return (
-    <Message icon={<FilterX size={22} />} title={`This panel has no dimension “${dimensionOf(props.filter)}”`}>
+    <Message
+      icon={<FilterX size={22} />}
+      title={`This panel has no dimension “${dimensionOf(props.filter)}”`}
+    >
       <p className="max-w-md text-xs break-words text-muted">
         The filter {props.filter} cannot be applied to its metric.
       </p>
@@ -82,7 +106,9 @@ export function ForeignFilter(props: { filter: string; onDrop: () => void; onRem
 export function ShardsMissing() {
   return (
     <Message icon={<Unplug size={22} />} title="Shards are missing">
-      <p className="max-w-md text-xs text-muted">A rate needs all of them; it is back as soon as they are.</p>
+      <p className="max-w-md text-xs text-muted">
+        A rate needs all of them; it is back as soon as they are.
+      </p>
     </Message>
   );
 }
@@ -101,8 +127,13 @@ export function NothingMatches({ onClear }: { onClear: () => void }) {
   );
 }
 
-/** A message that ends with a command, as the two; the command leads to where this page came from. */
-export function withCommand(said: string | null, origin: string): { text: string | null; command: string | null } {
+/**
+ * A message that ends with a command, as the two; the command leads to where this page came from.
+ */
+export function withCommand(
+  said: string | null,
+  origin: string,
+): { text: string | null; command: string | null } {
   const found = /^(.*: )curl https?:\/\/[^/\s]+(\/.*)$/s.exec(said ?? "");
   return found
     ? { text: found[1]?.trim() ?? "", command: `${curl()} ${origin}${found[2]}` }
@@ -117,7 +148,8 @@ export function Failed({ error, onRetry }: { error: unknown; onRetry: () => void
       : isUnsaid
         ? "No event says that"
         : "This could not be answered";
-  const said = error instanceof Problem ? error.message : error instanceof Unreachable ? null : String(error);
+  const said =
+    error instanceof Problem ? error.message : error instanceof Unreachable ? null : String(error);
   const { text: detail, command } = withCommand(said, window.location.origin);
   return (
     <Message icon={<PlugZap size={22} />} title={title}>
@@ -128,7 +160,11 @@ export function Failed({ error, onRetry }: { error: unknown; onRetry: () => void
         </p>
       ) : null}
       {command ? <CopyLine text={command} /> : null}
-      <button type="button" onClick={onRetry} className="rounded-md border border-line px-3 py-1.5 hover:bg-raised">
+      <button
+        type="button"
+        onClick={onRetry}
+        className="rounded-md border border-line px-3 py-1.5 hover:bg-raised"
+      >
         Try again
       </button>
     </Message>
@@ -139,7 +175,10 @@ export function CopyLine({ text }: { text: string }) {
   const [copied, setCopied] = useState(false);
   return (
     <div className="flex w-full max-w-xl items-center gap-2 rounded-md bg-raised px-3 py-2 text-left">
-      <code className="min-w-0 flex-1 overflow-x-auto font-mono text-xs whitespace-nowrap" tabIndex={0}>
+      <code
+        className="min-w-0 flex-1 overflow-x-auto font-mono text-xs whitespace-nowrap"
+        tabIndex={0}
+      >
         {text}
       </code>
       <button

@@ -30,7 +30,10 @@ export function usePanel(ownCompare?: string) {
     removeFilter,
     inView,
     filters,
-    /** Filters of the page that this panel is shown without, because its metric has no such dimension. */
+    /**
+     * Filters of the page that this panel is shown without, because its metric has no such
+     * dimension.
+     */
     withoutFilters: all.filter((f) => dropped.includes(f)),
     dropFilter: (filter: string) => setDropped((old) => [...old, filter]),
     isRelative: endsNow(view),

@@ -38,7 +38,10 @@ export function useView() {
   return { view, tz, set, addFilter, removeFilter };
 }
 
-/** Whether the page shows what was counted over the view's range; else only the time zone means something there. */
+/**
+ * Whether the page shows what was counted over the view's range; else only the time zone means
+ * something there.
+ */
 export const useHasRange = (): boolean =>
   useMatches({ select: (matches) => !matches.some((match) => match.staticData.isOfNow) });
 
@@ -46,5 +49,8 @@ export const useHasRange = (): boolean =>
 export const useHasComparison = (): boolean =>
   useMatches({
     select: (matches) =>
-      matches.every(({ staticData, search }) => !staticData.isOfNow && (staticData.isCompared?.(search) ?? true)),
+      matches.every(
+        ({ staticData, search }) =>
+          !staticData.isOfNow && (staticData.isCompared?.(search) ?? true),
+      ),
   });

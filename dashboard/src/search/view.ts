@@ -1,10 +1,14 @@
-// What every page shows is in its address: range, zone, comparison and filters. Reading never fails: a bad part is as if it were not there.
+// What every page shows is in its address: range, zone, comparison and filters. Reading never
+// fails: a bad part is as if it were not there.
 import { z } from "zod";
 import { isZone, midnight, momentOf, wallClock } from "../lib/zone";
 
 export const RANGES = ["1h", "6h", "24h", "7d"] as const;
 
-/** A text of digits alone, which an address has as a number where somebody else than this page wrote it. */
+/**
+ * A text of digits alone, which an address has as a number where somebody else than this page wrote
+ * it.
+ */
 export const writtenSchema = (max: number) =>
   z
     .union([z.string().max(max), z.int().transform(String)])
@@ -14,7 +18,9 @@ export const writtenSchema = (max: number) =>
 export const viewSchema = z.object({
   range: z
     .string()
-    .regex(/^(\d{1,4}[mhd]|today|yesterday|(this|last)_(week|month|quarter|year)|last_\d{1,3}_full_(day|week|month)s)$/)
+    .regex(
+      /^(\d{1,4}[mhd]|today|yesterday|(this|last)_(week|month|quarter|year)|last_\d{1,3}_full_(day|week|month)s)$/,
+    )
     .optional()
     .catch(undefined),
   from: z.iso.datetime({ offset: true }).optional().catch(undefined),
@@ -48,7 +54,9 @@ export const shownSchema = viewSchema.extend({
 });
 
 /** The time part of a query: a custom range wins over a relative one. */
-export function timeOf(view: View): ({ range: string } | { from: string; to: string }) & { weekStart?: string } {
+export function timeOf(
+  view: View,
+): ({ range: string } | { from: string; to: string }) & { weekStart?: string } {
   const week = view.week ? { weekStart: view.week } : {};
   if (view.from && view.to) return { from: view.from, to: view.to, ...week };
   return { range: view.range ?? "24h", ...week };
@@ -56,7 +64,13 @@ export function timeOf(view: View): ({ range: string } | { from: string; to: str
 
 const UNIT_MS: Record<string, number> = { m: 60_000, h: 3_600_000, d: 86_400_000 };
 /** The longest that there are, so that nothing is made too long for them. */
-const CALENDAR_DAYS: Record<string, number> = { day: 1, week: 7, month: 31, quarter: 92, year: 366 };
+const CALENDAR_DAYS: Record<string, number> = {
+  day: 1,
+  week: 7,
+  month: 31,
+  quarter: 92,
+  year: 366,
+};
 
 /** Ranges of the calendar, as the node knows them: they move on by themselves. */
 export const CALENDAR = {
@@ -78,13 +92,17 @@ export function endsNow(view: View): boolean {
 
 /** What a range is called. */
 export const rangeName = (range: string): string =>
-  (CALENDAR as Record<string, string>)[range] ?? range.replaceAll("_", " ").replace(/^l/, "L").replace(/^t/, "T");
+  (CALENDAR as Record<string, string>)[range] ??
+  range.replaceAll("_", " ").replace(/^l/, "L").replace(/^t/, "T");
 
 export function rangeMs(view: View): number {
   const time = timeOf(view);
   if ("from" in time) return Date.parse(time.to) - Date.parse(time.from);
-  const calendar = /^(?:today|yesterday|(?:this|last)_(?:(\d+)_full_)?([a-z]+?)s?)$/.exec(time.range);
-  if (calendar) return Number(calendar[1] ?? 1) * (CALENDAR_DAYS[calendar[2] ?? "day"] ?? 1) * 86_400_000;
+  const calendar = /^(?:today|yesterday|(?:this|last)_(?:(\d+)_full_)?([a-z]+?)s?)$/.exec(
+    time.range,
+  );
+  if (calendar)
+    return Number(calendar[1] ?? 1) * (CALENDAR_DAYS[calendar[2] ?? "day"] ?? 1) * 86_400_000;
   return Number.parseInt(time.range, 10) * (UNIT_MS[time.range.slice(-1)] ?? 60_000);
 }
 
@@ -92,7 +110,11 @@ const WEEK_BEGINS = { monday: 1, sunday: 0, saturday: 6 };
 const MONTHS: Record<string, number> = { month: 1, quarter: 3, year: 12 };
 
 /** From when to when that is, as the node has it: for PromQL, which knows no names of ranges. */
-export function spanOf(view: View, tz: string, nowMs = Date.now()): { fromMs: number; toMs: number } {
+export function spanOf(
+  view: View,
+  tz: string,
+  nowMs = Date.now(),
+): { fromMs: number; toMs: number } {
   const time = timeOf(view);
   if ("from" in time) return { fromMs: Date.parse(time.from), toMs: Date.parse(time.to) };
   const [, day, which, full, unit = "day"] =
@@ -104,7 +126,11 @@ export function spanOf(view: View, tz: string, nowMs = Date.now()): { fromMs: nu
   const begin = (ago: number): number => {
     if (unit === "day") return midnight(nowMs, tz, -ago);
     if (unit === "week") {
-      return midnight(nowMs, tz, -((weekday - WEEK_BEGINS[view.week ?? "monday"] + 7) % 7) - 7 * ago);
+      return midnight(
+        nowMs,
+        tz,
+        -((weekday - WEEK_BEGINS[view.week ?? "monday"] + 7) % 7) - 7 * ago,
+      );
     }
     const months = MONTHS[unit] ?? 1;
     const first = month - 1 - ((month - 1) % months) - months * ago;
@@ -112,7 +138,9 @@ export function spanOf(view: View, tz: string, nowMs = Date.now()): { fromMs: nu
     return momentOf(`${date}T00:00`, tz) ?? nowMs;
   };
   const isRunning = day === "today" || which === "this";
-  return isRunning ? { fromMs: begin(0), toMs: begin(-1) } : { fromMs: begin(Number(full ?? 1)), toMs: begin(0) };
+  return isRunning
+    ? { fromMs: begin(0), toMs: begin(-1) }
+    : { fromMs: begin(Number(full ?? 1)), toMs: begin(0) };
 }
 
 /** The step that gives a readable number of points. */
@@ -128,8 +156,8 @@ export function stepFor(view: View): "1m" | "5m" | "15m" | "1h" | "1d" {
 }
 
 /**
- * The longest range that is drawn minute by minute, days: 10 080 steps. It stays below what the node pushes (20 000 rows) and is quick to draw; a month
- * of minutes would be neither.
+ * The longest range that is drawn minute by minute, days: 10 080 steps. It stays below what the
+ * node pushes (20 000 rows) and is quick to draw; a month of minutes would be neither.
  */
 export const FINE_DAYS_MAX = 7;
 
@@ -168,18 +196,30 @@ export const comparedWith = (compare: string | undefined): string | null =>
 /** What a step is called; that of a day on which clocks change is 23 or 25 hours long. */
 export const stepName = (stepMs: number): string =>
   Object.entries(STEP_MS).find(([, ms]) => ms === stepMs)?.[0] ??
-  (stepMs >= MONTH_MS_MIN ? "1mo" : stepMs >= 6 * 86_400_000 ? "1w" : stepMs >= DAY_MS_MIN ? "1d" : "step");
+  (stepMs >= MONTH_MS_MIN
+    ? "1mo"
+    : stepMs >= 6 * 86_400_000
+      ? "1w"
+      : stepMs >= DAY_MS_MIN
+        ? "1d"
+        : "step");
 const DAY_MS_MIN = 20 * 3_600_000;
 const MONTH_MS_MIN = 27 * 86_400_000;
 
-/** A click on a step shows that step, a day from midnight to midnight; short ones with what is around them. */
+/**
+ * A click on a step shows that step, a day from midnight to midnight; short ones with what is
+ * around them.
+ */
 export function zoomOf(startMs: number, stepMs: number, tz: string): { from: string; to: string } {
   const spread = Math.max(0, Math.ceil((ZOOM_MIN_MS - stepMs) / 2 / 60_000)) * 60_000;
   const iso = (ms: number) => new Date(ms).toISOString();
   if (stepMs >= MONTH_MS_MIN) {
     // Months differ: `stepMs` may be of another one.
     const next = midnight(startMs, tz, 31);
-    return { from: iso(startMs), to: iso(midnight(next, tz, 1 - Number(wallClock(next, tz).slice(8, 10)))) };
+    return {
+      from: iso(startMs),
+      to: iso(midnight(next, tz, 1 - Number(wallClock(next, tz).slice(8, 10)))),
+    };
   }
   if (stepMs >= DAY_MS_MIN)
     return { from: iso(startMs), to: iso(midnight(startMs, tz, Math.round(stepMs / 86_400_000))) };

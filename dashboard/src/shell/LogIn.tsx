@@ -50,7 +50,8 @@ export default function LogIn({ reason }: { reason: string }) {
         </button>
       ) : null}
       <p className="text-xs text-muted">
-        It stays in this tab until you close it. An admin makes keys: <code>tallymesh keys create</code>
+        It stays in this tab until you close it. An admin makes keys:{" "}
+        <code>tallymesh keys create</code>
       </p>
     </form>
   );

@@ -48,7 +48,9 @@ const kept = (search: object) => heldOf(search) as never;
 
 export function Shell() {
   const wanted = useSyncExternalStore(subscribe, wantedKey);
-  const isBare = useMatches({ select: (matches) => matches.some((match) => match.staticData.isBare) });
+  const isBare = useMatches({
+    select: (matches) => matches.some((match) => match.staticData.isBare),
+  });
   if (isBare) {
     return (
       <main className="mx-auto min-h-screen max-w-[2400px] p-4">
@@ -72,7 +74,10 @@ export function Shell() {
         <Link to="/" search={kept} className="flex items-center gap-2 font-semibold tracking-tight">
           <img src="/assets/icon.svg" alt="" width={22} height={22} /> Tallymesh
         </Link>
-        <nav aria-label="Pages" className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full">
+        <nav
+          aria-label="Pages"
+          className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full"
+        >
           {PAGES.map(({ to, label, icon }) => (
             <Link
               key={to}

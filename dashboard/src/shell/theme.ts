@@ -8,7 +8,8 @@ export function toggleTheme(): void {
   const next = current() === "dark" ? "light" : "dark";
   document.documentElement.dataset.theme = next;
   const ofSystem = window.matchMedia("(prefers-color-scheme: light)").matches ? "light" : "dark";
-  // Whoever goes back to the system's theme follows it again. A browser that keeps nothing still gets the theme for this page.
+  // Whoever goes back to the system's theme follows it again. A browser that keeps nothing still
+  // gets the theme for this page.
   try {
     if (next === ofSystem) localStorage.removeItem("theme");
     else localStorage.setItem("theme", next);

@@ -13,10 +13,25 @@ function SignUps() {
   const most = Math.max(1, ...started);
   return (
     <figure>
-      <svg viewBox={`0 0 ${rows.length * 10} 100`} width="600" height="200" role="img" aria-label="Sign-ups by hour">
+      <svg
+        viewBox={`0 0 ${rows.length * 10} 100`}
+        width="600"
+        height="200"
+        role="img"
+        aria-label="Sign-ups by hour"
+      >
         {rows.map((row, i) => {
           const height = ((started[i] ?? 0) / most) * 100;
-          return <rect key={row.time} x={i * 10} y={100 - height} width="8" height={height} fill="teal" />;
+          return (
+            <rect
+              key={row.time}
+              x={i * 10}
+              y={100 - height}
+              width="8"
+              height={height}
+              fill="teal"
+            />
+          );
         })}
       </svg>
       <figcaption>

@@ -1,6 +1,13 @@
 import { pathOf, type Question, Reader } from "@tallymesh/client/read";
 import { QueryClient, QueryClientContext } from "@tanstack/react-query";
-import { createContext, createElement, type ReactNode, useContext, useMemo, useSyncExternalStore } from "react";
+import {
+  createContext,
+  createElement,
+  type ReactNode,
+  useContext,
+  useMemo,
+  useSyncExternalStore,
+} from "react";
 
 /** Without a provider the node that the page came from is asked. */
 const ReaderContext = createContext(new Reader());
@@ -12,7 +19,10 @@ export function TallymeshProvider({ reader, children }: { reader: Reader; childr
 
 export const useReader = (): Reader => useContext(ReaderContext);
 
-/** Answers are kept with the reader that asked; on a server, where many people's pages are made, only for one page. */
+/**
+ * Answers are kept with the reader that asked; on a server, where many people's pages are made,
+ * only for one page.
+ */
 const kept = new WeakMap<Reader, QueryClient>();
 function keptBy(reader: Reader): QueryClient {
   if (!("document" in globalThis)) return new QueryClient();

@@ -16,7 +16,10 @@ import { useIsLive, useQueries, useReader } from "./context.js";
 /** Begins the keys of all answers in a `QueryClient`. */
 export const ANSWERS = "tallymesh";
 
-/** After a failure that may pass, the question is asked again: so many times at once, with pauses up to the longest, then every so often. */
+/**
+ * After a failure that may pass, the question is asked again: so many times at once, with pauses up
+ * to the longest, then every so often.
+ */
 const RETRIES_MAX = 2;
 const PAUSE_MAX_MS = 30_000;
 const RECOVERY_MS = 30_000;
@@ -33,7 +36,10 @@ export interface LiveOptions {
   enabled?: boolean | undefined;
   /** `false` for questions that change by themselves: each change has the stream opened anew. */
   isPushed?: boolean | undefined;
-  /** How often to ask while nothing pushes, in milliseconds. Not at all, unless this is given: that is for pages behind something that does not let streams through. */
+  /**
+   * How often to ask while nothing pushes, in milliseconds. Not at all, unless this is given: that
+   * is for pages behind something that does not let streams through.
+   */
   pollMs?: number | undefined;
 }
 
@@ -54,7 +60,10 @@ const NO_ROWS: readonly Row[] = [];
 /** Questions remembered; a page has a few at a time. */
 const COARSER_MAX = 200;
 
-/** Those that were refused because no windows are kept that give their step: the node chooses another. */
+/**
+ * Those that were refused because no windows are kept that give their step: the node chooses
+ * another.
+ */
 const coarser = new Set<string>();
 
 const withAuto = (query: MetricQuery): MetricQuery => ({ ...query, step: "auto" });
@@ -65,15 +74,25 @@ const asAnswerable = (question: Question): Question =>
 
 /** The question to ask after this refusal; null when another step would not help. */
 function coarserAfter(error: unknown, question: Question): Question | null {
-  const isOfStep = error instanceof Problem && error.body.code === "grain_unavailable" && error.body.field !== "from";
-  if (!isOfStep || !("metric" in question) || !question.step || question.step === "auto") return null;
+  const isOfStep =
+    error instanceof Problem &&
+    error.body.code === "grain_unavailable" &&
+    error.body.field !== "from";
+  if (!isOfStep || !("metric" in question) || !question.step || question.step === "auto")
+    return null;
   if (coarser.size >= COARSER_MAX) coarser.clear();
   coarser.add(pathOf(question));
   return withAuto(question);
 }
 
-/** The answer to `question`, asked again when the question changes. While that is under way the last answer stays, marked by `isPlaceholderData`. */
-export function useMetrics<Q extends Question>(question: Q, options: Pick<LiveOptions, "enabled"> = {}): Live<Q> {
+/**
+ * The answer to `question`, asked again when the question changes. While that is under way the last
+ * answer stays, marked by `isPlaceholderData`.
+ */
+export function useMetrics<Q extends Question>(
+  question: Q,
+  options: Pick<LiveOptions, "enabled"> = {},
+): Live<Q> {
   return useLive(question, { ...options, isPushed: false });
 }
 
@@ -92,7 +111,8 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
     {
       queryKey: key,
       queryFn: async ({ signal }) => {
-        // The first picture may be of a minute ago. What replaces one has to be newer: the node's kept answer can be older than what the stream has told since.
+        // The first picture may be of a minute ago. What replaces one has to be newer: the node's
+        // kept answer can be older than what the stream has told since.
         const isOld = client.getQueryData(key) === undefined;
         try {
           return await reader.ask(asAnswerable(question), { signal, isOld });
@@ -115,18 +135,22 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
     },
     client,
   );
-  // Only what the node has answered once goes on the stream: one bad question would have it refused for all.
+  // Only what the node has answered once goes on the stream: one bad question would have it refused
+  // for all.
   const isAnswered = isEnabled && result.data !== undefined && !result.isPlaceholderData;
-  const isPushable = isAnswered && isPushed && !("limit" in question && (question.limit ?? 0) > LIVE_ROWS_MAX);
+  const isPushable =
+    isAnswered && isPushed && !("limit" in question && (question.limit ?? 0) > LIVE_ROWS_MAX);
   useEffect(() => {
     if (!isPushable) return;
     return reader.feed.watch(told, (answer) => client.setQueryData(key, answer));
   }, [reader, client, key, told, isPushable]);
-  // A stream that breaks off is most often a node that is gone: ask at once, so that the page says so. One that ends because nobody looks asks nothing.
+  // A stream that breaks off is most often a node that is gone: ask at once, so that the page says
+  // so. One that ends because nobody looks asks nothing.
   useEffect(() => {
     if (!isLive) return;
     return () => {
-      if (!reader.feed.isLive(told) && !globalThis.document?.hidden) void client.invalidateQueries({ queryKey: key });
+      if (!reader.feed.isLive(told) && !globalThis.document?.hidden)
+        void client.invalidateQueries({ queryKey: key });
     };
   }, [reader, client, key, told, isLive]);
   return {

@@ -9,10 +9,16 @@ const server = createServer((request, response) => {
   const began = performance.now();
   response.end("Hello\n", () => {
     const took = performance.now() - began;
-    tally.track("request_served", { path: request.url }, { user_id: request.headers["x-user"], value: took });
+    tally.track(
+      "request_served",
+      { path: request.url },
+      { user_id: request.headers["x-user"], value: took },
+    );
   });
 });
-server.listen(process.env.PORT ?? 3000, () => console.log(`http://localhost:${server.address().port}`));
+server.listen(process.env.PORT ?? 3000, () =>
+  console.log(`http://localhost:${server.address().port}`),
+);
 
 // A new version is deployed: the last events go before the process does.
 process.once("SIGTERM", async () => {

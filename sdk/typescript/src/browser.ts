@@ -14,12 +14,15 @@ const QUEUE_CHARS = 500_000;
 const SESSION_MS = 30 * 60_000;
 const SESSION_STEP_MS = 10_000;
 
-/** What the browser keeps for this site; a page's own memory where it keeps nothing, or has no room. */
+/**
+ * What the browser keeps for this site; a page's own memory where it keeps nothing, or has no room.
+ */
 function storage(isAllowed: boolean) {
   const memory: Record<string, string> = {};
   let disk: Partial<Storage> = {};
   try {
-    // The name alone throws where storage is blocked, and is null in apps that show pages without it.
+    // The name alone throws where storage is blocked, and is null in apps that show pages without
+    // it.
     if (isAllowed) disk = localStorage ?? disk;
   } catch {}
   return {
@@ -46,7 +49,9 @@ function storage(isAllowed: boolean) {
 /** `mobile`, `tablet` or `desktop`. Tablets of Apple say that they are a Mac. */
 function device({ userAgent = "", maxTouchPoints = 0 }: Partial<Navigator> = {}): string {
   if (/Mobi/.test(userAgent) && !/iPad/.test(userAgent)) return "mobile";
-  return /iPad|Android/.test(userAgent) || (/Mac/.test(userAgent) && maxTouchPoints > 1) ? "tablet" : "desktop";
+  return /iPad|Android/.test(userAgent) || (/Mac/.test(userAgent) && maxTouchPoints > 1)
+    ? "tablet"
+    : "desktop";
 }
 
 export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = {}): Client<E> {
@@ -60,7 +65,8 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
       set: (name, value) => kept.set(`q.${name}`, value),
       remove: (name) => kept.remove(`q.${name}`),
     },
-    // Plain text and a key in the address: with headers of its own a request has to be asked for first, and a page that goes cannot wait.
+    // Plain text and a key in the address: with headers of its own a request has to be asked for
+    // first, and a page that goes cannot wait.
     url: `${(options.url ?? "").replace(/\/$/, "")}/v1/events${key}`,
     batchBytes: BATCH_BYTES,
     queueChars: QUEUE_CHARS,
@@ -98,7 +104,10 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
   if (!page) return tally;
 
   let seen = "";
-  /** Counts the page that is looked at, once until there is another. One that loads in the background is not looked at. */
+  /**
+   * Counts the page that is looked at, once until there is another. One that loads in the
+   * background is not looked at.
+   */
   const look = () => {
     const { pathname, search, hash, hostname } = location;
     // Some applications keep their pages behind `#/`.

@@ -25,7 +25,10 @@ export type AnyEvents = Record<string, Record<string, unknown>>;
 /** Events by name, each with its properties; works for interfaces, too. */
 export type EventMap<E> = { [N in keyof E]: object };
 /** Properties may be left out where none is required. */
-type Details<P> = Record<never, never> extends P ? [properties?: P, fields?: Fields] : [properties: P, fields?: Fields];
+type Details<P> =
+  Record<never, never> extends P
+    ? [properties?: P, fields?: Fields]
+    : [properties: P, fields?: Fields];
 
 export interface Options {
   /** Any node, or a path of your own site that leads to one. */
@@ -36,7 +39,10 @@ export interface Options {
   source?: string | undefined;
   /** In browsers: whether to count page views. */
   pages?: boolean | undefined;
-  /** In browsers: `false` keeps nothing in the browser. Each page is a visitor of its own then, and what was not sent when it closes is lost. */
+  /**
+   * In browsers: `false` keeps nothing in the browser. Each page is a visitor of its own then, and
+   * what was not sent when it closes is lost.
+   */
   storage?: boolean | undefined;
   /** Hears what became of each batch. */
   onAnswer?: ((answer: Ack) => void) | undefined;
@@ -49,14 +55,21 @@ export interface Client<E extends EventMap<E> = AnyEvents> {
   track<N extends keyof E & string>(event: N, ...details: Details<E[N]>): void;
   /**
    * Who causes the events from now on; `null` after a log-out, which also begins a new visitor.
-   * With `properties`, what is known of them, by which metrics can count; one that is `null` is taken away, and others stay as they are.
+   * With `properties`, what is known of them, by which metrics can count; one that is `null` is
+   * taken away, and others stay as they are.
    */
   identify(user: string | number | null, properties?: Record<string, unknown>): void;
-  /** Sends what waits. `true` when all of it is counted, `false` when the time was over first (10 s, unless it is given in milliseconds). */
+  /**
+   * Sends what waits. `true` when all of it is counted, `false` when the time was over first (10 s,
+   * unless it is given in milliseconds).
+   */
   flush(withinMs?: number): Promise<boolean>;
 }
 
-/** Whoever passes on an id that there is not says nothing: the event keeps its own, by which it counts once. */
+/**
+ * Whoever passes on an id that there is not says nothing: the event keeps its own, by which it
+ * counts once.
+ */
 const said = (fields: Fields | undefined) =>
   Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
 
@@ -80,7 +93,8 @@ export function client<E extends EventMap<E>>(
       }),
     identify(user, properties) {
       become(user);
-      if (user !== null && properties) box.add({ user_id: user, timestamp: Date.now(), properties }, true);
+      if (user !== null && properties)
+        box.add({ user_id: user, timestamp: Date.now(), properties }, true);
     },
     flush: box.flush,
   };

@@ -1,4 +1,5 @@
-// In a service or a command-line program: larger batches, and nothing is left behind when the process ends by itself.
+// In a service or a command-line program: larger batches, and nothing is left behind when the
+// process ends by itself.
 import { type AnyEvents, type Client, client, type EventMap, type Options } from "./client.js";
 import { type Outbox, outbox } from "./outbox.js";
 
@@ -31,16 +32,21 @@ function watchTheEnd(): void {
   process.on("beforeExit", flush);
   process.on("exit", () => {
     const left = waiting();
-    if (left > 0) console.warn(`tallymesh: ${left} events were not sent: \`await flush()\` before \`process.exit()\``);
+    if (left > 0)
+      console.warn(
+        `tallymesh: ${left} events were not sent: \`await flush()\` before \`process.exit()\``,
+      );
   });
 }
 
 /** `fetch` says only that it failed; what it failed of is below. */
-const reason = (why: unknown): string => (why instanceof Error ? String(why.cause ?? why.message) : String(why));
+const reason = (why: unknown): string =>
+  why instanceof Error ? String(why.cause ?? why.message) : String(why);
 
 /** Without options, `TALLYMESH_URL` and `TALLYMESH_KEY` say where to send. */
 export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = {}): Client<E> {
-  const { url = process.env.TALLYMESH_URL ?? URL_DEFAULT, key = process.env.TALLYMESH_KEY } = options;
+  const { url = process.env.TALLYMESH_URL ?? URL_DEFAULT, key = process.env.TALLYMESH_KEY } =
+    options;
   const batches = new Map<string, string>();
   const box = outbox({
     place: {
@@ -54,12 +60,16 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
       },
     },
     url: `${url.replace(/\/$/, "")}/v1/events`,
-    headers: { "content-type": "application/x-ndjson", ...(key && { authorization: `Bearer ${key}` }) },
+    headers: {
+      "content-type": "application/x-ndjson",
+      ...(key && { authorization: `Bearer ${key}` }),
+    },
     batchBytes: BATCH_BYTES,
     queueChars: QUEUE_CHARS,
     onAnswer: options.onAnswer,
     onLost: options.onLost,
-    onTrouble: (why) => console.warn(`tallymesh: no answer from ${url}, events wait: ${reason(why)}`),
+    onTrouble: (why) =>
+      console.warn(`tallymesh: no answer from ${url}, events wait: ${reason(why)}`),
   });
   watchTheEnd();
   let user: string | number | null = null;

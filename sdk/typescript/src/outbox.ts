@@ -1,13 +1,18 @@
-// Events on their way: gathered for a moment, sent in batches, kept until a node says that they are counted.
+// Events on their way: gathered for a moment, sent in batches, kept until a node says that they are
+// counted.
 //
-// Every event has an id, and a node counts an id once. So whenever an answer is missing, the batch is sent again: by this page, by another tab, or at the next visit. Nothing here
-// has to be exclusive; what tabs claim from each other only spares requests.
+// Every event has an id, and a node counts an id once. So whenever an answer is missing, the batch
+// is sent again: by this page, by another tab, or at the next visit. Nothing here has to be
+// exclusive; what tabs claim from each other only spares requests.
 
 /** Events are gathered for so long. */
 const GATHER_MS = 1_000;
 /** Longest wait for an answer. */
 const ANSWER_MS = 20_000;
-/** Nobody else sends a batch for so long after somebody began to; not as long after a page that went, which hears no answer. */
+/**
+ * Nobody else sends a batch for so long after somebody began to; not as long after a page that
+ * went, which hears no answer.
+ */
 const CLAIM_MS = 25_000;
 const LAST_CLAIM_MS = 3_000;
 /** The pause after a failure begins with the least and doubles up to the most. */
@@ -15,7 +20,10 @@ const PAUSE_MIN_MS = 1_000;
 const PAUSE_MAX_MS = 60_000;
 /** Longest pause that a server may ask for. */
 const ASKED_PAUSE_MAX_MS = 3_600_000;
-/** Nodes remember ids for a day. What may have arrived before that is not sent again: it would count twice. */
+/**
+ * Nodes remember ids for a day. What may have arrived before that is not sent again: it would count
+ * twice.
+ */
 const REMEMBERED_MS = 23 * 3_600_000;
 /** What never left this machine waits for so long. */
 const KEPT_MS = 7 * 86_400_000;
@@ -56,7 +64,9 @@ export interface Sending {
 }
 
 export interface Outbox {
-  /** What is said of a user goes by itself, before the events that come after it: they count by it. */
+  /**
+   * What is said of a user goes by itself, before the events that come after it: they count by it.
+   */
   add(event: object, isOfUser?: boolean): void;
   flush(withinMs?: number): Promise<boolean>;
   /** The page may never run again: everything is sent at once, in a way that outlives it. */
@@ -73,7 +83,16 @@ export interface Outbox {
 export const randomId = (): string =>
   Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(36)).join("");
 
-export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, onLost, onTrouble }: Sending): Outbox {
+export function outbox({
+  place,
+  url,
+  headers,
+  batchBytes,
+  queueChars,
+  onAnswer,
+  onLost,
+  onTrouble,
+}: Sending): Outbox {
   const me = randomId();
   /** When the last batch was made; each has a time of its own. */
   let made = 0;
@@ -107,7 +126,10 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
     if (value) lost(countOf(value), why);
   };
 
-  /** A batch is kept as `first-sent claimed-until address` and its events, a line each. By their names the oldest is first. */
+  /**
+   * A batch is kept as `first-sent claimed-until address` and its events, a line each. By their
+   * names the oldest is first.
+   */
   const put = (events: string[], to = url) => {
     made = Math.max(made + 1, Date.now());
     place.set(`${made.toString(36)}.${me}`, `0 0 ${to}\n${events.join("\n")}`);
@@ -167,7 +189,8 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
         signal: AbortSignal.timeout?.(ANSWER_MS) ?? null,
       });
       const answer = await response.json().catch(() => ({}));
-      // Whatever has no count is not from a node, but from something in between: a log-in page, a proxy.
+      // Whatever has no count is not from a node, but from something in between: a log-in page, a
+      // proxy.
       if (answer.count >= 0) {
         place.remove(key);
         // As long as one waits that is refused, it is tried ever less often.
@@ -177,7 +200,8 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
         return;
       }
       if ((response.status === 400 && answer.code) || response.status === 413) {
-        // One event must not take the others with it. A 400 that is not from a node is about the request, most often about cookies.
+        // One event must not take the others with it. A 400 that is not from a node is about the
+        // request, most often about cookies.
         const events = body.split("\n");
         const half = events.length >> 1;
         if (half) {
@@ -187,7 +211,8 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
         } else drop(key, answer.detail ?? `status ${response.status}`);
         return;
       }
-      // Events do not wait until it is taken, which the key or an old node may not do. It goes again when the claim is over.
+      // Events do not wait until it is taken, which the key or an old node may not do. It goes
+      // again when the claim is over.
       if (isOfUser) return;
       asked = answer.retry_after_ms || Number(response.headers.get("retry-after")) * 1_000 || 0;
       why = answer.detail ?? `status ${response.status}`;
@@ -210,7 +235,8 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
     let left = quietUntil - performance.now();
     while (left <= 0) {
       const keys = place.keys().sort();
-      // What something in between refuses for ever holds up no other: they have their turn before it comes again.
+      // What something in between refuses for ever holds up no other: they have their turn before
+      // it comes again.
       current = keys.find((key) => key > failed && isFree(key)) ?? keys.find(isFree) ?? "";
       if (!current) break;
       await send(current);
@@ -285,6 +311,7 @@ export function outbox({ place, url, headers, batchBytes, queueChars, onAnswer, 
     },
     look: drain,
     resume,
-    waiting: () => place.keys().reduce((events, key) => events + countOf(place.get(key) ?? ""), lines.length),
+    waiting: () =>
+      place.keys().reduce((events, key) => events + countOf(place.get(key) ?? ""), lines.length),
   };
 }

@@ -22,7 +22,8 @@ if (!waiting || Array.isArray(waiting)) {
     pages: pages !== "off",
     storage: storage !== "off",
   });
-  // `window.tallymesh ??= []` and then `push([...])` works before the script is there, and where it is blocked.
+  // `window.tallymesh ??= []` and then `push([...])` works before the script is there, and where it
+  // is blocked.
   window.tallymesh = { ...tally, push: (details: Details) => tally.track(...details) };
   for (const details of waiting ?? []) tally.track(...details);
 }

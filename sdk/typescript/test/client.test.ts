@@ -52,7 +52,11 @@ describe("a client", () => {
     const events = heard();
     const tally = tallymesh({ url: "http://node" });
     tally.identify("ada");
-    tally.track("bought", {}, { event_id: undefined, timestamp: undefined, user_id: undefined, value: 3 });
+    tally.track(
+      "bought",
+      {},
+      { event_id: undefined, timestamp: undefined, user_id: undefined, value: 3 },
+    );
     expect(await tally.flush()).toBe(true);
     const [id, time] = [expect.stringMatching(/./), expect.any(Number)];
     expect(events).toMatchObject([{ event_id: id, timestamp: time, user_id: "ada", value: 3 }]);
@@ -95,7 +99,9 @@ describe("a client", () => {
 describe("a question", () => {
   it("is the same address however it is written", () => {
     expect(pathOf({ range: "1h", metric: "a b", tz: "UTC" })).toBe("query?metric=a+b&range=1h");
-    expect(pathOf({ named: "signup_funnel", tz: "Europe/Berlin" })).toBe("named/signup_funnel?tz=Europe%2FBerlin");
+    expect(pathOf({ named: "signup_funnel", tz: "Europe/Berlin" })).toBe(
+      "named/signup_funnel?tz=Europe%2FBerlin",
+    );
   });
 
   it("is answered by numbers, or not at all", () => {

@@ -1,11 +1,20 @@
 import { describe, expect, it } from "vitest";
-import { type Condition, conditionOf, dimensionOf, filterFor, filterOf } from "../src/read/index.js";
+import {
+  type Condition,
+  conditionOf,
+  dimensionOf,
+  filterFor,
+  filterOf,
+} from "../src/read/index.js";
 
 describe("filters", () => {
   it("are written as the node reads them, and read back", () => {
     const conditions: [Condition, string][] = [
       [{ dimension: "path", how: "contains", values: ["price"] }, "path*=price"],
-      [{ dimension: "path", how: "contains", anyCase: true, values: ["a|b", "c"] }, "path*=(?i)a\\|b|c"],
+      [
+        { dimension: "path", how: "contains", anyCase: true, values: ["a|b", "c"] },
+        "path*=(?i)a\\|b|c",
+      ],
       [{ dimension: "url", how: "begins", isNot: true, values: ["https://"] }, "!url^=https\\://"],
       [{ dimension: "path", how: "ends", values: [".html"] }, "path$=.html"],
       [{ dimension: "path", how: "matches", values: ["^/a\\d{1,3}|b$"] }, "path~=^/a\\d{1\\,3}|b$"],

@@ -19,7 +19,10 @@ const receipt = {
   took_ms: 1,
 };
 const answer = (data: Row[]): Answer => ({ data, cursor: null, receipt });
-const row = (group: string, count: number | null): Row => ({ group: { g: group }, values: { count } });
+const row = (group: string, count: number | null): Row => ({
+  group: { g: group },
+  values: { count },
+});
 const at = (minute: number, count: number): Row => ({
   time: `2026-01-01T00:${String(minute).padStart(2, "0")}:00Z`,
   values: { count },
@@ -47,7 +50,10 @@ describe("a delta", () => {
   });
 
   it("tells groups apart whatever order their dimensions come in, and none from empty", () => {
-    const both = (values: number): Row => ({ group: { x: "1", y: null }, values: { count: values } });
+    const both = (values: number): Row => ({
+      group: { x: "1", y: null },
+      values: { count: values },
+    });
     const start = answer([both(1), { group: { x: "1", y: "" }, values: { count: 2 } }]);
     const after = applyDelta("query?metric=*", start, {
       changed: [{ group: { y: null, x: "1" }, values: { count: 5 } }],
@@ -97,7 +103,10 @@ describe("the stream of a tab", () => {
     live.watch("query?formula=a%2Fb", () => {});
     live.watch("query?formula=a%2Fb&limit=5", () => {});
     vi.advanceTimersByTime(1_000);
-    expect(last().queries).toEqual(["formula=a%2Fb&limit=20000&partial=allow", "formula=a%2Fb&limit=5&partial=allow"]);
+    expect(last().queries).toEqual([
+      "formula=a%2Fb&limit=20000&partial=allow",
+      "formula=a%2Fb&limit=5&partial=allow",
+    ]);
   });
 
   it("is one for all questions, opened once when they have settled", () => {
@@ -142,7 +151,8 @@ describe("the stream of a tab", () => {
     );
     const reader = new Reader({ url: "http://node" });
     const seen: unknown[] = [];
-    const watch = () => reader.watch({ metric: "a" }, ({ data }) => seen.push(data[0]?.values.count));
+    const watch = () =>
+      reader.watch({ metric: "a" }, ({ data }) => seen.push(data[0]?.values.count));
     watch();
     await vi.advanceTimersByTimeAsync(1_000);
     last().send("snapshot", { query: 0, answer: answer([at(1, 2)]) });
@@ -176,7 +186,11 @@ describe("the stream of a tab", () => {
     const heldMs = Date.now();
     vi.advanceTimersByTime(60_000);
     last().send("heartbeat");
-    expect(["a", "b", "c"].map((name) => live.freshMs(`query?metric=${name}`))).toEqual([heldMs + 60_000, heldMs, 0]);
+    expect(["a", "b", "c"].map((name) => live.freshMs(`query?metric=${name}`))).toEqual([
+      heldMs + 60_000,
+      heldMs,
+      0,
+    ]);
     last().send("delta", { query: 1, changed: [at(1, 2)], removed: [] });
     expect(live.isLive("query?metric=b")).toBe(true);
   });
@@ -186,11 +200,15 @@ describe("the stream of a tab", () => {
     const paths = Array.from({ length: 64 }, (_, i) => `query?metric=m${i + 10}`);
     for (const path of paths) live.watch(path, () => {});
     vi.advanceTimersByTime(1_000);
-    for (const query of paths.keys()) last().send("snapshot", { query, answer: answer([at(1, 1)]) });
+    for (const query of paths.keys())
+      last().send("snapshot", { query, answer: answer([at(1, 1)]) });
     live.watch("query?metric=a", () => {});
     vi.advanceTimersByTime(1_000);
     last().send("open");
-    expect([live.isLive("query?metric=m10"), live.isLive("query?metric=m73")]).toEqual([true, false]);
+    expect([live.isLive("query?metric=m10"), live.isLive("query?metric=m73")]).toEqual([
+      true,
+      false,
+    ]);
   });
 
   it("tries again later and later when it is refused", () => {

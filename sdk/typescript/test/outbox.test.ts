@@ -5,7 +5,9 @@ import { type Outbox, outbox, type Place, type Sending } from "../src/outbox.js"
 class Node {
   readonly counted = new Set<string>();
   readonly requests: { url: string; ids: string[]; keepalive: boolean }[] = [];
-  /** What becomes of the next requests; then all is well. `lost`: counted, and nobody hears of it. */
+  /**
+   * What becomes of the next requests; then all is well. `lost`: counted, and nobody hears of it.
+   */
   fates: (number | "gone" | "lost" | "page" | Response)[] = [];
 
   readonly fetch = async (url: string, init: RequestInit): Promise<Response> => {
@@ -17,11 +19,17 @@ class Node {
     if (fate === "gone") throw new TypeError("Failed to fetch");
     if (fate === "page") return new Response("<title>Please log in</title>");
     if (fate instanceof Response) return fate;
-    if (fate !== 200 && fate !== "lost") return Response.json({ title: "no", status: fate }, { status: fate });
+    if (fate !== 200 && fate !== "lost")
+      return Response.json({ title: "no", status: fate }, { status: fate });
     const fresh = new Set(ids.filter((id) => !this.counted.has(id)));
     for (const id of fresh) this.counted.add(id);
     if (fate === "lost") throw new TypeError("Failed to fetch");
-    return Response.json({ status: "accepted", count: fresh.size, duplicates: ids.length - fresh.size, rejected: [] });
+    return Response.json({
+      status: "accepted",
+      count: fresh.size,
+      duplicates: ids.length - fresh.size,
+      rejected: [],
+    });
   };
 }
 
@@ -118,7 +126,10 @@ describe("events on their way", () => {
 
   it("wait as long as the server asks, in its own words or in a proxy's", async () => {
     for (const answer of [
-      Response.json({ title: "busy", status: 503, code: "overloaded", retry_after_ms: 40_000 }, { status: 503 }),
+      Response.json(
+        { title: "busy", status: 503, code: "overloaded", retry_after_ms: 40_000 },
+        { status: 503 },
+      ),
       new Response("busy", { status: 429, headers: { "retry-after": "40" } }),
     ]) {
       node.requests.length = 0;
@@ -150,7 +161,9 @@ describe("events on their way", () => {
   it("do not wait for a batch that something in between refuses for ever", async () => {
     const box = open(memory(), { batchBytes: 1 });
     vi.stubGlobal("fetch", async (url: string, init: RequestInit) =>
-      String(init.body).includes('"e0"') ? new Response("blocked", { status: 403 }) : node.fetch(url, init),
+      String(init.body).includes('"e0"')
+        ? new Response("blocked", { status: 403 })
+        : node.fetch(url, init),
     );
     for (let i = 0; i < 3; i++) box.add(event(i));
     await vi.advanceTimersByTimeAsync(10_000);
@@ -200,18 +213,21 @@ describe("what is said of a user", () => {
     expect(answers).toHaveLength(2);
   });
 
-  it.each([404, 403, 503, "page"] as const)("holds up no event after %s, and goes again", async (fate) => {
-    const place = memory();
-    const box = open(place);
-    node.fates = [fate];
-    box.add({ event_id: "ada" }, true);
-    box.add(event(0));
-    await vi.advanceTimersByTimeAsync(1_000);
-    expect([...node.counted]).toEqual(["e0"]);
-    await vi.advanceTimersByTimeAsync(30_000);
-    expect([...node.counted]).toEqual(["e0", "ada"]);
-    expect([place.kept.size, vi.getTimerCount()]).toEqual([0, 0]);
-  });
+  it.each([404, 403, 503, "page"] as const)(
+    "holds up no event after %s, and goes again",
+    async (fate) => {
+      const place = memory();
+      const box = open(place);
+      node.fates = [fate];
+      box.add({ event_id: "ada" }, true);
+      box.add(event(0));
+      await vi.advanceTimersByTimeAsync(1_000);
+      expect([...node.counted]).toEqual(["e0"]);
+      await vi.advanceTimersByTimeAsync(30_000);
+      expect([...node.counted]).toEqual(["e0", "ada"]);
+      expect([place.kept.size, vi.getTimerCount()]).toEqual([0, 0]);
+    },
+  );
 });
 
 describe("a page that goes", () => {
@@ -338,35 +354,38 @@ describe("tabs that share what waits", () => {
   });
 
   /** Any order of events, failures, closed tabs and time. */
-  it.each(Array.from({ length: 40 }, (_, seed) => seed))("lose nothing, whatever happens (%i)", async (seed) => {
-    let state = seed * 2_654_435_761 + 1;
-    const random = (below: number) => {
-      // xorshift32
-      state ^= state << 13;
-      state ^= state >>> 17;
-      state ^= state << 5;
-      return (state >>> 0) % below;
-    };
-    vi.spyOn(Math, "random").mockImplementation(() => random(1_000_000) / 1_000_000);
-    const place = memory();
-    let tabs = [tab(place)];
-    let sent = 0;
-    for (let step = 0; step < 150; step++) {
-      const one = tabs[random(tabs.length)] ?? tab(place);
-      const what = random(10);
-      if (what < 5) one.add(event(sent++));
-      else if (what === 5) tabs.push(tab(place));
-      else if (what === 6 && tabs.length > 1) {
-        one.close();
-        tabs = tabs.filter((other) => other !== one);
-      } else if (what === 7) {
-        const fates = ["gone", "lost", "page", 503, 429] as const;
-        node.fates.push(fates[random(fates.length)] ?? "gone");
-      } else await vi.advanceTimersByTimeAsync(random(4_000));
-    }
-    node.fates = [];
-    await vi.advanceTimersByTimeAsync(300_000);
-    expect([...node.counted].sort()).toEqual(all(sent).sort());
-    expect([lost, place.kept.size]).toEqual([[], 0]);
-  });
+  it.each(Array.from({ length: 40 }, (_, seed) => seed))(
+    "lose nothing, whatever happens (%i)",
+    async (seed) => {
+      let state = seed * 2_654_435_761 + 1;
+      const random = (below: number) => {
+        // xorshift32
+        state ^= state << 13;
+        state ^= state >>> 17;
+        state ^= state << 5;
+        return (state >>> 0) % below;
+      };
+      vi.spyOn(Math, "random").mockImplementation(() => random(1_000_000) / 1_000_000);
+      const place = memory();
+      let tabs = [tab(place)];
+      let sent = 0;
+      for (let step = 0; step < 150; step++) {
+        const one = tabs[random(tabs.length)] ?? tab(place);
+        const what = random(10);
+        if (what < 5) one.add(event(sent++));
+        else if (what === 5) tabs.push(tab(place));
+        else if (what === 6 && tabs.length > 1) {
+          one.close();
+          tabs = tabs.filter((other) => other !== one);
+        } else if (what === 7) {
+          const fates = ["gone", "lost", "page", 503, 429] as const;
+          node.fates.push(fates[random(fates.length)] ?? "gone");
+        } else await vi.advanceTimersByTimeAsync(random(4_000));
+      }
+      node.fates = [];
+      await vi.advanceTimersByTimeAsync(300_000);
+      expect([...node.counted].sort()).toEqual(all(sent).sort());
+      expect([lost, place.kept.size]).toEqual([[], 0]);
+    },
+  );
 });

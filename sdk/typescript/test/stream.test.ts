@@ -37,10 +37,16 @@ describe("a stream with a key", () => {
       asked.push(init?.headers as Record<string, string>);
       return answers.shift() as Response;
     });
-    const stream = new KeyedStream("/v1/live", { authorization: "Bearer k" }, ask as unknown as typeof fetch);
+    const stream = new KeyedStream(
+      "/v1/live",
+      { authorization: "Bearer k" },
+      ask as unknown as typeof fetch,
+    );
     const heard: string[] = [];
     stream.addEventListener("open", () => heard.push(`open ${stream.readyState === OPEN}`));
-    stream.addEventListener("snapshot", (event) => heard.push(`${event.data} ${event.lastEventId}`));
+    stream.addEventListener("snapshot", (event) =>
+      heard.push(`${event.data} ${event.lastEventId}`),
+    );
     stream.addEventListener("error", () => heard.push("error"));
     await vi.advanceTimersByTimeAsync(9);
     expect(heard).toEqual(["open true", "é a1", "error"]);

@@ -28,9 +28,14 @@ describe("questions asked at once", () => {
       lines.slice(9),
       `{"query":2,"problem":${JSON.stringify(problem)}}\n`,
     ]);
-    const answers = await Promise.allSettled(["a", "b", "c"].map((metric) => together.ask({ metric })));
+    const answers = await Promise.allSettled(
+      ["a", "b", "c"].map((metric) => together.ask({ metric })),
+    );
     expect(asked).toEqual([[{ metric: "a" }, { metric: "b" }, { metric: "c" }]]);
-    expect(answers.slice(0, 2).map((one) => one.status === "fulfilled" && one.value)).toEqual(["a", "b"]);
+    expect(answers.slice(0, 2).map((one) => one.status === "fulfilled" && one.value)).toEqual([
+      "a",
+      "b",
+    ]);
     expect(answers[2]).toMatchObject({ status: "rejected", reason: expect.any(Problem) });
   });
 

@@ -4,10 +4,14 @@ import { together } from "./completeness";
 
 const part = (count: number, answered = 16, metric = "a", isPlaceholderData = false) => ({
   asked: { metric },
-  data: { data: [{ values: { count } }], receipt: { shards: { asked: 16, answered } } } as unknown as Answer,
+  data: {
+    data: [{ values: { count } }],
+    receipt: { shards: { asked: 16, answered } },
+  } as unknown as Answer,
   isPlaceholderData,
 });
-const counts = (shown: ReturnType<typeof together>) => shown.answers.map((a) => a?.data[0]?.values.count);
+const counts = (shown: ReturnType<typeof together>) =>
+  shown.answers.map((a) => a?.data[0]?.values.count);
 
 describe("figures of two answers", () => {
   it("are those of the last time that every shard answered both", () => {

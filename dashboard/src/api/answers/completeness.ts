@@ -1,4 +1,5 @@
-// Figures that are divided by each other, or subtracted, have to be of the same shards. An answer tells how many gave it and not which, so only whole ones fit.
+// Figures that are divided by each other, or subtracted, have to be of the same shards. An answer
+// tells how many gave it and not which, so only whole ones fit.
 import { ANSWERS, type Answer, queryString } from "@tallymesh/react";
 import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";
@@ -14,7 +15,10 @@ export interface Together {
   /** What was asked. */
   asked: string;
   answers: (Answer | undefined)[];
-  /** `held`: the last ones that were whole, while shards are missing; `partial`: there are none, and these must not be divided. */
+  /**
+   * `held`: the last ones that were whole, while shards are missing; `partial`: there are none, and
+   * these must not be divided.
+   */
   state: "whole" | "held" | "partial";
 }
 
@@ -25,7 +29,8 @@ export function together(parts: readonly Part[], last: Together | null): Togethe
   // A changed question is answered one by one: until all are there, the picture is the old one.
   const isChanging = parts.some((part) => part.isPlaceholderData);
   if (!isChanging && answers.every(isWhole)) return { asked, answers, state: "whole" };
-  if (last && (isChanging || last.asked === asked)) return { ...last, state: isChanging ? last.state : "held" };
+  if (last && (isChanging || last.asked === asked))
+    return { ...last, state: isChanging ? last.state : "held" };
   return { asked, answers, state: "partial" };
 }
 

@@ -9,7 +9,9 @@ export const useAnswer = (query: MetricQuery, options: Omit<LiveOptions, "pollMs
 
 export type Result = Live<MetricQuery>;
 
-/** Since when what is shown is older than it should be, epoch milliseconds; null while it is not. */
+/**
+ * Since when what is shown is older than it should be, epoch milliseconds; null while it is not.
+ */
 export function staleSince(...results: Result[]): number | null {
   const failed = results.filter((r) => r.isError && r.data);
   return failed.length ? Math.min(...failed.map((r) => r.freshAtMs)) : null;

@@ -1,7 +1,10 @@
 const SAMPLES_MAX = 60;
 const SAMPLE_AGE_MAX_MS = 60_000;
 
-/** How long answers took lately: while everything is pushed few are asked for, and a slow start must not count for ever. */
+/**
+ * How long answers took lately: while everything is pushed few are asked for, and a slow start must
+ * not count for ever.
+ */
 export class Latencies {
   #samples: { ms: number; atMs: number }[] = [];
 

@@ -3,9 +3,16 @@ import type { z } from "zod";
 import { healthSchema } from "./health";
 import { authorization, wantKey } from "./session";
 
-export async function request<T>(path: string, schema: z.ZodType<T>, init: RequestInit = {}): Promise<T> {
+export async function request<T>(
+  path: string,
+  schema: z.ZodType<T>,
+  init: RequestInit = {},
+): Promise<T> {
   const given = init.headers as Record<string, string> | undefined;
-  const { response, body } = await fetchJson(path, { ...init, headers: { ...authorization(), ...given } });
+  const { response, body } = await fetchJson(path, {
+    ...init,
+    headers: { ...authorization(), ...given },
+  });
   // A node that is not well says how it is with a status of 503.
   if (!response.ok && !healthSchema.safeParse(body).success) {
     const problem = problemOf(response, body);
@@ -20,4 +27,6 @@ export async function request<T>(path: string, schema: z.ZodType<T>, init: Reque
 const HEALTH_TIMEOUT_MS = 3_000;
 
 export const health = (signal: AbortSignal) =>
-  request("/health", healthSchema, { signal: AbortSignal.any([signal, AbortSignal.timeout(HEALTH_TIMEOUT_MS)]) });
+  request("/health", healthSchema, {
+    signal: AbortSignal.any([signal, AbortSignal.timeout(HEALTH_TIMEOUT_MS)]),
+  });

@@ -1,10 +1,13 @@
-// The key that this tab has logged in with. It is in the tab's own session storage: in no address, no cookie, and gone with the tab.
+// The key that this tab has logged in with. It is in the tab's own session storage: in no address,
+// no cookie, and gone with the tab.
 const NAME = "key";
 /** Where a dashboard is shown to those who have its link, and nothing else. */
 const SHOWN = "/show";
 export const isShown = (): boolean => globalThis.location?.pathname === SHOWN;
 /** Such a link has its key behind the `#`, which no browser sends or writes into a log. */
-const shownWith = isShown() ? new URLSearchParams(globalThis.location.hash.slice(1)).get("key") : null;
+const shownWith = isShown()
+  ? new URLSearchParams(globalThis.location.hash.slice(1)).get("key")
+  : null;
 /** Somebody with such a link, who sees that dashboard and nothing else. */
 export const isGuest = (): boolean => shownWith !== null && isShown();
 const listeners = new Set<() => void>();
@@ -39,7 +42,10 @@ export function authorization(of = key()): Record<string, string> {
   return of ? { authorization: `Bearer ${of}` } : {};
 }
 
-/** How a command line for people begins. Whoever had to log in needs a key there too; it is not written into a text that gets passed on. */
+/**
+ * How a command line for people begins. Whoever had to log in needs a key there too; it is not
+ * written into a text that gets passed on.
+ */
 export function curl(): string {
   return key() ? 'curl -H "Authorization: Bearer $TALLYMESH_KEY"' : "curl";
 }
@@ -51,7 +57,9 @@ export function wantKey(reason: string): void {
   tell();
 }
 
-/** From the first key on the node lets nobody in without one: a tab that had none has this one then. */
+/**
+ * From the first key on the node lets nobody in without one: a tab that had none has this one then.
+ */
 export function goOnWith(made: string): void {
   if (key()) return;
   held = made;

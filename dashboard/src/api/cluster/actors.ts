@@ -17,4 +17,5 @@ export const actorsSchema = z.object({
 export type Actors = z.infer<typeof actorsSchema>;
 export type Actor = Actors["data"][number];
 
-export const actors = (signal?: AbortSignal) => request("/v1/cluster/actors", actorsSchema, signal ? { signal } : {});
+export const actors = (signal?: AbortSignal) =>
+  request("/v1/cluster/actors", actorsSchema, signal ? { signal } : {});

@@ -1,7 +1,16 @@
 import { z } from "zod";
 import { request } from "../client/request";
 
-const layerNames = z.enum(["log", "memory", "snapshot", "replicas", "warm", "cold", "tables", "clickhouse"]);
+const layerNames = z.enum([
+  "log",
+  "memory",
+  "snapshot",
+  "replicas",
+  "warm",
+  "cold",
+  "tables",
+  "clickhouse",
+]);
 export const auditSchema = z.object({
   result: z.enum(["agrees", "differs", "unknown", "none"]),
   differs_in: layerNames.nullable(),
@@ -46,6 +55,7 @@ export const auditSchema = z.object({
 export type Audit = z.infer<typeof auditSchema>;
 export type AuditedLayer = Audit["layers"][number];
 
-export const audit = (signal?: AbortSignal) => request("/v1/audit", auditSchema, signal ? { signal } : {});
+export const audit = (signal?: AbortSignal) =>
+  request("/v1/audit", auditSchema, signal ? { signal } : {});
 export const beginAudit = () => request("/v1/audit", auditSchema, { method: "POST" });
 export const cancelAudit = () => request("/v1/audit", auditSchema, { method: "DELETE" });

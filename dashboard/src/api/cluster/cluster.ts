@@ -48,11 +48,17 @@ export const clusterSchema = z.object({
       watermark: z.string().nullable(),
       /** Where its windows and raw events are. */
       tiers: z.object({ hot: tierSchema, warm: tierSchema, cold: tierSchema }).nullable(),
-      last_failover: z.object({ at: z.string(), from: z.string(), to: z.string(), gap_ms: z.number() }).nullable(),
+      last_failover: z
+        .object({ at: z.string(), from: z.string(), to: z.string(), gap_ms: z.number() })
+        .nullable(),
     }),
   ),
   history_store: z
-    .object({ place: z.string(), last_stored: z.string().nullable(), failure: z.string().nullable() })
+    .object({
+      place: z.string(),
+      last_stored: z.string().nullable(),
+      failure: z.string().nullable(),
+    })
     .nullable(),
   clickhouse: z
     .object({
@@ -67,7 +73,9 @@ export const clusterSchema = z.object({
   /** The newest whole backup; older nodes do not say. */
   last_backup: z.object({ made: z.string(), place: z.string(), bytes: z.number() }).nullish(),
   /** Events of a name that several shards count; older nodes do not say. */
-  hot_events: z.array(z.object({ event: z.string(), shards: z.number(), from: z.string().nullable() })).optional(),
+  hot_events: z
+    .array(z.object({ event: z.string(), shards: z.number(), from: z.string().nullable() }))
+    .optional(),
   /** The latest first. */
   takeovers: z.array(
     z.object({
@@ -83,4 +91,5 @@ export type Cluster = z.infer<typeof clusterSchema>;
 export type Shard = Cluster["shards"][number];
 export type Takeover = Cluster["takeovers"][number];
 
-export const cluster = (signal?: AbortSignal) => request("/v1/cluster", clusterSchema, signal ? { signal } : {});
+export const cluster = (signal?: AbortSignal) =>
+  request("/v1/cluster", clusterSchema, signal ? { signal } : {});

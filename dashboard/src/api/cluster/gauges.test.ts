@@ -4,7 +4,9 @@ import { parseExposition, rate } from "./gauges";
 describe("the node's own metrics", () => {
   it("are read by name and labels, labelled ones also summed up", () => {
     const values = parseExposition(
-      ["# HELP a b", "a 1", 'b{x="1"} 2', 'b{x="2"} 3.5', "c NaN", "d +Inf", "not a line", ""].join("\n"),
+      ["# HELP a b", "a 1", 'b{x="1"} 2', 'b{x="2"} 3.5', "c NaN", "d +Inf", "not a line", ""].join(
+        "\n",
+      ),
     );
     expect(values.get("a")).toBe(1);
     expect(values.get('b{x="2"}')).toBe(3.5);

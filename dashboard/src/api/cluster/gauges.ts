@@ -32,9 +32,13 @@ export async function gauges(signal?: AbortSignal): Promise<Gauges> {
   return { atMs: Date.now(), values: parseExposition(await response.text()) };
 }
 
-/** How much a counter rose per second between two readings; null before there are two, and over a restart. */
+/**
+ * How much a counter rose per second between two readings; null before there are two, and over a
+ * restart.
+ */
 export function rate(before: Gauges | null, now: Gauges | null, name: string): number | null {
   const [a, b] = [before?.values.get(name), now?.values.get(name)];
-  if (!before || !now || a === undefined || b === undefined || now.atMs <= before.atMs || b < a) return null;
+  if (!before || !now || a === undefined || b === undefined || now.atMs <= before.atMs || b < a)
+    return null;
   return ((b - a) * 1_000) / (now.atMs - before.atMs);
 }

@@ -42,7 +42,10 @@ export const events = (asked: string, cursor: string | null, signal?: AbortSigna
     signal ? { signal } : {},
   );
 
-/** Each with a name of its own, as they need no id: while new ones come above it, one that is open stays open. */
+/**
+ * Each with a name of its own, as they need no id: while new ones come above it, one that is open
+ * stays open.
+ */
 export function named(shown: EventRecord[]): [string, EventRecord][] {
   const known = new Map<string, number>();
   return shown.map((event) => {
@@ -65,10 +68,15 @@ export interface Said {
 
 /** What the last events of a metric say in their properties. */
 export async function saidBy(metric: string, signal?: AbortSignal): Promise<Said> {
-  const page = await events(new URLSearchParams({ metric, limit: String(LOOKED_AT) }).toString(), null, signal);
+  const page = await events(
+    new URLSearchParams({ metric, limit: String(LOOKED_AT) }).toString(),
+    null,
+    signal,
+  );
   const all = page.data.flatMap((event) => Object.entries(event.properties ?? {}));
   const names = [...new Set(all.map(([name]) => name))].sort();
-  const isNumber = (name: string) => all.every(([other, value]) => other !== name || typeof value === "number");
+  const isNumber = (name: string) =>
+    all.every(([other, value]) => other !== name || typeof value === "number");
   return { names, numbers: names.filter(isNumber) };
 }
 

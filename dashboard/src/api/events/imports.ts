@@ -4,7 +4,10 @@ import { request } from "../client/request";
 
 const importsSchema = z.object({
   data: z.array(
-    z.object({ group: z.object({ import_label: z.string().nullable() }), values: z.object({ events: z.number() }) }),
+    z.object({
+      group: z.object({ import_label: z.string().nullable() }),
+      values: z.object({ events: z.number() }),
+    }),
   ),
 });
 
@@ -25,7 +28,8 @@ const deletionsSchema = z.object({ data: z.array(deletionSchema) });
 
 /** Labels that events of the last 30 days came with, and how many there are of each. */
 export const imports = async (signal?: AbortSignal) => {
-  const question = "metric=*&range=30d&agg=events&group_by=import_label&filter=!import_label:&limit=100";
+  const question =
+    "metric=*&range=30d&agg=events&group_by=import_label&filter=!import_label:&limit=100";
   const { data } = await request(`/v1/query?${question}`, importsSchema, signal ? { signal } : {});
   return data.flatMap(({ group, values }) =>
     group.import_label === null ? [] : [{ label: group.import_label, events: values.events }],

@@ -36,4 +36,5 @@ export const schemasSchema = z.object({
 });
 export type Schemas = z.infer<typeof schemasSchema>;
 export type HeldSchema = Schemas["data"][number]["schemas"][number];
-export const schemas = (signal?: AbortSignal) => request("/v1/schemas", schemasSchema, signal ? { signal } : {});
+export const schemas = (signal?: AbortSignal) =>
+  request("/v1/schemas", schemasSchema, signal ? { signal } : {});

@@ -53,7 +53,9 @@ export const explainedSchema = z.object({
       reached: z.number(),
       state: z.enum(["never_entered", "converted", "open", "excluded", "dropped"]),
       why: z.string(),
-      events: z.array(z.object({ timestamp: z.string(), event: z.string(), step: z.number().nullable() })),
+      events: z.array(
+        z.object({ timestamp: z.string(), event: z.string(), step: z.number().nullable() }),
+      ),
     }),
   ),
   receipt: receiptSchema,
@@ -63,7 +65,10 @@ export type Explained = z.infer<typeof explainedSchema>;
 const POLL_MS = 5_000;
 /** A node is not to be busy with one page: it works on it for so small a part of the time. */
 const SHARE_OF_TIME = 20;
-/** One that takes longer is left alone until its time comes, whatever happens meanwhile, in milliseconds. */
+/**
+ * One that takes longer is left alone until its time comes, whatever happens meanwhile, in
+ * milliseconds.
+ */
 export const HEAVY_MS = 1_000;
 
 /** An answer knows its question, because it is still shown while the next one is on its way. */
@@ -79,7 +84,8 @@ export function useFunnel(asked: string | null) {
     queryFn: ({ signal }) => ask(asked ?? "", signal),
     enabled: asked !== null,
     placeholderData: (old) => old,
-    refetchInterval: ({ state }) => Math.max(POLL_MS, SHARE_OF_TIME * (state.data?.receipt.took_ms ?? 0)),
+    refetchInterval: ({ state }) =>
+      Math.max(POLL_MS, SHARE_OF_TIME * (state.data?.receipt.took_ms ?? 0)),
     retry: false,
   });
 }

@@ -8,7 +8,12 @@ export const pathsSchema = z.object({
   /** Step by step; a name that is null is the end. */
   columns: z.array(z.array(z.object({ name: z.string().nullable(), people: z.number() }))),
   links: z.array(
-    z.object({ column: z.number(), from: z.string().nullable(), to: z.string().nullable(), people: z.number() }),
+    z.object({
+      column: z.number(),
+      from: z.string().nullable(),
+      to: z.string().nullable(),
+      people: z.number(),
+    }),
   ),
   receipt: receiptSchema,
 });

@@ -18,5 +18,8 @@ export const receiptSchema = z.object({
 });
 export type JourneyReceipt = z.infer<typeof receiptSchema>;
 
-/** Answers about people read many events: none is asked for again by itself more often than this, in milliseconds. */
+/**
+ * Answers about people read many events: none is asked for again by itself more often than this, in
+ * milliseconds.
+ */
 export const REFETCH_MS = 60_000;

@@ -4,7 +4,11 @@ import { z } from "zod";
 import { request } from "../client/request";
 import { REFETCH_MS, receiptSchema } from "./receipt";
 
-const cellSchema = z.object({ people: z.number(), share: z.number().nullable(), complete: z.boolean() });
+const cellSchema = z.object({
+  people: z.number(),
+  share: z.number().nullable(),
+  complete: z.boolean(),
+});
 
 export const retentionSchema = z.object({
   data: z.array(

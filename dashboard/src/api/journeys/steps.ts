@@ -5,7 +5,8 @@ const escaped = (text: string) => text.replace(/[\\,|{}"]/g, "\\$&");
 
 /** One event as a step, with the filters that it has to pass. */
 export const stepOf = (event: string, filters: readonly string[] = []): string =>
-  escaped(event) + (filters.length ? `{${filters.map((filter) => filter.replaceAll("}", "\\}")).join(",")}}` : "");
+  escaped(event) +
+  (filters.length ? `{${filters.map((filter) => filter.replaceAll("}", "\\}")).join(",")}}` : "");
 
 /** An escaped character, or filters in their braces. */
 const MARKED = /\\(.)|\{((?:\\.|[^\\}])*)\}?/gs;
@@ -19,7 +20,10 @@ export const filtersIn = (step: string): string[] =>
     .flatMap(([, , inside]) => inside?.match(/(?:\\.|[^\\,])+/gs) ?? [])
     .map((filter) => filter.replaceAll("\\}", "}"));
 
-/** Whether a step is one event, written as `stepOf` writes it: only then it can be taken apart and put together again. */
+/**
+ * Whether a step is one event, written as `stepOf` writes it: only then it can be taken apart and
+ * put together again.
+ */
 export const isPlain = (step: string): boolean => step === stepOf(eventIn(step), filtersIn(step));
 
 /** The steps of a funnel as it is written: commas within filters part nothing. */

@@ -11,7 +11,9 @@ const catalogueSchema = z.object({
       /** Of a metric that somebody defined. */
       events: z.array(z.string()),
       filter: z.array(z.string()),
-      used_by: z.array(z.object({ kind: z.enum(["dashboard", "alert"]), name: z.string(), title: z.string() })),
+      used_by: z.array(
+        z.object({ kind: z.enum(["dashboard", "alert"]), name: z.string(), title: z.string() }),
+      ),
       changed: z.object({ at: z.string(), by: z.string().nullable() }).nullable(),
     }),
   ),
@@ -31,4 +33,5 @@ export const describeMetric = (name: string, words: Words) =>
   });
 
 export type DescribedMetric = z.infer<typeof catalogueSchema>["data"][number];
-export const catalogue = (signal?: AbortSignal) => request("/v1/catalogue", catalogueSchema, signal ? { signal } : {});
+export const catalogue = (signal?: AbortSignal) =>
+  request("/v1/catalogue", catalogueSchema, signal ? { signal } : {});

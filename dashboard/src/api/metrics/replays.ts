@@ -17,7 +17,10 @@ const replaysSchema = z.object({ data: z.array(replaySchema) });
 export type Replays = z.infer<typeof replaysSchema>;
 const keptSchema = z.object({ definition: z.object({ name: z.string() }), replay: replaySchema });
 
-export const replays = (signal?: AbortSignal) => request("/v1/replays", replaysSchema, signal ? { signal } : {});
+export const replays = (signal?: AbortSignal) =>
+  request("/v1/replays", replaysSchema, signal ? { signal } : {});
 /** `query` is that of `/v1/query`. The node names the metric if nobody does. */
 export const keepQuery = ({ query, name }: { query: string; name: string }) =>
-  request(`/v1/query/keep?${query}${name ? `&as=${encodeURIComponent(name)}` : ""}`, keptSchema, { method: "POST" });
+  request(`/v1/query/keep?${query}${name ? `&as=${encodeURIComponent(name)}` : ""}`, keptSchema, {
+    method: "POST",
+  });

@@ -1,5 +1,5 @@
-// Compares the schemas that validate answers with the node's OpenAPI document: the page must accept every answer that the node may give. This file is types
-// only; `tsc` fails where the two differ.
+// Compares the schemas that validate answers with the node's OpenAPI document: the page must accept
+// every answer that the node may give. This file is types only; `tsc` fails where the two differ.
 import type { Answer, ProblemBody } from "@tallymesh/react";
 import type { Annotations } from "../annotations";
 import type { Health } from "../client/health";

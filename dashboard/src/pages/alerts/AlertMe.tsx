@@ -7,14 +7,23 @@ import { type Asked, askedOf } from "./panelQuestion";
 
 /** Leads to a new alert about what is shown. */
 export function AlertMe({ question, title }: { question: Asked; title: string }) {
-  const { metric, agg, formula, promql, funnel, window, name, per, filters, limit, isLow } = question;
+  const { metric, agg, formula, promql, funnel, window, name, per, filters, limit, isLow } =
+    question;
   // Whoever was only shown a dashboard has no other page.
-  const isBare = useMatches({ select: (matches) => matches.some((match) => match.staticData.isBare) });
+  const isBare = useMatches({
+    select: (matches) => matches.some((match) => match.staticData.isBare),
+  });
   if (isBare) return null;
   const search = (old: object) =>
     ({
       ...viewSchema.parse(old),
-      ...(promql ? { promql } : formula ? { formula } : funnel ? { funnel, window } : { metric: metric ?? "*" }),
+      ...(promql
+        ? { promql }
+        : formula
+          ? { formula }
+          : funnel
+            ? { funnel, window }
+            : { metric: metric ?? "*" }),
       ...((promql || formula) && name ? { called: name } : {}),
       ...(agg ? { counted: agg } : {}),
       ...(per ? { per } : {}),

@@ -61,8 +61,14 @@ export function Alerts() {
   const [draft, setDraft] = useState<Draft | null>(() => draftFrom(search));
   const isBrought = draftFrom(search) !== null;
   useEffect(() => {
-    // It is in the form now. In the address it would go along to other pages, which ask for metrics, too.
-    if (isBrought) void navigate({ to: "/alerts", search: (old) => viewSchema.parse(old) as never, replace: true });
+    // It is in the form now. In the address it would go along to other pages, which ask for
+    // metrics, too.
+    if (isBrought)
+      void navigate({
+        to: "/alerts",
+        search: (old) => viewSchema.parse(old) as never,
+        replace: true,
+      });
   }, [isBrought, navigate]);
   const rules = useQuery({
     queryKey: ["alerts", "rules"],
@@ -90,7 +96,8 @@ export function Alerts() {
     queryFn: ({ signal }) => templates(signal),
     staleTime: Number.POSITIVE_INFINITY,
   });
-  if (rules.isError && !rules.data) return <Failed error={rules.error} onRetry={() => void rules.refetch()} />;
+  if (rules.isError && !rules.data)
+    return <Failed error={rules.error} onRetry={() => void rules.refetch()} />;
   if (!rules.data) return <Skeleton height="h-96" />;
   const list = rules.data.data;
   const metrics = (names.data?.metrics ?? []).map((metric) => metric.name);
@@ -98,10 +105,13 @@ export function Alerts() {
   /** Rules about what this product has come first. */
   const fitting = (ready.data?.data ?? []).flatMap((template) =>
     template.rules.filter(
-      ({ name, rule }) => metrics.includes(rule.query.metric) && !list.some((alert) => alert.name === name),
+      ({ name, rule }) =>
+        metrics.includes(rule.query.metric) && !list.some((alert) => alert.name === name),
     ),
   );
-  const offered = fitting.filter(({ name }, i) => fitting.findIndex((other) => other.name === name) === i).slice(0, 6);
+  const offered = fitting
+    .filter(({ name }, i) => fitting.findIndex((other) => other.name === name) === i)
+    .slice(0, 6);
   return (
     <div className="flex flex-col gap-4">
       <h1 className="sr-only">Alerts</h1>
@@ -133,7 +143,9 @@ export function Alerts() {
         }
       >
         <AllSilenced by={quiet.data?.data.filter(({ rule }) => rule === "*") ?? []} tz={tz} />
-        {list.length === 0 ? <p className="py-4 text-center text-muted">There are none yet.</p> : null}
+        {list.length === 0 ? (
+          <p className="py-4 text-center text-muted">There are none yet.</p>
+        ) : null}
         <ul className="divide-y divide-line">
           {list.map((alert) => (
             <Line
@@ -151,7 +163,12 @@ export function Alerts() {
           <div className="mt-3 flex flex-wrap items-center gap-2 text-xs text-muted">
             To begin with:
             {offered.map(({ name, rule }) => (
-              <button key={name} type="button" className={button} onClick={() => setDraft(draftOf(name, rule, null))}>
+              <button
+                key={name}
+                type="button"
+                className={button}
+                onClick={() => setDraft(draftOf(name, rule, null))}
+              >
                 {name.replaceAll("_", " ")}
               </button>
             ))}
@@ -217,7 +234,12 @@ function AllSilenced({ by, tz }: { by: Silence[]; tz: string }) {
         ))}
         {end.error ? <p className="text-bad">{end.error.message}</p> : null}
       </div>
-      <button type="button" disabled={end.isPending} className={button} onClick={() => end.mutate("*")}>
+      <button
+        type="button"
+        disabled={end.isPending}
+        className={button}
+        onClick={() => end.mutate("*")}
+      >
         End this silence
       </button>
     </div>
@@ -275,28 +297,43 @@ function Line({ of: alert, tz, isOpen, wanted, silenced, onEdit }: LineProps) {
             {inWords(alert.rule)};{" "}
             {to.length ? `tells ${to.join(", ")}` : <span className="text-warn">tells nobody</span>}
           </p>
-          {silenced ? <p className="text-xs break-words text-muted">Silenced{inFull(silenced, tz)}</p> : null}
-          {alert.incident?.groups[0] ? <p className="break-words">{alert.incident.groups[0].says}</p> : null}
+          {silenced ? (
+            <p className="text-xs break-words text-muted">Silenced{inFull(silenced, tz)}</p>
+          ) : null}
+          {alert.incident?.groups[0] ? (
+            <p className="break-words">{alert.incident.groups[0].says}</p>
+          ) : null}
           {alert.incident && alert.rule.description ? (
             <p className="break-words text-muted">{alert.rule.description}</p>
           ) : null}
           {alert.incident && !fleet && alert.state !== "unknown" ? (
-            <Causes rule={alert.rule} incident={alert.incident} tz={tz} isWanted={alert.incident.id === wanted} />
+            <Causes
+              rule={alert.rule}
+              incident={alert.incident}
+              tz={tz}
+              isWanted={alert.incident.id === wanted}
+            />
           ) : null}
-          {[...alert.troubles.filter((trouble) => !trouble.startsWith(YOUNG)), ...(error ? [error.message] : [])].map(
-            (trouble) => (
-              <p key={trouble} className="text-xs break-words text-warn">
-                {trouble}
-              </p>
-            ),
-          )}
+          {[
+            ...alert.troubles.filter((trouble) => !trouble.startsWith(YOUNG)),
+            ...(error ? [error.message] : []),
+          ].map((trouble) => (
+            <p key={trouble} className="text-xs break-words text-warn">
+              {trouble}
+            </p>
+          ))}
         </div>
         <span className="flex gap-2">
           <button type="button" className={button} onClick={onEdit}>
             Change<span className="sr-only"> {alert.name}</span>
           </button>
           {silenced ? (
-            <button type="button" disabled={isBusy} className={button} onClick={() => loud.mutate(alert.name)}>
+            <button
+              type="button"
+              disabled={isBusy}
+              className={button}
+              onClick={() => loud.mutate(alert.name)}
+            >
               End the silence<span className="sr-only"> of {alert.name}</span>
             </button>
           ) : (
@@ -348,7 +385,8 @@ function Incidents({ list, rules, wanted, tz }: IncidentsProps) {
   useEffect(() => {
     if (isThere && wanted) document.getElementById(wanted)?.scrollIntoView({ block: "center" });
   }, [isThere, wanted]);
-  const ruleOf = (name: string) => rules.find((alert) => alert.name === name && !alert.rule.fleet)?.rule;
+  const ruleOf = (name: string) =>
+    rules.find((alert) => alert.name === name && !alert.rule.fleet)?.rule;
   // That there was none says nothing of what nobody has judged.
   const waiting = rules
     .filter((alert) => youngOf(alert))
@@ -359,12 +397,22 @@ function Incidents({ list, rules, wanted, tz }: IncidentsProps) {
       </p>
     ));
   if (list.length === 0)
-    return waiting.length ? waiting : <p className="py-4 text-center text-muted">There was none.</p>;
+    return waiting.length ? (
+      waiting
+    ) : (
+      <p className="py-4 text-center text-muted">There was none.</p>
+    );
   const table = (
     <Table
       name="Incidents"
       of="incidents"
-      columns={[{ name: "Alert" }, { name: "Noticed" }, { name: "Ended" }, { name: "What" }, { name: "Told" }]}
+      columns={[
+        { name: "Alert" },
+        { name: "Noticed" },
+        { name: "Ended" },
+        { name: "What" },
+        { name: "Told" },
+      ]}
     >
       {list.map((incident) => {
         const rule = ruleOf(incident.rule);
@@ -381,7 +429,11 @@ function Incidents({ list, rules, wanted, tz }: IncidentsProps) {
             </Cell>
             <Cell className="whitespace-nowrap">{moment(Date.parse(incident.from), tz)}</Cell>
             <Cell className="whitespace-nowrap">
-              {incident.to ? moment(Date.parse(incident.to), tz) : <span className="text-bad">still going on</span>}
+              {incident.to ? (
+                moment(Date.parse(incident.to), tz)
+              ) : (
+                <span className="text-bad">still going on</span>
+              )}
             </Cell>
             <Cell>
               <p className="mb-1">

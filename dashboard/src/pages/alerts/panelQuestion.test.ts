@@ -15,7 +15,12 @@ const panel = (of: Partial<BoardPanel>): BoardPanel => ({
 
 describe("an alert about what a panel shows", () => {
   it("is about the same metric and filters, of all groups together", () => {
-    const query = { metric: "buy", agg: ["sum(amount)"], group_by: ["plan"], filter: ["source:web"] };
+    const query = {
+      metric: "buy",
+      agg: ["sum(amount)"],
+      group_by: ["plan"],
+      filter: ["source:web"],
+    };
     expect(askedOf(panel({ query }), ["country_code:DE"])).toEqual({
       metric: "buy",
       agg: "sum(amount)",
@@ -28,7 +33,9 @@ describe("an alert about what a panel shows", () => {
   it("is about the same share, also where both sides are of other events", () => {
     const done = { metric: "*", filter: ["event:signup_completed"] };
     const begun = { metric: "*", filter: ["event:signup_started"] };
-    expect(askedOf(panel({ query: done, of: begun, threshold: 0.3, good: "up" }), [])).toMatchObject({
+    expect(
+      askedOf(panel({ query: done, of: begun, threshold: 0.3, good: "up" }), []),
+    ).toMatchObject({
       limit: 0.3,
       isLow: true,
     });
@@ -37,20 +44,27 @@ describe("an alert about what a panel shows", () => {
       per: "signup_started",
     });
     const wrong = { metric: "*", filter: ["event:error|crash"], agg: ["users"] };
-    expect(askedOf(panel({ query: wrong, of: { metric: "*", agg: ["users"] } }), ["source:web"])).toMatchObject({
+    expect(
+      askedOf(panel({ query: wrong, of: { metric: "*", agg: ["users"] } }), ["source:web"]),
+    ).toMatchObject({
       formula: "users(*{event:error|crash}) / users(*)",
       filters: ["source:web"],
     });
   });
 
   it("is a formula or an expression as it stands, and nothing of a text", () => {
-    expect(askedOf(panel({ query: { metric: "", formula: "a - b", name: "left" } }), [])).toMatchObject({
+    expect(
+      askedOf(panel({ query: { metric: "", formula: "a - b", name: "left" } }), []),
+    ).toMatchObject({
       formula: "a - b",
       name: "left",
     });
     const inPercent = { metric: "", formula: "buy / view", unit: "%" };
     expect(askedOf(panel({ query: inPercent, threshold: 5 }), [])).toMatchObject({ limit: 0.05 });
-    expect(askedOf(panel({ kind: "promql", promql: "sum(a)" }), ["x:1"])).toEqual({ promql: "sum(a)", name: "T" });
+    expect(askedOf(panel({ kind: "promql", promql: "sum(a)" }), ["x:1"])).toEqual({
+      promql: "sum(a)",
+      name: "T",
+    });
     expect(askedOf(panel({ kind: "text", text: "hello" }), [])).toBeNull();
   });
 });

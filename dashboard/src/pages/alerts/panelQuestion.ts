@@ -44,7 +44,11 @@ function figureOf(asked: Question): Figure {
   const named = filters.filter((filter) => /^event:[^|\\*]+$/.test(filter));
   const [only, ...others] = named;
   if (asked.metric !== "*" || !only || others.length) return { metric: asked.metric, agg, filters };
-  return { metric: only.slice("event:".length), agg, filters: filters.filter((filter) => filter !== only) };
+  return {
+    metric: only.slice("event:".length),
+    agg,
+    filters: filters.filter((filter) => filter !== only),
+  };
 }
 
 /** As a formula has it: `sum(purchase{country_code:DE}, properties.amount)`. */
@@ -57,7 +61,10 @@ function written({ metric, agg, filters }: Figure): string {
   return `${aggregate}(${of}${field ? `, ${nameInFormula(field)}` : ""})`;
 }
 
-/** None of a text, which has no numbers. `shown` are the filters of the page. Groups are for the chart: one alert is about all of them, unless somebody says otherwise. */
+/**
+ * None of a text, which has no numbers. `shown` are the filters of the page. Groups are for the
+ * chart: one alert is about all of them, unless somebody says otherwise.
+ */
 export function askedOf(panel: BoardPanel, shown: string[]): Asked | null {
   const asked = figuresOf(panel, shown);
   // In percent the line is drawn at a hundred times the value, which is what an alert compares.
@@ -70,10 +77,15 @@ function figuresOf({ kind, promql, query, of, title }: BoardPanel, shown: string
   if (kind === "promql") return promql?.trim() ? { promql, name: title } : null;
   if (kind !== "query" || !query) return null;
   if (query.formula) {
-    return { formula: query.formula, name: query.name || title, filters: [...filtersOf(query), ...shown] };
+    return {
+      formula: query.formula,
+      name: query.name || title,
+      filters: [...filtersOf(query), ...shown],
+    };
   }
   const figure = figureOf(query);
-  if (!of) return { metric: figure.metric, agg: figure.agg, filters: [...figure.filters, ...shown] };
+  if (!of)
+    return { metric: figure.metric, agg: figure.agg, filters: [...figure.filters, ...shown] };
   const whole = figureOf(of);
   const isPlain = figure.filters.length + whole.filters.length === 0 && figure.agg === whole.agg;
   if (isPlain) return { metric: figure.metric, agg: figure.agg, per: whole.metric, filters: shown };

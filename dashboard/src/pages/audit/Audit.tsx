@@ -1,7 +1,13 @@
 import { useMutation, useQuery, useQueryClient } from "@tanstack/react-query";
 import { CircleCheck, CircleDashed, CircleHelp, CircleX, Play, Square } from "lucide-react";
 import type { ReactNode } from "react";
-import { type AuditedLayer, type Audit as AuditState, audit, beginAudit, cancelAudit } from "../../api/cluster/audit";
+import {
+  type AuditedLayer,
+  type Audit as AuditState,
+  audit,
+  beginAudit,
+  cancelAudit,
+} from "../../api/cluster/audit";
 import { count, moment, number, UNKNOWN } from "../../lib/format";
 import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
@@ -27,7 +33,8 @@ export function Audit() {
   const onSuccess = (now: AuditState) => client.setQueryData(["audit"], now);
   const begin = useMutation({ mutationFn: beginAudit, onSuccess });
   const cancel = useMutation({ mutationFn: cancelAudit, onSuccess });
-  if (state.isError && !state.data) return <Failed error={state.error} onRetry={() => void state.refetch()} />;
+  if (state.isError && !state.data)
+    return <Failed error={state.error} onRetry={() => void state.refetch()} />;
   if (!state.data) return <Skeleton height="h-96" />;
   const found = state.data;
   const stale = state.isError ? state.dataUpdatedAt : null;
@@ -42,11 +49,21 @@ export function Audit() {
         tz={tz}
         actions={
           found.running ? (
-            <button type="button" className={button} disabled={cancel.isPending} onClick={() => cancel.mutate()}>
+            <button
+              type="button"
+              className={button}
+              disabled={cancel.isPending}
+              onClick={() => cancel.mutate()}
+            >
               <Square size={14} aria-hidden /> Stop
             </button>
           ) : (
-            <button type="button" className={button} disabled={begin.isPending} onClick={() => begin.mutate()}>
+            <button
+              type="button"
+              className={button}
+              disabled={begin.isPending}
+              onClick={() => begin.mutate()}
+            >
               <Play size={14} aria-hidden /> Run now
             </button>
           )
@@ -77,7 +94,12 @@ export function Audit() {
           ))}
       </Panel>
       {found.layers.length ? (
-        <Panel title="Layer by layer" hint="In the order in which an event comes by them" staleSinceMs={stale} tz={tz}>
+        <Panel
+          title="Layer by layer"
+          hint="In the order in which an event comes by them"
+          staleSinceMs={stale}
+          tz={tz}
+        >
           <ol aria-label="Layers" className="flex flex-col divide-y divide-line">
             {found.layers.map((layer) => (
               <Layer key={layer.layer} layer={layer} verdict={verdictOf(layer, found)} tz={tz} />
@@ -97,7 +119,10 @@ function Progress({ running }: { running: NonNullable<AuditState["running"]> }) 
   return (
     <div className="mt-3">
       <div className="h-1.5 overflow-hidden rounded-full bg-raised">
-        <div className="h-full bg-accent" style={{ width: `${(100 * running.done) / (running.copies || 1)}%` }} />
+        <div
+          className="h-full bg-accent"
+          style={{ width: `${(100 * running.done) / (running.copies || 1)}%` }}
+        />
       </div>
       <p className="tabular text-xs text-muted">{label}</p>
     </div>
@@ -112,7 +137,9 @@ const SIGNS: Record<Verdict, { icon: typeof CircleCheck; tone: string; word: str
 };
 
 function Sign({ verdict, size }: { verdict: Verdict | null; size: number }) {
-  const { icon: Icon, tone } = verdict ? SIGNS[verdict] : { icon: CircleDashed, tone: "text-muted" };
+  const { icon: Icon, tone } = verdict
+    ? SIGNS[verdict]
+    : { icon: CircleDashed, tone: "text-muted" };
   return <Icon size={size} aria-hidden className={`shrink-0 ${tone}`} />;
 }
 
@@ -124,7 +151,10 @@ function Layer({ layer, verdict, tz }: { layer: AuditedLayer; verdict: Verdict; 
       <Sign verdict={verdict} size={18} />
       <div className="min-w-0">
         <h3 className="font-medium">
-          {name} <span className={`text-xs font-normal ${SIGNS[verdict].tone}`}>{SIGNS[verdict].word}</span>
+          {name}{" "}
+          <span className={`text-xs font-normal ${SIGNS[verdict].tone}`}>
+            {SIGNS[verdict].word}
+          </span>
         </h3>
         <p className="max-w-2xl text-xs text-muted">{how}</p>
         {layer.why_unknown ? (
@@ -135,7 +165,10 @@ function Layer({ layer, verdict, tz }: { layer: AuditedLayer; verdict: Verdict; 
         {layer.from ? (
           <p className="text-xs text-muted">
             Compared from {when(layer.from, tz)} on: what is older is in files that{" "}
-            {layer.layer === "cold" ? "were not read back, only seen to be there" : "are not on the node"}.
+            {layer.layer === "cold"
+              ? "were not read back, only seen to be there"
+              : "are not on the node"}
+            .
           </p>
         ) : null}
       </div>
@@ -148,10 +181,20 @@ function Layer({ layer, verdict, tz }: { layer: AuditedLayer; verdict: Verdict; 
   );
 }
 
-function Differences({ found, stale, tz }: { found: AuditState; stale: number | null; tz: string }) {
+function Differences({
+  found,
+  stale,
+  tz,
+}: {
+  found: AuditState;
+  stale: number | null;
+  tz: string;
+}) {
   const heads: ReactNode[] = ["Layer", "Metric", "Window", "Expected", "Found", "Where", "What"];
   const untold = found.differences_total - found.differences.length;
-  const advice = [...new Map(found.differences.map((difference) => [difference.advice, difference.layer]))];
+  const advice = [
+    ...new Map(found.differences.map((difference) => [difference.advice, difference.layer])),
+  ];
   return (
     <Panel
       title="Differences"
@@ -171,7 +214,11 @@ function Differences({ found, stale, tz }: { found: AuditState; stale: number | 
           <thead className="text-muted">
             <tr>
               {heads.map((head) => (
-                <th key={String(head)} scope="col" className="py-1.5 pr-4 font-medium whitespace-nowrap">
+                <th
+                  key={String(head)}
+                  scope="col"
+                  className="py-1.5 pr-4 font-medium whitespace-nowrap"
+                >
                   {head}
                 </th>
               ))}
@@ -186,7 +233,9 @@ function Differences({ found, stale, tz }: { found: AuditState; stale: number | 
                 <td className="py-1.5 pr-4 whitespace-nowrap">{LAYERS[one.layer].name}</td>
                 <td className="py-1.5 pr-4 break-words">{one.metric ?? UNKNOWN}</td>
                 <td className="py-1.5 pr-4 whitespace-nowrap">
-                  {one.window ? `${when(one.window, tz)}${one.grain ? `, ${one.grain}` : ""}` : UNKNOWN}
+                  {one.window
+                    ? `${when(one.window, tz)}${one.grain ? `, ${one.grain}` : ""}`
+                    : UNKNOWN}
                 </td>
                 <td className="py-1.5 pr-4">{number(one.expected)}</td>
                 <td className="py-1.5 pr-4">{number(one.found)}</td>

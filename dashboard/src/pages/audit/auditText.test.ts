@@ -21,7 +21,9 @@ describe("an audit in words", () => {
     expect(verdictOf(layer({ unknown: 1 }), { differences: [] })).toBe("unknown");
     expect(verdictOf(layer({ items: 0, events: 0 }), { differences: [] })).toBe("empty");
     expect(headline({ result: "unknown", differs_in: null })).toMatch(/not everything/);
-    expect(headline({ result: "differs", differs_in: "snapshot" })).toBe("Numbers differ, first in: Files");
+    expect(headline({ result: "differs", differs_in: "snapshot" })).toBe(
+      "Numbers differ, first in: Files",
+    );
   });
 
   it("shows both sides of a comparison, and no nought for what is unknown", () => {

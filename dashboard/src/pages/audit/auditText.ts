@@ -2,7 +2,10 @@
 import type { Audit, AuditedLayer } from "../../api/cluster/audit";
 import { count, number } from "../../lib/format";
 
-export const LAYERS: Record<AuditedLayer["layer"], { name: string; how: string; read: [string, string] }> = {
+export const LAYERS: Record<
+  AuditedLayer["layer"],
+  { name: string; how: string; read: [string, string] }
+> = {
   log: {
     name: "Write-ahead log",
     how: "What came since the last snapshot is read back from disk and counted again, event by event, without what is in memory.",
@@ -69,7 +72,10 @@ export function sumsOf(layer: AuditedLayer): { sums: string; of: string } {
     tables: "in tables, and counted here",
     clickhouse: "in ClickHouse, and counted here",
   };
-  return { sums: `${number(layer.events)} ${sign} ${count(layer.expected, "event")}`, of: of[layer.layer] };
+  return {
+    sums: `${number(layer.events)} ${sign} ${count(layer.expected, "event")}`,
+    of: of[layer.layer],
+  };
 }
 
 /** How much was looked at. */

@@ -81,13 +81,23 @@ export default function AddToBoard({ className }: { className: string }) {
             <ul aria-label="Dashboards" className="max-h-[50vh] overflow-y-auto">
               {(list.data?.data ?? []).map(({ name, title }) => (
                 <li key={name}>
-                  <button type="button" disabled={add.isPending} className={item} onClick={() => add.mutate(name)}>
+                  <button
+                    type="button"
+                    disabled={add.isPending}
+                    className={item}
+                    onClick={() => add.mutate(name)}
+                  >
                     {title || name}
                   </button>
                 </li>
               ))}
               <li>
-                <button type="button" disabled={add.isPending} className={item} onClick={() => add.mutate(null)}>
+                <button
+                  type="button"
+                  disabled={add.isPending}
+                  className={item}
+                  onClick={() => add.mutate(null)}
+                >
                   A new one
                 </button>
               </li>

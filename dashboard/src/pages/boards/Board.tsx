@@ -1,5 +1,14 @@
 // Panels on their grid. Whoever edits them brings what stands in their corners.
-import { type ComponentType, type CSSProperties, lazy, memo, type ReactNode, type Ref, Suspense, useMemo } from "react";
+import {
+  type ComponentType,
+  type CSSProperties,
+  lazy,
+  memo,
+  type ReactNode,
+  type Ref,
+  Suspense,
+  useMemo,
+} from "react";
 import type { BoardPanel, Dashboard } from "../../api/dashboards";
 import { Skeleton } from "../../panels/states";
 import { isFunnel } from "../journeys/isFunnel";
@@ -31,7 +40,12 @@ export function Board({ dashboard, Actions, handlesOf, grid }: BoardProps) {
   return (
     <div ref={grid} className="board" data-edited={handlesOf ? "" : undefined}>
       {panels.map((panel) => (
-        <div key={panel.id} data-panel={panel.id} data-small={panel.w <= 4 || undefined} style={placeOf(panel)}>
+        <div
+          key={panel.id}
+          data-panel={panel.id}
+          data-small={panel.w <= 4 || undefined}
+          style={placeOf(panel)}
+        >
           <Suspense fallback={<Skeleton height="h-full" />}>
             <PanelOf panel={panel} Actions={Actions} />
           </Suspense>
@@ -43,7 +57,8 @@ export function Board({ dashboard, Actions, handlesOf, grid }: BoardProps) {
 }
 
 /** Read in `styles.css`: a narrow window has fewer columns. */
-const placeOf = ({ x, y, w, h }: BoardPanel) => ({ "--x": x + 1, "--y": y + 1, "--w": w, "--h": h }) as CSSProperties;
+const placeOf = ({ x, y, w, h }: BoardPanel) =>
+  ({ "--x": x + 1, "--y": y + 1, "--w": w, "--h": h }) as CSSProperties;
 
 interface PanelProps {
   panel: BoardPanel;
@@ -52,7 +67,8 @@ interface PanelProps {
 
 /** Whether both show the same, wherever they lie: a panel that is moved need not be drawn anew. */
 function isSame(a: PanelProps, b: PanelProps): boolean {
-  const content = ({ panel: { x: _x, y: _y, w: _w, h: _h, ...rest } }: PanelProps) => JSON.stringify(rest);
+  const content = ({ panel: { x: _x, y: _y, w: _w, h: _h, ...rest } }: PanelProps) =>
+    JSON.stringify(rest);
   return a.Actions === b.Actions && (a.panel === b.panel || content(a) === content(b));
 }
 
@@ -64,7 +80,10 @@ const PanelOf = memo(function PanelOf({ panel, Actions }: PanelProps) {
   const { query: asked, of } = panel;
   if (panel.kind !== "query" || !asked) {
     return (
-      <TextPanel panel={{ ...panel, text: `This node is too old to show ${titleOf(panel)}.` }} actions={actions} />
+      <TextPanel
+        panel={{ ...panel, text: `This node is too old to show ${titleOf(panel)}.` }}
+        actions={actions}
+      />
     );
   }
   const shown = { panel, asked, actions };
@@ -79,6 +98,10 @@ const PanelOf = memo(function PanelOf({ panel, Actions }: PanelProps) {
       return isGrouped ? <Ranked {...shown} of={of} /> : <Figure {...shown} of={of} />;
     default:
       if (!of) return <OverTime {...shown} />;
-      return isFunnel({ ...shown, of }) ? <FunnelPanel {...shown} of={of} /> : <ShareOverTime {...shown} of={of} />;
+      return isFunnel({ ...shown, of }) ? (
+        <FunnelPanel {...shown} of={of} />
+      ) : (
+        <ShareOverTime {...shown} of={of} />
+      );
   }
 }, isSame);

@@ -22,12 +22,17 @@ const Share = lazy(() => import("./Share"));
 
 /** Which one `/` shows. */
 export const OVERVIEW = "overview";
-export const addressOf = (name: string): string => (name === OVERVIEW ? "/" : `/dashboards/${name}`);
+export const addressOf = (name: string): string =>
+  name === OVERVIEW ? "/" : `/dashboards/${name}`;
 /** What others change is here within this, in milliseconds. */
 const POLL_MS = 30_000;
 
 export const useDashboards = () =>
-  useQuery({ queryKey: ["dashboards"], queryFn: ({ signal }) => dashboards(signal), refetchInterval: POLL_MS });
+  useQuery({
+    queryKey: ["dashboards"],
+    queryFn: ({ signal }) => dashboards(signal),
+    refetchInterval: POLL_MS,
+  });
 
 /** As it was saved, and whether it was; undefined while that is not known. */
 export function useBoard(name: string) {
@@ -52,7 +57,8 @@ export function useBoard(name: string) {
   };
 }
 
-const isTemplate = (name: string | undefined): name is Template => ["site", "saas", "shop", "api"].includes(name ?? "");
+const isTemplate = (name: string | undefined): name is Template =>
+  ["site", "saas", "shop", "api"].includes(name ?? "");
 
 interface BoardSearch {
   edit?: true;
@@ -65,7 +71,9 @@ export function BoardPage({ name }: { name: string }) {
   const { edit, template: wanted } = useSearch({ strict: false }) as BoardSearch;
   const template = isTemplate(wanted) ? wanted : undefined;
   const isNew = board.isThere === false;
-  const { arrivals, error, retry } = useArrivals(isNew && (name === OVERVIEW || template !== undefined));
+  const { arrivals, error, retry } = useArrivals(
+    isNew && (name === OVERVIEW || template !== undefined),
+  );
   const made = useProposal(arrivals, template);
   const isBlank = isNew && name !== OVERVIEW && !template;
   const shown = board.held?.dashboard ?? (isNew ? (isBlank && edit ? BLANK : made) : undefined);
@@ -83,7 +91,10 @@ export function BoardPage({ name }: { name: string }) {
   }
   return (
     <>
-      <Head title={shown.title} about={shown.description ?? (board.held ? null : "Made of what arrives")}>
+      <Head
+        title={shown.title}
+        about={shown.description ?? (board.held ? null : "Made of what arrives")}
+      >
         <Variables of={shown} />
         <ShareButton name={name} variables={shown.variables} unsaved={board.held ? null : shown} />
         <Link
@@ -97,12 +108,20 @@ export function BoardPage({ name }: { name: string }) {
         <EditLink />
       </Head>
       {name === OVERVIEW ? <FiringNow tz={tz} /> : null}
-      {shown.panels.length ? <Board dashboard={shown} Actions={Corner} /> : <Nothing isSaved={Boolean(board.held)} />}
+      {shown.panels.length ? (
+        <Board dashboard={shown} Actions={Corner} />
+      ) : (
+        <Nothing isSaved={Boolean(board.held)} />
+      )}
     </>
   );
 }
 
-function ShareButton(of: { name: string; variables: Dashboard["variables"]; unsaved: Dashboard | null }) {
+function ShareButton(of: {
+  name: string;
+  variables: Dashboard["variables"];
+  unsaved: Dashboard | null;
+}) {
   const [isOpen, setOpen] = useState(false);
   return (
     <>
@@ -120,7 +139,15 @@ function ShareButton(of: { name: string; variables: Dashboard["variables"]; unsa
 
 const BLANK: Dashboard = { title: "", panels: [] };
 
-export function Head({ title, about, children }: { title: string; about?: string | null; children?: ReactNode }) {
+export function Head({
+  title,
+  about,
+  children,
+}: {
+  title: string;
+  about?: string | null;
+  children?: ReactNode;
+}) {
   return (
     <header className="mb-3 flex min-h-9 flex-wrap items-center gap-x-3 gap-y-2">
       <h1 className="text-base font-semibold">{title}</h1>
@@ -156,7 +183,11 @@ function Missing({ name }: { name: string }) {
   return (
     <div className="py-20 text-center">
       <h1 className="text-lg font-medium">There is no dashboard “{name}”</h1>
-      <Link to="/dashboards" search={(old: object) => heldOf(old) as never} className="text-accent underline">
+      <Link
+        to="/dashboards"
+        search={(old: object) => heldOf(old) as never}
+        className="text-accent underline"
+      >
         To all dashboards
       </Link>
     </div>
@@ -178,15 +209,21 @@ export function Explore({ panel: { query, of, title, id } }: { panel: BoardPanel
   const groups = listOf(asked.group_by);
   const share = of && !groups.length ? shareOf(query, of) : null;
   const plain = { ...(asked.metric === "*" ? {} : { metric: asked.metric }), agg: wantedBy(asked) };
-  const figures = asked.formula ? { formula: asked.formula, name: asked.name, unit: asked.unit } : plain;
+  const figures = asked.formula
+    ? { formula: asked.formula, name: asked.name, unit: asked.unit }
+    : plain;
   const search = {
     // Not what was asked there before.
     ...heldOf(view),
     // What the panel says itself comes before what the page says.
     ...(asked.range ? { range: asked.range, from: undefined, to: undefined } : {}),
     ...(asked.compare && !view.compare ? { compare: asked.compare } : {}),
-    ...(asked.running ? { running: asked.running === "total" ? "total" : Number(asked.running) } : {}),
-    ...(share ? { formula: share, name: title || undefined, unit: "%" } : { ...figures, only: filtersOf(asked) }),
+    ...(asked.running
+      ? { running: asked.running === "total" ? "total" : Number(asked.running) }
+      : {}),
+    ...(share
+      ? { formula: share, name: title || undefined, unit: "%" }
+      : { ...figures, only: filtersOf(asked) }),
     ...(groups.length ? { group: groups } : {}),
   };
   return (
@@ -202,7 +239,9 @@ export function Explore({ panel: { query, of, title, id } }: { panel: BoardPanel
   );
 }
 
-/** The first of the dashboards. Until somebody has saved one of his own, it is made of what arrives. */
+/**
+ * The first of the dashboards. Until somebody has saved one of his own, it is made of what arrives.
+ */
 export const Overview = () => <BoardPage name={OVERVIEW} />;
 
 /** `/dashboards/shop` */

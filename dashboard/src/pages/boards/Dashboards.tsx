@@ -20,7 +20,8 @@ export function Dashboards() {
     mutationFn: removeDashboard,
     onSettled: () => client.invalidateQueries({ queryKey: ["dashboards"] }),
   });
-  if (list.isError && !list.data) return <Failed error={list.error} onRetry={() => void list.refetch()} />;
+  if (list.isError && !list.data)
+    return <Failed error={list.error} onRetry={() => void list.refetch()} />;
   if (!list.data) return <Skeleton height="h-96" />;
   const saved = list.data.data;
   const hasOverview = saved.some(({ name }) => name === OVERVIEW);
@@ -28,7 +29,11 @@ export function Dashboards() {
   return (
     <div className="flex flex-col gap-4">
       <h1 className="sr-only">Dashboards</h1>
-      <Panel title="New dashboard" hint="Begin with what others in your place look at, or with nothing" tz={tz}>
+      <Panel
+        title="New dashboard"
+        hint="Begin with what others in your place look at, or with nothing"
+        tz={tz}
+      >
         <ul aria-label="Templates" className="grid grid-cols-2 gap-3 lg:grid-cols-5">
           {Object.entries(TEMPLATES).map(([template, { title, about }]) => (
             <li key={template} className="contents">
@@ -65,7 +70,11 @@ export function Dashboards() {
             <Link
               to="/show"
               search={(old: object) =>
-                ({ ...heldOf(old), board: saved.map(({ name }) => name).join(","), every: 30 }) as never
+                ({
+                  ...heldOf(old),
+                  board: saved.map(({ name }) => name).join(","),
+                  every: 30,
+                }) as never
               }
               className={headButton}
               onClick={() => void document.documentElement.requestFullscreen?.()}
@@ -88,10 +97,16 @@ export function Dashboards() {
           {hasOverview ? null : (
             <tr>
               <Cell>
-                <Link to="/" search={(old: object) => heldOf(old) as never} className="text-accent hover:underline">
+                <Link
+                  to="/"
+                  search={(old: object) => heldOf(old) as never}
+                  className="text-accent hover:underline"
+                >
                   Overview
                 </Link>
-                <span className="block text-xs text-muted">made of what arrives, until you change it</span>
+                <span className="block text-xs text-muted">
+                  made of what arrives, until you change it
+                </span>
               </Cell>
               <Cell className="text-right">–</Cell>
               <Cell>–</Cell>

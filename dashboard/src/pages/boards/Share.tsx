@@ -20,7 +20,13 @@ interface ShareProps {
   onClose: () => void;
 }
 
-const ENDS = { "1d": "a day", "7d": "a week", "30d": "a month", "365d": "a year", "": "no end" } as const;
+const ENDS = {
+  "1d": "a day",
+  "7d": "a week",
+  "30d": "a month",
+  "365d": "a year",
+  "": "no end",
+} as const;
 const KEY = (name: string) => `dashboard:${name}`;
 
 /** A link that shows this dashboard, and nothing else, until it ends. */
@@ -55,12 +61,21 @@ export default function Share({ name, variables = [], unsaved, onClose }: ShareP
     onSettled,
   });
   const revoke = useMutation({ mutationFn: revokeKey, onSettled });
-  const chosen = view.filter?.filter((filter) => variables.some((one) => one.dimension === dimensionOf(filter)));
-  const search = defaultStringifySearch({ ...heldOf(view), filter: chosen?.length ? chosen : undefined, board: name });
+  const chosen = view.filter?.filter((filter) =>
+    variables.some((one) => one.dimension === dimensionOf(filter)),
+  );
+  const search = defaultStringifySearch({
+    ...heldOf(view),
+    filter: chosen?.length ? chosen : undefined,
+    board: name,
+  });
   const isHere = /^(localhost|127\.|\[::1\])/.test(window.location.hostname);
   const address = `${window.location.origin}/show${search}`;
-  const links = (made.data?.data ?? []).filter(({ queries, expired }) => queries?.includes(KEY(name)) && !expired);
-  const frame = (link: string) => `<iframe src="${link}" width="100%" height="800" style="border:0"></iframe>`;
+  const links = (made.data?.data ?? []).filter(
+    ({ queries, expired }) => queries?.includes(KEY(name)) && !expired,
+  );
+  const frame = (link: string) =>
+    `<iframe src="${link}" width="100%" height="800" style="border:0"></iframe>`;
   const error = create.error ?? revoke.error;
   return (
     <Dialog label="Share" onClose={onClose}>
@@ -74,7 +89,8 @@ export default function Share({ name, variables = [], unsaved, onClose }: ShareP
           <>
             <CopyLine text={address} />
             <p className="text-xs text-muted">
-              This node asks for no key, and only its own machine gets in. To share with others, make a key for{" "}
+              This node asks for no key, and only its own machine gets in. To share with others,
+              make a key for{" "}
               <Link to="/keys" className="text-accent underline">
                 Everything
               </Link>{" "}
@@ -91,7 +107,8 @@ export default function Share({ name, variables = [], unsaved, onClose }: ShareP
         ) : create.data ? (
           <>
             <p className="text-xs text-muted">
-              Whoever has this link sees this dashboard, over any time, and nothing else. It is shown this once.
+              Whoever has this link sees this dashboard, over any time, and nothing else. It is
+              shown this once.
               {isHere
                 ? " It begins with an address that only this machine knows: open this page by the one that others use, and make the link there."
                 : ""}

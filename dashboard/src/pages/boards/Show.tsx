@@ -1,4 +1,5 @@
-// A dashboard for whoever has its link: on a wall, in another page, without a login. Several take turns.
+// A dashboard for whoever has its link: on a wall, in another page, without a login. Several take
+// turns.
 import { Problem } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { Link, useSearch } from "@tanstack/react-router";
@@ -22,7 +23,10 @@ const POLL_MS = 60_000;
 const TURN_S_MIN = 5;
 
 export function Show() {
-  const { board = OVERVIEW, every } = useSearch({ strict: false }) as { board?: string; every?: number };
+  const { board = OVERVIEW, every } = useSearch({ strict: false }) as {
+    board?: string;
+    every?: number;
+  };
   const names = board.split(",").filter((name) => name);
   const [turn, setTurn] = useState(0);
   useEffect(() => {
@@ -42,7 +46,10 @@ export function Show() {
     retry: false,
   });
   const isUnsaved =
-    name === OVERVIEW && held.error instanceof Problem && held.error.body.status === 404 && held.data === undefined;
+    name === OVERVIEW &&
+    held.error instanceof Problem &&
+    held.error.body.status === 404 &&
+    held.data === undefined;
   const { arrivals } = useArrivals(isUnsaved);
   const made = useProposal(arrivals);
   const shown = held.data?.dashboard ?? made;
@@ -54,7 +61,10 @@ export function Show() {
   if (!shown) return <Skeleton height="h-96" />;
   return (
     <>
-      <Head title={shown.title} about={names.length > 1 ? `${(turn % names.length) + 1} of ${names.length}` : null}>
+      <Head
+        title={shown.title}
+        about={names.length > 1 ? `${(turn % names.length) + 1} of ${names.length}` : null}
+      >
         <Variables of={shown} />
         <RangePicker />
         <ConnectionLight />

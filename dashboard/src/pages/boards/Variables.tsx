@@ -8,23 +8,49 @@ import { widestOf } from "./questions";
 /** Values to choose from; others are found on the page Explore. */
 const VALUES_MAX = 100;
 
-/** Choices of one value each. What is chosen is a filter of the page: it is in the address, and holds on every other page, too. */
+/**
+ * Choices of one value each. What is chosen is a filter of the page: it is in the address, and
+ * holds on every other page, too.
+ */
 export function Variables({ of: { variables, panels } }: { of: Dashboard }) {
   const among = isGuest() ? widestOf(panels) : { metric: "*" };
-  return (variables ?? []).map((variable) => <Choice key={variable.dimension} among={among} {...variable} />);
+  return (variables ?? []).map((variable) => (
+    <Choice key={variable.dimension} among={among} {...variable} />
+  ));
 }
 
-function Choice({ label, dimension, among }: { label: string; dimension: string; among: MetricQuery }) {
+function Choice({
+  label,
+  dimension,
+  among,
+}: {
+  label: string;
+  dimension: string;
+  among: MetricQuery;
+}) {
   const { view, set } = useView();
-  const found = useMetrics({ ...among, groupBy: [dimension], order: "-value", limit: VALUES_MAX, range: "30d" });
+  const found = useMetrics({
+    ...among,
+    groupBy: [dimension],
+    order: "-value",
+    limit: VALUES_MAX,
+    range: "30d",
+  });
   const all = view.filter ?? [];
   const chosen = all.find((filter) => dimensionOf(filter) === dimension) ?? "";
   const values = found.rows.map((row) => row.group?.[dimension] ?? null);
-  const options = values.map((value) => ({ filter: filterFor(dimension, value), name: shownName(value) }));
+  const options = values.map((value) => ({
+    filter: filterFor(dimension, value),
+    name: shownName(value),
+  }));
   // Chosen elsewhere: several values, or all but one.
-  if (chosen && options.every(({ filter }) => filter !== chosen)) options.push({ filter: chosen, name: chosen });
+  if (chosen && options.every(({ filter }) => filter !== chosen))
+    options.push({ filter: chosen, name: chosen });
   const choose = (filter: string) => {
-    const next = [...all.filter((other) => dimensionOf(other) !== dimension), ...(filter ? [filter] : [])];
+    const next = [
+      ...all.filter((other) => dimensionOf(other) !== dimension),
+      ...(filter ? [filter] : []),
+    ];
     void set({ filter: next.length ? next : undefined });
   };
   return (

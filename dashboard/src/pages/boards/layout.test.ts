@@ -2,7 +2,8 @@ import { describe, expect, it } from "vitest";
 import { added, arranged, movedTo, type Place, resizedTo, stepped } from "./layout";
 
 const place = (id: string, x: number, y: number, w = 6, h = 4): Place => ({ id, x, y, w, h });
-const lying = (panels: readonly Place[]) => Object.fromEntries(panels.map(({ id, x, y }) => [id, [x, y]]));
+const lying = (panels: readonly Place[]) =>
+  Object.fromEntries(panels.map(({ id, x, y }) => [id, [x, y]]));
 const four = [place("a", 0, 0), place("b", 6, 0), place("c", 0, 4), place("d", 6, 4)];
 
 describe("panels on their grid", () => {
@@ -32,8 +33,16 @@ describe("panels on their grid", () => {
     expect(lying(movedTo(four, "a", 5, 0))).toEqual(swapped);
     expect(lying(stepped(four, "a", 1, 0))).toEqual(swapped);
     expect(lying(stepped(four, "a", 0, 1))).toEqual({ a: [0, 4], b: [6, 0], c: [0, 0], d: [6, 4] });
-    expect(lying(stepped(four, "d", 0, -1))).toEqual({ a: [0, 0], b: [6, 4], c: [0, 4], d: [6, 0] });
-    expect(lying(stepped([place("a", 0, 0), place("wide", 0, 4, 12)], "a", 0, 1))).toEqual({ wide: [0, 0], a: [0, 4] });
+    expect(lying(stepped(four, "d", 0, -1))).toEqual({
+      a: [0, 0],
+      b: [6, 4],
+      c: [0, 4],
+      d: [6, 0],
+    });
+    expect(lying(stepped([place("a", 0, 0), place("wide", 0, 4, 12)], "a", 0, 1))).toEqual({
+      wide: [0, 0],
+      a: [0, 4],
+    });
   });
 
   it("are added where there is room", () => {

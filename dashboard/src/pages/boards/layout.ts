@@ -1,4 +1,5 @@
-// Where panels lie: twelve columns, and rows of which four are half a screen. None covers another, and none hangs in the air.
+// Where panels lie: twelve columns, and rows of which four are half a screen. None covers another,
+// and none hangs in the air.
 
 export const COLUMNS = 12;
 /** Least width and height of a panel that can be read. */
@@ -21,7 +22,8 @@ export function arranged<T extends Place>(panels: readonly T[], moved?: string):
   for (const panel of [...panels].sort((a, b) => rank(a) - rank(b) || a.x - b.x)) {
     const w = Math.min(Math.max(panel.w, 1), COLUMNS);
     const free = { ...panel, w, x: Math.min(Math.max(panel.x, 0), COLUMNS - w), y: 0 };
-    // What lies over it comes first: the lowest row that is free below all that it would slide through.
+    // What lies over it comes first: the lowest row that is free below all that it would slide
+    // through.
     const above = placed.filter((other) => other.x < free.x + free.w && free.x < other.x + other.w);
     free.y = Math.max(0, ...above.map((other) => other.y + other.h));
     placed.push(free);
@@ -38,12 +40,22 @@ function covered(a: Place, b: Place): number {
   return width > 0 && height > 0 ? (width * height) / (a.w * a.h) : 0;
 }
 
-/** The same panels with one of them elsewhere. One as wide that it is put on takes the place that it leaves. */
-export function movedTo<T extends Place>(panels: readonly T[], id: string, x: number, y: number): T[] {
+/**
+ * The same panels with one of them elsewhere. One as wide that it is put on takes the place that it
+ * leaves.
+ */
+export function movedTo<T extends Place>(
+  panels: readonly T[],
+  id: string,
+  x: number,
+  y: number,
+): T[] {
   const old = panels.find((panel) => panel.id === id);
   if (!old) return [...panels];
   const next = { ...old, x: within(x, 0, COLUMNS - old.w), y: Math.max(y, 0) };
-  const under = panels.find((other) => other.id !== id && other.w === old.w && covered(next, other) > 0.5);
+  const under = panels.find(
+    (other) => other.id !== id && other.w === old.w && covered(next, other) > 0.5,
+  );
   if (under) Object.assign(next, { x: under.x, y: under.y });
   const place = (panel: T) => {
     if (panel.id === id) return next;
@@ -53,7 +65,12 @@ export function movedTo<T extends Place>(panels: readonly T[], id: string, x: nu
 }
 
 /** One step by the keyboard: past the next panel that way, or by a column where there is none. */
-export function stepped<T extends Place>(panels: readonly T[], id: string, dx: number, dy: number): T[] {
+export function stepped<T extends Place>(
+  panels: readonly T[],
+  id: string,
+  dx: number,
+  dy: number,
+): T[] {
   const own = panels.find((panel) => panel.id === id);
   if (!own) return [...panels];
   const others = panels.filter((panel) => panel.id !== id);
@@ -81,7 +98,12 @@ export function stepped<T extends Place>(panels: readonly T[], id: string, dx: n
 }
 
 /** The same panels with one of them larger or smaller. */
-export function resizedTo<T extends Place>(panels: readonly T[], id: string, w: number, h: number): T[] {
+export function resizedTo<T extends Place>(
+  panels: readonly T[],
+  id: string,
+  w: number,
+  h: number,
+): T[] {
   const resized = (panel: T) => ({
     ...panel,
     w: within(w, WIDTH_MIN, COLUMNS - panel.x),
@@ -99,6 +121,9 @@ export function added<T extends Place>(panels: readonly T[], panel: T): T[] {
   const last = placed.at(-1);
   const bottom = Math.max(0, ...placed.map((other) => other.y + other.h));
   const beside = last && { ...panel, x: last.x + last.w, y: last.y };
-  const isFree = beside && beside.x + beside.w <= COLUMNS && placed.every((other) => covered(beside, other) === 0);
+  const isFree =
+    beside &&
+    beside.x + beside.w <= COLUMNS &&
+    placed.every((other) => covered(beside, other) === 0);
   return arranged([...placed, isFree ? beside : { ...panel, x: 0, y: bottom }]);
 }

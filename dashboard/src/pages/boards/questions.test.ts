@@ -7,9 +7,20 @@ import { aggregatesOf, listOf, namedBy, queryOf, shareOf, titleOf, widestOf } fr
 const place = (id: string, x: number, y: number, w = 6, h = 4): Place => ({ id, x, y, w, h });
 
 describe("the values to choose from", () => {
-  const panel = (rest: Partial<BoardPanel>): BoardPanel => ({ ...place("a", 0, 0), title: "", kind: "query", ...rest });
+  const panel = (rest: Partial<BoardPanel>): BoardPanel => ({
+    ...place("a", 0, 0),
+    title: "",
+    kind: "query",
+    ...rest,
+  });
   const buys = panel({
-    query: { metric: "buy", agg: ["users"], filter: ["shop:a"], group_by: ["page"], compare: "week" },
+    query: {
+      metric: "buy",
+      agg: ["users"],
+      filter: ["shop:a"],
+      group_by: ["page"],
+      compare: "week",
+    },
   });
 
   it("are those of a question that a panel asks", () => {
@@ -33,10 +44,10 @@ describe("the question behind a panel", () => {
     expect(namedBy(begun)).toEqual({ metric: "signup_started", filter: ["plan:pro"] });
     const several = { metric: "*", filter: ["event:a|b"] };
     expect(namedBy(several)).toBe(several);
-    expect([shareOf(done, begun), shareOf({ ...several, agg: "users" }, { metric: "*", agg: ["users"] })]).toEqual([
-      "signup_completed / signup_started{plan:pro}",
-      "users(*{event:a|b}) / users(*)",
-    ]);
+    expect([
+      shareOf(done, begun),
+      shareOf({ ...several, agg: "users" }, { metric: "*", agg: ["users"] }),
+    ]).toEqual(["signup_completed / signup_started{plan:pro}", "users(*{event:a|b}) / users(*)"]);
     expect(shareOf({ metric: "a", agg: "sum" }, begun)).toBeNull();
   });
 });
@@ -44,22 +55,36 @@ describe("the question behind a panel", () => {
 describe("questions in a file", () => {
   it("may say null for what they leave out", () => {
     const query = { metric: null, formula: "a / b", filter: null, top: null };
-    const read = dashboardSchema.parse({ title: "T", panels: [{ ...place("a", 0, 0), kind: "query", query }] });
+    const read = dashboardSchema.parse({
+      title: "T",
+      panels: [{ ...place("a", 0, 0), kind: "query", query }],
+    });
     expect(read.panels[0]?.query).toEqual({ metric: "", formula: "a / b" });
     expect(read.panels[0]?.of).toBeUndefined();
   });
 
   it("may ask for values that events say", () => {
     const asked = { metric: "purchase", agg: "sum(properties.amount)" };
-    expect([queryOf(asked).agg, aggregatesOf(asked)]).toEqual([["sum(properties.amount)"], ["sum"]]);
+    expect([queryOf(asked).agg, aggregatesOf(asked)]).toEqual([
+      ["sum(properties.amount)"],
+      ["sum"],
+    ]);
     const title = titleOf({ ...place("a", 0, 0), title: "", kind: "query", query: asked });
     expect(title).toBe("Sum of amount of purchase");
-    expect(questionSchema.parse({ agg: ["avg(properties.load_ms)", "users(account)"] }).agg).toHaveLength(2);
+    expect(
+      questionSchema.parse({ agg: ["avg(properties.load_ms)", "users(account)"] }).agg,
+    ).toHaveLength(2);
   });
 
   it("may be lists or comma lists, and have a name in words", () => {
-    expect([listOf("a,b\\,c"), listOf(["a,b"]), listOf(undefined)]).toEqual([["a", "b,c"], ["a,b"], []]);
+    expect([listOf("a,b\\,c"), listOf(["a,b"]), listOf(undefined)]).toEqual([
+      ["a", "b,c"],
+      ["a,b"],
+      [],
+    ]);
     const query = { metric: "*", filter: ["event:login"], agg: "users", group_by: "country_code" };
-    expect(titleOf({ ...place("a", 0, 0), title: "", kind: "query", query })).toBe("Users of login by country code");
+    expect(titleOf({ ...place("a", 0, 0), title: "", kind: "query", query })).toBe(
+      "Users of login by country code",
+    );
   });
 });

@@ -1,4 +1,5 @@
-// What a panel asks: its own question, as a file has it, within the range, zone, comparison and filters of the page.
+// What a panel asks: its own question, as a file has it, within the range, zone, comparison and
+// filters of the page.
 import { conditionOf, dimensionOf, type MetricQuery } from "@tallymesh/react";
 import type { Asked, BoardPanel } from "../../api/dashboards";
 import { filterInWords } from "../../lib/filterText";
@@ -12,7 +13,8 @@ export const listOf = (value: string | string[] | undefined): string[] =>
     : (value?.match(/(?:\\.|[^\\,])+/gs) ?? []).map((item) => item.trim().replace(/\\(.)/gs, "$1"));
 
 /** One filter may stand by itself; a comma in it is a part of it. */
-export const filtersOf = ({ filter }: Asked): string[] => (typeof filter === "string" ? [filter] : (filter ?? []));
+export const filtersOf = ({ filter }: Asked): string[] =>
+  typeof filter === "string" ? [filter] : (filter ?? []);
 
 /** As they are asked for: `sum(properties.amount)`. */
 export const wantedBy = ({ agg }: Asked): string[] => (agg?.length ? listOf(agg) : ["count"]);
@@ -26,7 +28,9 @@ export function queryOf(asked: Asked): MetricQuery {
   const { metric, formula, name, unit } = asked;
   return {
     metric,
-    ...(formula ? { formula, ...(name ? { name } : {}), ...(unit ? { unit } : {}) } : { agg: wantedBy(asked) }),
+    ...(formula
+      ? { formula, ...(name ? { name } : {}), ...(unit ? { unit } : {}) }
+      : { agg: wantedBy(asked) }),
     ...(groupBy.length ? { groupBy } : {}),
     ...(filters.length ? { filters } : {}),
     ...(asked.range ? { range: asked.range } : {}),
@@ -34,9 +38,14 @@ export function queryOf(asked: Asked): MetricQuery {
   };
 }
 
-/** The question whose groups are the values of a choice above the panels: that of the panel which counts most. Whoever has a link may ask no other. */
+/**
+ * The question whose groups are the values of a choice above the panels: that of the panel which
+ * counts most. Whoever has a link may ask no other.
+ */
 export function widestOf(panels: readonly BoardPanel[]): MetricQuery {
-  const all = panels.flatMap(({ query, of }) => [of, query]).filter((asked): asked is Asked => asked !== undefined);
+  const all = panels
+    .flatMap(({ query, of }) => [of, query])
+    .filter((asked): asked is Asked => asked !== undefined);
   const asked = all.find((asked) => asked.metric === "*" && !filtersOf(asked).length) ?? all[0];
   const { compare: _, ...question } = queryOf(asked ?? { metric: "*" });
   return question;
@@ -48,7 +57,15 @@ export function namedBy(asked: Asked): Asked {
   const names = filters.filter((filter) => dimensionOf(filter) === "event");
   const { how, isNot, values } = conditionOf(names[0] ?? "event:");
   const [name] = values;
-  if (asked.metric !== "*" || names.length !== 1 || isNot || how !== "is" || values.length !== 1 || !name) return asked;
+  if (
+    asked.metric !== "*" ||
+    names.length !== 1 ||
+    isNot ||
+    how !== "is" ||
+    values.length !== 1 ||
+    !name
+  )
+    return asked;
   return { ...asked, metric: name, filter: filters.filter((filter) => filter !== names[0]) };
 }
 
@@ -58,7 +75,8 @@ export function shareOf(asked: Asked, of: Asked): string | null {
     const { metric, filter } = namedBy(one);
     const [aggregate = "count", ...others] = wantedBy(one);
     const filters = listOf(filter);
-    if (one.formula || others.length || filters.length > 1 || /[{}"\\]/.test(filters.join())) return null;
+    if (one.formula || others.length || filters.length > 1 || /[{}"\\]/.test(filters.join()))
+      return null;
     const name = `${metric === "*" ? "*" : nameInFormula(metric)}${filters.length ? `{${filters[0]}}` : ""}`;
     if (aggregate === "count") return name;
     return /^(users|sessions|events)$/.test(aggregate) ? `${aggregate}(${name})` : null;
@@ -66,20 +84,34 @@ export function shareOf(asked: Asked, of: Asked): string | null {
   return terms.includes(null) ? null : terms.join(" / ");
 }
 
-const UNITS: Record<string, string> = { count: "", events: "", users: "Users of ", sessions: "Sessions of " };
+const UNITS: Record<string, string> = {
+  count: "",
+  events: "",
+  users: "Users of ",
+  sessions: "Sessions of ",
+};
 
 /** `error_occurred`, `users of all events`: what is counted, in a few words. */
 export function inWords(asked: Asked): string {
   if (asked.formula) return asked.name || asked.formula;
   const filters = filtersOf(asked);
-  const named = filters.filter((filter) => /^event:[^|]+$/.test(filter)).map((filter) => filter.slice("event:".length));
-  const others = filters.filter((filter) => dimensionOf(filter) !== "event" && !/^!.*:$/.test(filter));
+  const named = filters
+    .filter((filter) => /^event:[^|]+$/.test(filter))
+    .map((filter) => filter.slice("event:".length));
+  const others = filters.filter(
+    (filter) => dimensionOf(filter) !== "event" && !/^!.*:$/.test(filter),
+  );
   const what = asked.metric === "*" ? (named[0] ?? "all events") : asked.metric;
   const aggregate = wantedBy(asked)[0] ?? "count";
-  if (asked.metric === "*" && filters.length === 0 && (aggregate === "users" || aggregate === "sessions")) {
+  if (
+    asked.metric === "*" &&
+    filters.length === 0 &&
+    (aggregate === "users" || aggregate === "sessions")
+  ) {
     return `all ${aggregate}`;
   }
-  const unit = UNITS[aggregate] ?? `${aggregate.replace(/\((?:properties\.)?(.*)\)$/s, " of $1")} of `;
+  const unit =
+    UNITS[aggregate] ?? `${aggregate.replace(/\((?:properties\.)?(.*)\)$/s, " of $1")} of `;
   return `${unit}${what}${others.length ? ` where ${others.map(filterInWords).join(" and ")}` : ""}`;
 }
 

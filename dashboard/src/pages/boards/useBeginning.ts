@@ -5,8 +5,14 @@ import type { Dashboard } from "../../api/dashboards";
 import { useView } from "../../search/useView";
 import type { View } from "../../search/view";
 
-/** What a dashboard begins with where the address says nothing of it: a range, and values of its variables. */
-export function beginningOf(view: View, { range, variables = [] }: Pick<Dashboard, "range" | "variables">): View {
+/**
+ * What a dashboard begins with where the address says nothing of it: a range, and values of its
+ * variables.
+ */
+export function beginningOf(
+  view: View,
+  { range, variables = [] }: Pick<Dashboard, "range" | "variables">,
+): View {
   const chosen = variables.flatMap(({ dimension, default: value }) =>
     value === undefined ? [] : [filterFor(dimension, value)],
   );

@@ -21,21 +21,37 @@ const READINGS_MS = 10_000;
 
 export function Cluster() {
   const { tz } = useView();
-  const state = useQuery({ queryKey: ["cluster"], queryFn: ({ signal }) => cluster(signal), refetchInterval: POLL_MS });
-  const reading = useQuery({ queryKey: ["gauges"], queryFn: ({ signal }) => gauges(signal), refetchInterval: POLL_MS });
+  const state = useQuery({
+    queryKey: ["cluster"],
+    queryFn: ({ signal }) => cluster(signal),
+    refetchInterval: POLL_MS,
+  });
+  const reading = useQuery({
+    queryKey: ["gauges"],
+    queryFn: ({ signal }) => gauges(signal),
+    refetchInterval: POLL_MS,
+  });
   const [readings, setReadings] = useState<Gauges[]>([]);
   useEffect(() => {
     const data = reading.data;
     if (data)
-      setReadings((old) => [...old.filter(({ atMs }) => atMs !== data.atMs && data.atMs - atMs < READINGS_MS), data]);
+      setReadings((old) => [
+        ...old.filter(({ atMs }) => atMs !== data.atMs && data.atMs - atMs < READINGS_MS),
+        data,
+      ]);
   }, [reading.data]);
-  if (state.isError && !state.data) return <Failed error={state.error} onRetry={() => void state.refetch()} />;
+  if (state.isError && !state.data)
+    return <Failed error={state.error} onRetry={() => void state.refetch()} />;
   if (!state.data) return <Skeleton height="h-96" />;
   const stale = state.isError ? state.dataUpdatedAt : null;
   return (
     <div className="flex flex-col gap-4">
       <h1 className="sr-only">Cluster</h1>
-      <Figures before={readings[0] ?? null} now={readings.at(-1) ?? null} isFleet={state.data.nodes.length > 1} />
+      <Figures
+        before={readings[0] ?? null}
+        now={readings.at(-1) ?? null}
+        isFleet={state.data.nodes.length > 1}
+      />
       {state.data.nodes.length > 1 ? (
         <Panel
           title="Takeovers"
@@ -60,7 +76,12 @@ export function Cluster() {
           <HotEvents state={state.data} tz={tz} />
         </Panel>
       </div>
-      <Panel title="History" hint="Where stored windows are, each in one place" staleSinceMs={stale} tz={tz}>
+      <Panel
+        title="History"
+        hint="Where stored windows are, each in one place"
+        staleSinceMs={stale}
+        tz={tz}
+      >
         <Tiers state={state.data} tz={tz} />
       </Panel>
       {state.data.clickhouse ? (
@@ -106,7 +127,15 @@ function quantileMs(now: Gauges | null, q: string): string {
   return seconds === undefined ? UNKNOWN : `${number(Math.round(seconds * 10_000) / 10)} ms`;
 }
 
-function Figures({ before, now, isFleet }: { before: Gauges | null; now: Gauges | null; isFleet: boolean }) {
+function Figures({
+  before,
+  now,
+  isFleet,
+}: {
+  before: Gauges | null;
+  now: Gauges | null;
+  isFleet: boolean;
+}) {
   const value = (name: string) => now?.values.get(name);
   const hits = value("tallymesh_query_cache_hits_total");
   const misses = value("tallymesh_query_cache_misses_total");
@@ -125,7 +154,11 @@ function Figures({ before, now, isFleet }: { before: Gauges | null; now: Gauges 
           ...(duplicates ? [`${short(Math.round(duplicates))}/s duplicates`] : []),
         ].join(", ")}
       />
-      <Figure name="Query time, median" value={quantileMs(now, "0.5")} hint={`p99 ${quantileMs(now, "0.99")}`} />
+      <Figure
+        name="Query time, median"
+        value={quantileMs(now, "0.5")}
+        hint={`p99 ${quantileMs(now, "0.99")}`}
+      />
       <Figure
         name="Cache hits"
         value={asked ? percent((hits ?? 0) / asked) : UNKNOWN}
@@ -134,7 +167,9 @@ function Figures({ before, now, isFleet }: { before: Gauges | null; now: Gauges 
       <Figure
         name="Disk free"
         value={bytes(free)}
-        hint={free !== undefined && total ? `${percent(free / total, 0)} of ${bytes(total)}` : undefined}
+        hint={
+          free !== undefined && total ? `${percent(free / total, 0)} of ${bytes(total)}` : undefined
+        }
       />
       <Figure name="Memory" value={bytes(value("process_resident_memory_bytes"))} hint="resident" />
       <Figure

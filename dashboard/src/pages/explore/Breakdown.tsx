@@ -17,9 +17,15 @@ export function Breakdown({
   rows: Row[];
   /** Bars that are drawn; the table and the CSV have all groups. */
   top: number;
-  /** What the groups without a bar come to: null while that is not known, none where groups do not add up. */
+  /**
+   * What the groups without a bar come to: null while that is not known, none where groups do not
+   * add up.
+   */
   rest: number | null | undefined;
-  /** What all groups come to, of which each has its share; null where they do not add up, or that is not known. */
+  /**
+   * What all groups come to, of which each has its share; null where they do not add up, or that is
+   * not known.
+   */
   total: number | null;
   aggregate: string;
   /** What the values are in. */
@@ -55,11 +61,15 @@ export function Breakdown({
                   <span className="truncate">{groupLabel(row.group)}</span>
                   <span className="tabular shrink-0 font-medium">
                     {total === null ? null : (
-                      <span className="mr-3 text-xs font-normal text-muted">{shareText(share(value, total))}</span>
+                      <span className="mr-3 text-xs font-normal text-muted">
+                        {shareText(share(value, total))}
+                      </span>
                     )}
                     {withUnit(number(value), unit)}
                     {row.compare ? (
-                      <span className="ml-2 font-normal text-muted">{withUnit(number(before), unit)} before</span>
+                      <span className="ml-2 font-normal text-muted">
+                        {withUnit(number(before), unit)} before
+                      </span>
                     ) : null}
                   </span>
                 </span>

@@ -9,7 +9,10 @@ import { eventsQuery, metricOf, type Question } from "./question";
 
 type Change = { events?: true | undefined; search?: string | undefined; user?: string | undefined };
 
-/** The events behind what the page shows, the newest first, each with all that it said; or what one person did. */
+/**
+ * The events behind what the page shows, the newest first, each with all that it said; or what one
+ * person did.
+ */
 export function Events({
   question,
   tz,
@@ -34,7 +37,11 @@ export function Events({
   return (
     <Panel
       title={question.user ? `What ${question.user} did` : "The events themselves"}
-      hint={question.user ? aboutPerson(shown) : `${name === "*" ? "Every event" : name}, the newest first`}
+      hint={
+        question.user
+          ? aboutPerson(shown)
+          : `${name === "*" ? "Every event" : name}, the newest first`
+      }
       tz={tz}
       actions={
         <>
@@ -60,7 +67,11 @@ export function Events({
             type="button"
             aria-label={question.user ? "Show everybody's events" : "Close the events"}
             className="rounded-md border border-line p-1 hover:bg-raised"
-            onClick={() => onChange(question.user ? { user: undefined } : { events: undefined, search: undefined })}
+            onClick={() =>
+              onChange(
+                question.user ? { user: undefined } : { events: undefined, search: undefined },
+              )
+            }
           >
             <X size={14} aria-hidden />
           </button>
@@ -99,7 +110,8 @@ export function Events({
           ) : null}
           {receipt?.kept_since && receipt.kept_since > receipt.from ? (
             <p className="mt-2 text-xs text-warn">
-              Of events that arrived before {moment(Date.parse(receipt.kept_since), tz)} not all are kept
+              Of events that arrived before {moment(Date.parse(receipt.kept_since), tz)} not all are
+              kept
             </p>
           ) : null}
         </>
@@ -132,21 +144,36 @@ function NobodyHere({ user, question }: { user: string; question: Question }) {
   );
 }
 
-function Event({ event, tz, onUser }: { event: EventRecord; tz: string; onUser: (user: string) => void }) {
+function Event({
+  event,
+  tz,
+  onUser,
+}: {
+  event: EventRecord;
+  tz: string;
+  onUser: (user: string) => void;
+}) {
   const who = event.user_id ?? event.anonymous_id;
-  const place = [...new Set([event.source, event.device_type, event.country_code])].filter(Boolean).join(" · ");
+  const place = [...new Set([event.source, event.device_type, event.country_code])]
+    .filter(Boolean)
+    .join(" · ");
   return (
     <li className="py-2">
       <div className="flex flex-wrap items-baseline gap-x-4">
         <span className="font-medium">{event.event}</span>
         <span className="min-w-0 flex-1 truncate text-xs text-muted">{place}</span>
         {who ? (
-          <button type="button" className="max-w-60 truncate text-xs hover:underline" onClick={() => onUser(who)}>
+          <button
+            type="button"
+            className="max-w-60 truncate text-xs hover:underline"
+            onClick={() => onUser(who)}
+          >
             {who}
           </button>
         ) : null}
         <time dateTime={event.timestamp} className="text-xs whitespace-nowrap text-muted">
-          {moment(Date.parse(event.timestamp), tz).replace(/, [\d:]+$/, "")}, {clock(Date.parse(event.timestamp), tz)}
+          {moment(Date.parse(event.timestamp), tz).replace(/, [\d:]+$/, "")},{" "}
+          {clock(Date.parse(event.timestamp), tz)}
         </time>
       </div>
       <details className="mt-1 text-xs">
@@ -169,14 +196,25 @@ export function aboutPerson(shown: EventRecord[]): string {
     shown.map((event) => [...new Set([event.source, event.device_type])].filter(Boolean).join(" ")),
   );
   const errors = shown.filter((event) => event.event.includes("error")).length;
-  const of = (count: number, what: string) => (count ? `${count} ${what}${count === 1 ? "" : "s"}` : "");
-  const parts = [of(shown.length, "event"), of(sessions.size, "session"), [...devices].filter(Boolean).join(", ")];
-  return [...parts, of(errors, "error")].filter(Boolean).join(" · ") || "Every event, the newest first";
+  const of = (count: number, what: string) =>
+    count ? `${count} ${what}${count === 1 ? "" : "s"}` : "";
+  const parts = [
+    of(shown.length, "event"),
+    of(sessions.size, "session"),
+    [...devices].filter(Boolean).join(", "),
+  ];
+  return (
+    [...parts, of(errors, "error")].filter(Boolean).join(" · ") || "Every event, the newest first"
+  );
 }
 
 /** Its value and properties in one line. */
 function inShort({ value, properties, properties_omitted }: EventRecord): string {
   const said = Object.entries({ ...(value === undefined ? {} : { value }), ...properties });
-  const text = said.map(([name, v]) => `${name}: ${typeof v === "string" ? v : JSON.stringify(v)}`).join(", ");
-  return text || (properties_omitted ? "Its properties were too long to be kept" : "All that it said");
+  const text = said
+    .map(([name, v]) => `${name}: ${typeof v === "string" ? v : JSON.stringify(v)}`)
+    .join(", ");
+  return (
+    text || (properties_omitted ? "Its properties were too long to be kept" : "All that it said")
+  );
 }

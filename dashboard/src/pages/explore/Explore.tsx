@@ -16,7 +16,14 @@ import { moment, number, short, withUnit } from "../../lib/format";
 import { cellOf, download, sheet } from "../../lib/sheet";
 import { timesOf } from "../../panels/columns";
 import { Panel } from "../../panels/Panel";
-import { Failed, isBlank, NoEventsYet, NothingMatches, NothingThen, Skeleton } from "../../panels/states";
+import {
+  Failed,
+  isBlank,
+  NoEventsYet,
+  NothingMatches,
+  NothingThen,
+  Skeleton,
+} from "../../panels/states";
 import { useView } from "../../search/useView";
 import { comparedWith, endsNow, STEP_MS, stepName, zoomOf } from "../../search/view";
 import { AlertMe } from "../alerts/AlertMe";
@@ -63,7 +70,11 @@ export function Explore() {
   const { tz, set: setView } = useView();
   const set = useCallback(
     (change: Partial<{ [K in keyof Question]: Question[K] | undefined }>) =>
-      navigate({ to: ".", search: (old: object) => ({ ...old, ...change }) as never, resetScroll: false }),
+      navigate({
+        to: ".",
+        search: (old: object) => ({ ...old, ...change }) as never,
+        resetScroll: false,
+      }),
     [navigate],
   );
   const metrics = useQuery({
@@ -74,7 +85,8 @@ export function Explore() {
   const known = metrics.data?.metrics ?? [];
   const name = metricOf(question);
   const metric = known.find((m) => m.name === name);
-  // Whatever events say can be asked for, without a definition; where they are not kept there is nothing to offer.
+  // Whatever events say can be asked for, without a definition; where they are not kept there is
+  // nothing to offer.
   const said = useQuery({
     queryKey: ["said", name],
     queryFn: ({ signal }) => saidBy(name, signal),
@@ -95,10 +107,13 @@ export function Explore() {
   const parts = useAnswer(seriesQuery(question, tz), { enabled: isAsked && overTime && isGrouped });
   const results = overTime ? (isGrouped ? [total, parts] : [total]) : [ranked];
   const isBreakdown = pictureOf(question) === "breakdown";
-  const whole = useAnswer(wholeQuery(question, tz), { enabled: isAsked && !overTime && isGrouped && isSum(question) });
+  const whole = useAnswer(wholeQuery(question, tz), {
+    enabled: isAsked && !overTime && isGrouped && isSum(question),
+  });
   const rounded = (overTime ? total : ranked).data?.receipt;
   const aggregate = aggregatesOf(question)[0] ?? "count";
-  // Answers to two questions, while one of them is still the old one, leave nothing that means something.
+  // Answers to two questions, while one of them is still the old one, leave nothing that means
+  // something.
   const isChanging = ranked.isPlaceholderData || whole.isPlaceholderData;
   const restAfter = (rows: Row[]) =>
     isChanging ? null : isSum(question) ? restOf(rows, ranked.data, whole.data, aggregate) : null;
@@ -106,12 +121,16 @@ export function Explore() {
 
   // A click narrows the page to what was clicked, and shows the events behind it.
   const pick = (group: Record<string, string | null> | undefined) => {
-    const filters = Object.entries(group ?? {}).map(([dimension, value]) => filterFor(dimension, value));
+    const filters = Object.entries(group ?? {}).map(([dimension, value]) =>
+      filterFor(dimension, value),
+    );
     set({ filter: [...new Set([...(question.filter ?? []), ...filters])], events: true });
   };
 
   const groupOf = (key: string) =>
-    isGrouped ? parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group : undefined;
+    isGrouped
+      ? parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group
+      : undefined;
   const times = timesOf(total.data);
   const stepMs = widthOf(times, total.data?.receipt, STEP_MS[stepOf(question)]);
 
@@ -121,9 +140,18 @@ export function Explore() {
   let body: ReactNode;
   let drawnSeries: Series[] | null = null;
   if (!isAsked) {
-    body = <p className="py-16 text-center text-muted">Write a formula, such as signup_completed / signup_started.</p>;
+    body = (
+      <p className="py-16 text-center text-muted">
+        Write a formula, such as signup_completed / signup_started.
+      </p>
+    );
   } else if (failed) {
-    body = <Failed error={failed.error} onRetry={() => void Promise.all(results.map((r) => r.refetch()))} />;
+    body = (
+      <Failed
+        error={failed.error}
+        onRetry={() => void Promise.all(results.map((r) => r.refetch()))}
+      />
+    );
   } else if (results.some((r) => !r.data)) {
     body = <Skeleton height="h-80" />;
   } else if (overTime && total.data) {
@@ -144,7 +172,9 @@ export function Explore() {
     ) : (
       <Chart
         summary={`${inShort} per ${stepName(stepMs)}${isGrouped ? ` by ${groups.join(", ")}` : ""}`}
-        {...(unit ? { format: print, axes: { left: (value) => withUnit(short(value), unit) } } : {})}
+        {...(unit
+          ? { format: print, axes: { left: (value) => withUnit(short(value), unit) } }
+          : {})}
         times={shown.times}
         series={shown.series}
         tz={tz}
@@ -182,7 +212,9 @@ export function Explore() {
         top={topOf(question)}
         rest={isSum(question) ? restAfter(rows.slice(0, topOf(question))) : undefined}
         total={
-          isChanging || !isGrouped || !isWhole(whole.data) ? null : (whole.data?.data[0]?.values[aggregate] ?? null)
+          isChanging || !isGrouped || !isWhole(whole.data)
+            ? null
+            : (whole.data?.data[0]?.values[aggregate] ?? null)
         }
         aggregate={aggregate}
         unit={unit}
@@ -224,7 +256,9 @@ export function Explore() {
           metric?.description?.replaceAll("`", "") ??
           `${aggregatesOf(question).join(", ")}${isGrouped ? ` by ${groups.join(", ")}` : ""}`
         }
-        answers={isAsked ? [...results, ...(!overTime && isGrouped && isSum(question) ? [whole] : [])] : []}
+        answers={
+          isAsked ? [...results, ...(!overTime && isGrouped && isSum(question) ? [whole] : [])] : []
+        }
         tz={tz}
         actions={
           <Actions
@@ -232,14 +266,20 @@ export function Explore() {
               <AlertMe
                 title={title}
                 question={{
-                  ...(question.formula ? { formula: question.formula, name: question.name } : { metric: name }),
+                  ...(question.formula
+                    ? { formula: question.formula, name: question.name }
+                    : { metric: name }),
                   agg: question.formula ? undefined : question.agg?.[0],
                   filters: narrowedBy(question),
                 }}
               />
             }
             query={queryString(
-              overTime ? (isGrouped ? seriesQuery(question, tz) : totalQuery(question, tz)) : groupsQuery(question, tz),
+              overTime
+                ? isGrouped
+                  ? seriesQuery(question, tz)
+                  : totalQuery(question, tz)
+                : groupsQuery(question, tz),
             )}
             whole={queryString(
               overTime
@@ -268,17 +308,21 @@ export function Explore() {
         <div ref={drawn}>{body}</div>
         <KeepAsMetric
           answers={results}
-          query={queryString((!overTime ? groupsQuery : isGrouped ? seriesQuery : totalQuery)(question, tz))}
+          query={queryString(
+            (!overTime ? groupsQuery : isGrouped ? seriesQuery : totalQuery)(question, tz),
+          )}
           onKept={(metric) => set({ metric })}
         />
         {rounded?.rounded ? (
           <p className="mt-2 text-xs text-warn" data-testid="rounded">
-            This is for {moment(Date.parse(rounded.from), tz)} to {moment(Date.parse(rounded.to), tz)}: finer windows
-            are not kept that long
+            This is for {moment(Date.parse(rounded.from), tz)} to{" "}
+            {moment(Date.parse(rounded.to), tz)}: finer windows are not kept that long
           </p>
         ) : null}
       </Panel>
-      {question.events && !question.user ? <Events question={question} tz={tz} onChange={set} /> : null}
+      {question.events && !question.user ? (
+        <Events question={question} tz={tz} onChange={set} />
+      ) : null}
     </div>
   );
 }
@@ -312,14 +356,18 @@ function Actions({
   whole: string;
   /** Each group over the whole range, where the chart has steps. */
   totals: string | null;
-  /** What is drawn as a table, where the node has no question for it: the top groups and what is left. */
+  /**
+   * What is drawn as a table, where the node has no question for it: the top groups and what is
+   * left.
+   */
   makeSheet: (() => string) | null;
   drawn: React.RefObject<HTMLDivElement | null>;
   name: string;
 }) {
   const [copied, setCopied] = useState(false);
   const fileName = name.replace(/[^\w-]+/g, "_");
-  const button = "inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-xs hover:bg-raised";
+  const button =
+    "inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-xs hover:bg-raised";
   const picture = async () => {
     if (!drawn.current) return;
     const { toPng } = await import("html-to-image");

@@ -1,4 +1,5 @@
-// Adds a condition to the page: a dimension, how its values are to be, and values that there are, found as one types.
+// Adds a condition to the page: a dimension, how its values are to be, and values that there are,
+// found as one types.
 import { type Condition, filterOf, type Likeness, type Row } from "@tallymesh/react";
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { Command } from "cmdk";
@@ -80,7 +81,9 @@ export function FilterField(props: FilterFieldProps) {
 }
 
 function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
-  const [dimension, setDimension] = useState(dimensions.find((d) => d.value !== "event")?.value ?? "event");
+  const [dimension, setDimension] = useState(
+    dimensions.find((d) => d.value !== "event")?.value ?? "event",
+  );
   const [at, setAt] = useState(0);
   const [text, setText] = useState("");
   const [anyCase, setAnyCase] = useState(false);
@@ -111,13 +114,15 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
   const rows = isBare || how === "matches" ? [] : (offered.data?.data ?? []);
   const nameOf = (row: Row) => Object.values(row.group ?? {})[0] ?? null;
   // Who types `de` means `DE` where that is what there is.
-  const isOffered = how === "is" && rows.some((row) => nameOf(row)?.toLowerCase() === text.trim().toLowerCase());
+  const isOffered =
+    how === "is" && rows.some((row) => nameOf(row)?.toLowerCase() === text.trim().toLowerCase());
   const add = (value: string | null) => {
     const isAnyCase = anyCase && value !== null;
     onAdd(filterOf({ dimension, how, isNot, anyCase: isAnyCase, values: [value] }));
   };
   const field = "min-w-0 rounded-md border border-line bg-canvas px-2 py-1.5";
-  const item = "flex cursor-pointer items-center gap-2 rounded-md px-2 py-1.5 data-[selected=true]:bg-raised";
+  const item =
+    "flex cursor-pointer items-center gap-2 rounded-md px-2 py-1.5 data-[selected=true]:bg-raised";
   return (
     <div className="flex flex-col gap-2">
       <div className="flex gap-2">
@@ -163,7 +168,11 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
           />
           <Command.List className="max-h-64 overflow-auto">
             {text.trim() && !isOffered ? (
-              <Command.Item value={`typed ${text}`} className={item} onSelect={() => add(text.trim())}>
+              <Command.Item
+                value={`typed ${text}`}
+                className={item}
+                onSelect={() => add(text.trim())}
+              >
                 <span className="min-w-0 flex-1 truncate">
                   {HOW[at]?.label} <strong className="font-medium">{text.trim()}</strong>
                 </span>
@@ -188,7 +197,12 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
             })}
           </Command.List>
           <label htmlFor={caseId} className="flex items-center gap-2 px-1 text-xs text-muted">
-            <input id={caseId} type="checkbox" checked={anyCase} onChange={(e) => setAnyCase(e.target.checked)} />
+            <input
+              id={caseId}
+              type="checkbox"
+              checked={anyCase}
+              onChange={(e) => setAnyCase(e.target.checked)}
+            />
             Ignore upper and lower case
           </label>
         </Command>

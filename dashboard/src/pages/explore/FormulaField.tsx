@@ -6,7 +6,9 @@ import { nameInFormula, type Question } from "./question";
 const OFFERED_MAX = 8;
 const UNITS = ["", "%", "€", "$", "ms", "s"];
 
-/** The name that is being typed: what stands before the cursor without a sign, and where it begins. */
+/**
+ * The name that is being typed: what stands before the cursor without a sign, and where it begins.
+ */
 export function wordBefore(text: string, cursor: number): { start: number; word: string } {
   const word = /(?:"[^"]*|[\p{L}_][\p{L}\p{N}_.]*)$/u.exec(text.slice(0, cursor))?.[0] ?? "";
   return { start: cursor - word.length, word: word.replace(/^"/, "") };
@@ -19,7 +21,11 @@ export function FormulaField({
 }: {
   question: Question;
   metrics: string[];
-  onChange: (change: { formula?: string; name?: string | undefined; unit?: string | undefined }) => void;
+  onChange: (change: {
+    formula?: string;
+    name?: string | undefined;
+    unit?: string | undefined;
+  }) => void;
 }) {
   const input = useRef<HTMLInputElement>(null);
   const listId = useId();
@@ -30,7 +36,9 @@ export function FormulaField({
   const { start, word } = wordBefore(text, cursor);
   const wanted = word.toLowerCase();
   const found = wanted
-    ? metrics.filter((name) => name.toLowerCase().includes(wanted) && name !== word).slice(0, OFFERED_MAX)
+    ? metrics
+        .filter((name) => name.toLowerCase().includes(wanted) && name !== word)
+        .slice(0, OFFERED_MAX)
     : [];
   const isOffering = isOpen && found.length > 0;
   const take = (name: string) => {
@@ -133,7 +141,10 @@ export function FormulaField({
           </option>
         ))}
       </select>
-      <button type="submit" className="rounded-md bg-accent px-3 py-1.5 font-medium text-accent-ink">
+      <button
+        type="submit"
+        className="rounded-md bg-accent px-3 py-1.5 font-medium text-accent-ink"
+      >
         Show
       </button>
     </form>

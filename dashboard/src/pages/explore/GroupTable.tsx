@@ -15,7 +15,11 @@ import { groupKey, shownGroup } from "./question";
 /** Rows of one page of the table. */
 const PAGE_ROWS = 50;
 
-const features = tableFeatures({ rowSortingFeature, sortedRowModel: createSortedRowModel(), sortFns });
+const features = tableFeatures({
+  rowSortingFeature,
+  sortedRowModel: createSortedRowModel(),
+  sortFns,
+});
 const helper = createColumnHelper<typeof features, Row>();
 
 export function GroupTable(props: {
@@ -39,9 +43,15 @@ export function GroupTable(props: {
   const columns = useMemo(
     () =>
       helper.columns([
-        ...dimensions.map((d) => helper.accessor((row) => shownGroup(row.group?.[d]), { id: `d:${d}`, header: d })),
+        ...dimensions.map((d) =>
+          helper.accessor((row) => shownGroup(row.group?.[d]), { id: `d:${d}`, header: d }),
+        ),
         ...values.flatMap((a) => [
-          helper.accessor((row) => row.values[a] ?? undefined, { id: `a:${a}`, header: a, sortUndefined: "last" }),
+          helper.accessor((row) => row.values[a] ?? undefined, {
+            id: `a:${a}`,
+            header: a,
+            sortUndefined: "last",
+          }),
           ...(comparedWith
             ? [
                 helper.accessor((row) => row.compare?.values[a] ?? undefined, {
@@ -73,7 +83,13 @@ export function GroupTable(props: {
                     <th
                       key={header.id}
                       scope="col"
-                      aria-sort={direction === "asc" ? "ascending" : direction === "desc" ? "descending" : "none"}
+                      aria-sort={
+                        direction === "asc"
+                          ? "ascending"
+                          : direction === "desc"
+                            ? "descending"
+                            : "none"
+                      }
                       className={`py-2 pr-4 font-medium ${isNumber ? "text-right" : ""}`}
                     >
                       <button
@@ -96,7 +112,10 @@ export function GroupTable(props: {
           </thead>
           <tbody>
             {sorted.slice(at * PAGE_ROWS, (at + 1) * PAGE_ROWS).map((row) => (
-              <tr key={groupKey(row.original.group)} className="border-t border-line hover:bg-raised">
+              <tr
+                key={groupKey(row.original.group)}
+                className="border-t border-line hover:bg-raised"
+              >
                 {dimensions.map((d, i) => (
                   <td key={d} className="max-w-96 py-1.5 pr-4">
                     <button
@@ -104,7 +123,11 @@ export function GroupTable(props: {
                       className="block max-w-full truncate text-left hover:underline"
                       // A dash is not read out.
                       aria-label={row.original.group?.[d] == null ? `no ${d}` : undefined}
-                      onClick={() => onPick(i === 0 ? row.original.group : { [d]: row.original.group?.[d] ?? null })}
+                      onClick={() =>
+                        onPick(
+                          i === 0 ? row.original.group : { [d]: row.original.group?.[d] ?? null },
+                        )
+                      }
                     >
                       {shownGroup(row.original.group?.[d])}
                     </button>
@@ -117,7 +140,10 @@ export function GroupTable(props: {
                     </td>
                     {comparedWith ? (
                       <td className="py-1.5 pr-4 text-right text-muted">
-                        {withUnit(number(row.original.compare?.values[a]), i === 0 ? unit : undefined)}
+                        {withUnit(
+                          number(row.original.compare?.values[a]),
+                          i === 0 ? unit : undefined,
+                        )}
                       </td>
                     ) : null}
                   </Fragment>
@@ -134,7 +160,10 @@ export function GroupTable(props: {
         </p>
       ) : null}
       {pages > 1 ? (
-        <nav aria-label="Pages of the table" className="mt-3 flex items-center gap-3 text-xs text-muted">
+        <nav
+          aria-label="Pages of the table"
+          className="mt-3 flex items-center gap-3 text-xs text-muted"
+        >
           <button
             type="button"
             disabled={at === 0}

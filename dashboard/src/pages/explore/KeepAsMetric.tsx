@@ -16,7 +16,10 @@ interface KeepAsMetricProps {
   onKept: (metric: string) => void;
 }
 
-/** What had to be read out of events can be counted from now on, and for the past as far as events go back. */
+/**
+ * What had to be read out of events can be counted from now on, and for the past as far as events
+ * go back.
+ */
 export function KeepAsMetric({ answers, query, onKept }: KeepAsMetricProps) {
   const [isOpen, setOpen] = useState(false);
   if (!isOpen && !answers.some(({ data }) => data?.receipt.sources.includes("raw"))) return null;
@@ -46,7 +49,15 @@ export function KeepAsMetric({ answers, query, onKept }: KeepAsMetricProps) {
   );
 }
 
-function Form({ query, onDone, onClose }: { query: string; onDone: (metric: string) => void; onClose: () => void }) {
+function Form({
+  query,
+  onDone,
+  onClose,
+}: {
+  query: string;
+  onDone: (metric: string) => void;
+  onClose: () => void;
+}) {
   const client = useQueryClient();
   const [name, setName] = useState("");
   const keep = useMutation({
@@ -72,8 +83,8 @@ function Form({ query, onDone, onClose }: { query: string; onDone: (metric: stri
     >
       <h2 className="font-medium">Keep as a metric</h2>
       <p className="text-xs text-muted">
-        A metric is counted when events come: its answers are quick, and stay when the events are gone. Its past is made
-        from the events there are.
+        A metric is counted when events come: its answers are quick, and stay when the events are
+        gone. Its past is made from the events there are.
       </p>
       {replay ? (
         <Progress of={replay} />

@@ -1,4 +1,5 @@
-// What is asked: metric or formula, what of it, by what, in which picture. Each choice is a part of the address.
+// What is asked: metric or formula, what of it, by what, in which picture. Each choice is a part of
+// the address.
 import { Sigma, X } from "lucide-react";
 import type { Said } from "../../api/events/events";
 import type { Metric } from "../../api/metrics/metrics";
@@ -67,7 +68,9 @@ export function QuestionForm({
                 ...eventsFirst(metrics).map((m) => ({ value: m.name, hint: m.description })),
               ]}
               selected={[name]}
-              onToggle={(value) => set({ metric: value === "*" ? undefined : value, group: undefined })}
+              onToggle={(value) =>
+                set({ metric: value === "*" ? undefined : value, group: undefined })
+              }
             />
             <Picker
               label="Show"
@@ -89,7 +92,11 @@ export function QuestionForm({
             set(
               isFormula
                 ? { formula: undefined, name: undefined, unit: undefined }
-                : { formula: name === "*" ? "" : `${nameInFormula(name)} / *`, agg: undefined, events: undefined },
+                : {
+                    formula: name === "*" ? "" : `${nameInFormula(name)} / *`,
+                    agg: undefined,
+                    events: undefined,
+                  },
             )
           }
           className={pressed(isFormula)}
@@ -119,7 +126,10 @@ export function QuestionForm({
         {question.only?.length ? (
           <ul aria-label="Only where" className="flex flex-wrap gap-2">
             {question.only.map((filter) => (
-              <li key={filter} className="inline-flex items-center gap-1 rounded-full bg-raised py-1 pr-1 pl-3 text-xs">
+              <li
+                key={filter}
+                className="inline-flex items-center gap-1 rounded-full bg-raised py-1 pr-1 pl-3 text-xs"
+              >
                 {filterInWords(filter)}
                 <button
                   type="button"
@@ -144,7 +154,12 @@ export function QuestionForm({
         />
         {isOverTime(question) ? (
           <>
-            <Choice label="Step" options={STEPS} value={question.step ?? "auto"} onChange={(step) => set({ step })} />
+            <Choice
+              label="Step"
+              options={STEPS}
+              value={question.step ?? "auto"}
+              onChange={(step) => set({ step })}
+            />
             <select
               aria-label="Each step"
               value={RUNNING.findIndex(({ value }) => value === question.running)}
@@ -160,13 +175,24 @@ export function QuestionForm({
           </>
         ) : null}
         {(isOverTime(question) || pictureOf(question) === "breakdown") && groups.length > 0 ? (
-          <Choice label="Top" options={TOPS} value={topOf(question)} onChange={(n) => set({ top: n })} />
+          <Choice
+            label="Top"
+            options={TOPS}
+            value={topOf(question)}
+            onChange={(n) => set({ top: n })}
+          />
         ) : null}
         {isFormula ? null : (
           <button
             type="button"
             aria-pressed={Boolean(question.events)}
-            onClick={() => set({ events: question.events ? undefined : true, search: undefined, user: undefined })}
+            onClick={() =>
+              set({
+                events: question.events ? undefined : true,
+                search: undefined,
+                user: undefined,
+              })
+            }
             className={pressed(Boolean(question.events))}
           >
             Events

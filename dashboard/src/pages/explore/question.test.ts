@@ -42,7 +42,13 @@ const [T0, T1] = ["2026-01-01T00:00:00Z", "2026-01-01T01:00:00Z"];
 
 describe("the question in the address", () => {
   it("survives anything and keeps what can be read", () => {
-    const read = questionSchema.parse({ metric: "a", agg: ["count", "nope"], step: "3h", top: 7, group: "x" });
+    const read = questionSchema.parse({
+      metric: "a",
+      agg: ["count", "nope"],
+      step: "3h",
+      top: 7,
+      group: "x",
+    });
     expect(read).toEqual({ metric: "a" });
     expect(stepOf(questionSchema.parse({ range: "1h" }))).toBe("1m");
   });
@@ -71,12 +77,22 @@ describe("the question in the address", () => {
       search: "x",
       events: true,
     });
-    expect(eventsQuery(question, "UTC")).toBe("range=1h&tz=UTC&metric=buy&filter=plan%3Aa%26b&search=x");
-    expect(eventsQuery({ ...question, user: "ada" }, "UTC")).toBe("range=1h&tz=UTC&user=ada&search=x");
+    expect(eventsQuery(question, "UTC")).toBe(
+      "range=1h&tz=UTC&metric=buy&filter=plan%3Aa%26b&search=x",
+    );
+    expect(eventsQuery({ ...question, user: "ada" }, "UTC")).toBe(
+      "range=1h&tz=UTC&user=ada&search=x",
+    );
   });
 
   it("asks for the top groups and the rest at once", () => {
-    const q = questionSchema.parse({ metric: "m", range: "1h", group: ["p,age"], compare: "previous", top: 10 });
+    const q = questionSchema.parse({
+      metric: "m",
+      range: "1h",
+      group: ["p,age"],
+      compare: "previous",
+      top: 10,
+    });
     const asked = seriesQuery(q, "UTC");
     expect(asked.limit).toBe(20_000);
     expect(seriesQuery({ ...q, range: "90d", step: "1m" }, "UTC").limit).toBe(100_000);
@@ -95,9 +111,13 @@ describe("the question in the address", () => {
       range: "30d",
     });
     const asked = queryString(seriesQuery(q, "UTC"));
-    expect(asked).toMatch(/^formula=a\+%2F\+b&name=rate&unit=%25&range=30d&step=1h&running=7&group_by=d&top=5/);
+    expect(asked).toMatch(
+      /^formula=a\+%2F\+b&name=rate&unit=%25&range=30d&step=1h&running=7&group_by=d&top=5/,
+    );
     expect([aggregatesOf(q), isSum(q)]).toEqual([["rate"], false]);
-    expect(aggregatesOf(questionSchema.parse({ agg: ["unique(properties.account)"] }))).toEqual(["unique"]);
+    expect(aggregatesOf(questionSchema.parse({ agg: ["unique(properties.account)"] }))).toEqual([
+      "unique",
+    ]);
   });
 
   it("knows an event again when newer ones stand above it", () => {
@@ -112,7 +132,10 @@ describe("the question in the address", () => {
     expect(wordBefore("users(sign", 10)).toEqual({ start: 6, word: "sign" });
     expect(wordBefore('a / "Order Co', 13)).toEqual({ start: 4, word: "Order Co" });
     expect(wordBefore("a / ", 4).word).toBe("");
-    expect(["sign_up", "Order Completed"].map(nameInFormula)).toEqual(["sign_up", '"Order Completed"']);
+    expect(["sign_up", "Order Completed"].map(nameInFormula)).toEqual([
+      "sign_up",
+      '"Order Completed"',
+    ]);
   });
 
   it("finds the dimension of a filter again", () => {
@@ -120,13 +143,22 @@ describe("the question in the address", () => {
       expect(dimensionOf(filterFor(name, "v:1"))).toBe(name);
       expect(dimensionOf(`!${filterFor(name, null)}`)).toBe(name);
     }
-    expect([null, "", '""', "a"].map((value) => filterFor("d", value))).toEqual(["d:", 'd:""', 'd:\\"\\"', "d:a"]);
+    expect([null, "", '""', "a"].map((value) => filterFor("d", value))).toEqual([
+      "d:",
+      'd:""',
+      'd:\\"\\"',
+      "d:a",
+    ]);
   });
 });
 
 describe("what is drawn", () => {
   const total = answer([
-    { time: T0, values: { count: 10 }, compare: { time: "2025-12-31T00:00:00Z", values: { count: 4 } } },
+    {
+      time: T0,
+      values: { count: 10 },
+      compare: { time: "2025-12-31T00:00:00Z", values: { count: 4 } },
+    },
     { time: T1, values: { count: null } },
   ]);
   const top: Row[] = [{ group: { d: "x" }, values: { count: 6 } }];
@@ -153,11 +185,11 @@ describe("what is drawn", () => {
       of({ last: null, count: 0 }),
       of({ value: null, a: 0 }, { formula: "a / b" }),
     ]).toEqual([true, true, true]);
-    expect([of({ last: 0 }), of({ sum: 0 }), of({ value: 0, a: 0, b: 9 }, { formula: "a / b" })]).toEqual([
-      false,
-      false,
-      false,
-    ]);
+    expect([
+      of({ last: 0 }),
+      of({ sum: 0 }),
+      of({ value: 0, a: 0, b: 9 }, { formula: "a / b" }),
+    ]).toEqual([false, false, false]);
   });
 
   it("asks for every step of a long range", () => {
@@ -185,7 +217,11 @@ describe("what is drawn", () => {
   it("has no value for a step without any where groups do not add up", () => {
     const users = answer([T0, T1].map((time) => ({ time, values: { users: 10 } })));
     const parts = answer([{ time: T0, group: { d: "x" }, values: { users: 6 } }]);
-    const { series } = groupSeries(questionSchema.parse({ group: ["d"], agg: ["users"] }), parts, users);
+    const { series } = groupSeries(
+      questionSchema.parse({ group: ["d"], agg: ["users"] }),
+      parts,
+      users,
+    );
     expect(series.map((s) => s.values)).toEqual([[6, null]]);
   });
 

@@ -1,4 +1,5 @@
-// What the explore page asks, in the address beside the view: metric, aggregates, step, grouping, picture.
+// What the explore page asks, in the address beside the view: metric, aggregates, step, grouping,
+// picture.
 import { type Answer, LIVE_ROWS_MAX, type MetricQuery, type Row } from "@tallymesh/react";
 import { z } from "zod";
 import { isWhole } from "../../api/answers/completeness";
@@ -34,7 +35,10 @@ export const RUNNING = [
 ] as const;
 /** Of those, what groups add up to; for the others there is no "other". */
 const ADDITIVE = new Set(["count", "events", "sum"]);
-/** One of them, alone or of something that events say: `unique(properties.account)`, `avg(properties.load_ms)`. */
+/**
+ * One of them, alone or of something that events say: `unique(properties.account)`,
+ * `avg(properties.load_ms)`.
+ */
 const AGGREGATE =
   /^(count|events|sessions|people|unique\(.{1,400}\)|(sum|avg|min|max|last|users|p\d{1,2}(\.\d{1,2})?)(\(.{1,400}\))?)$/;
 /** What is asked of a number that events say. */
@@ -42,9 +46,15 @@ const OF_NUMBERS = ["sum", "avg", "p95", "max"];
 /** What else can be asked for, by what events say in their properties. */
 export const aggregatesBy = ({ names, numbers }: Said): { value: string; hint: string }[] => [
   ...numbers.flatMap((name) =>
-    OF_NUMBERS.map((aggregate) => ({ value: `${aggregate}(properties.${name})`, hint: "from the events" })),
+    OF_NUMBERS.map((aggregate) => ({
+      value: `${aggregate}(properties.${name})`,
+      hint: "from the events",
+    })),
   ),
-  ...names.map((name) => ({ value: `unique(properties.${name})`, hint: `How many different ones there are` })),
+  ...names.map((name) => ({
+    value: `unique(properties.${name})`,
+    hint: `How many different ones there are`,
+  })),
 ];
 /** As an answer names it: `unique(properties.account)` is `unique` there. */
 export const nameOfValue = (aggregate: string): string => aggregate.replace(/\(.*$/s, "");
@@ -52,7 +62,16 @@ export const addsUp = (aggregate: string): boolean => ADDITIVE.has(aggregate);
 /** Groups drawn on their own; the rest is "other". */
 export const TOPS = [5, 10, 20] as const;
 /** Names that mean fields of events; no property is asked for by them alone. */
-const FIELDS = new Set(["event", "event_name", "device", "country", "value", "user_id", "session_id", "anonymous_id"]);
+const FIELDS = new Set([
+  "event",
+  "event_name",
+  "device",
+  "country",
+  "value",
+  "user_id",
+  "session_id",
+  "anonymous_id",
+]);
 /** Rows of an answer at most. */
 const ROWS_MAX = 100_000;
 /** A breakdown or table shows this many groups; what is downloaded has them all. */
@@ -90,12 +109,16 @@ export type Question = z.infer<typeof questionSchema>;
 export const nameInFormula = (name: string): string =>
   /^[\p{L}_][\p{L}\p{N}_.]*$/u.test(name) ? name : `"${name.replace(/[\\"]/g, "\\$&")}"`;
 
-export const filtersOf = (q: Question): string[] => [...new Set([...(q.only ?? []), ...(q.filter ?? [])])];
+export const filtersOf = (q: Question): string[] => [
+  ...new Set([...(q.only ?? []), ...(q.filter ?? [])]),
+];
 export const metricOf = (q: Question) => q.metric ?? "*";
 /** What is asked for, as an answer names it. */
 export const aggregatesOf = (q: Question) =>
   q.formula === undefined ? (q.agg ?? ["count"]).map(nameOfValue) : [q.name || "value"];
-/** What a table has: beside a formula, which may be 100 % of very little, also what it is made of. */
+/**
+ * What a table has: beside a formula, which may be 100 % of very little, also what it is made of.
+ */
 export function valuesOf(q: Question, rows: Row[]): string[] {
   const asked = aggregatesOf(q);
   if (q.formula === undefined) return asked;
@@ -111,9 +134,14 @@ export const isEmpty = (q: Question, rows: Row[]) =>
     ),
   );
 /** Whether groups add up to the whole. */
-export const isSum = (q: Question) => q.formula === undefined && ADDITIVE.has(aggregatesOf(q)[0] ?? "");
+export const isSum = (q: Question) =>
+  q.formula === undefined && ADDITIVE.has(aggregatesOf(q)[0] ?? "");
 export const titleOf = (q: Question) =>
-  q.formula === undefined ? (metricOf(q) === "*" ? "Every event" : metricOf(q)) : q.name || q.formula || "A formula";
+  q.formula === undefined
+    ? metricOf(q) === "*"
+      ? "Every event"
+      : metricOf(q)
+    : q.name || q.formula || "A formula";
 export const pictureOf = (q: Question) => q.picture ?? "line";
 export const topOf = (q: Question) => q.top ?? 5;
 export const isOverTime = (q: Question) => pictureOf(q) === "line" || pictureOf(q) === "bar";
@@ -125,7 +153,12 @@ export function stepOf(q: Question): string {
 /** A metric with what is asked of it, or a formula. */
 function figures(q: Question): Pick<MetricQuery, "metric" | "agg" | "formula" | "name" | "unit"> {
   if (q.formula === undefined) return { metric: metricOf(q), agg: q.agg ?? ["count"] };
-  return { metric: "", formula: q.formula, ...(q.name ? { name: q.name } : {}), ...(q.unit ? { unit: q.unit } : {}) };
+  return {
+    metric: "",
+    formula: q.formula,
+    ...(q.name ? { name: q.name } : {}),
+    ...(q.unit ? { unit: q.unit } : {}),
+  };
 }
 
 function base(q: Question, tz: string): MetricQuery {
@@ -140,16 +173,28 @@ function base(q: Question, tz: string): MetricQuery {
 
 /** All groups with their values over the whole range, the largest first. */
 export function groupsQuery(q: Question, tz: string, limit = GROUPS_MAX): MetricQuery {
-  return { ...base(q, tz), ...(q.group?.length ? { groupBy: q.group } : {}), order: "-value", limit };
+  return {
+    ...base(q, tz),
+    ...(q.group?.length ? { groupBy: q.group } : {}),
+    order: "-value",
+    limit,
+  };
 }
 
 /** What is downloaded of a breakdown or table. */
-export const allGroupsQuery = (q: Question, tz: string): MetricQuery => groupsQuery(q, tz, ROWS_MAX);
+export const allGroupsQuery = (q: Question, tz: string): MetricQuery =>
+  groupsQuery(q, tz, ROWS_MAX);
 
 /** What is downloaded of a chart by groups: each of them, step by step. */
-export const allSeriesQuery = (q: Question, tz: string): MetricQuery => ({ ...byStep(q, tz), limit: ROWS_MAX });
+export const allSeriesQuery = (q: Question, tz: string): MetricQuery => ({
+  ...byStep(q, tz),
+  limit: ROWS_MAX,
+});
 
-/** Few sizes, so that a range that moves on stays the same question; above what is pushed only when it must be. */
+/**
+ * Few sizes, so that a range that moves on stays the same question; above what is pushed only when
+ * it must be.
+ */
 const limitOf = (rows: number) => (rows <= LIVE_ROWS_MAX ? LIVE_ROWS_MAX : ROWS_MAX);
 
 /** What all groups come to together, over the whole range. */
@@ -165,7 +210,8 @@ export function dimensionsOf(own: string[] = OF_EVENTS, said: string[] = []) {
   // A name that means a field of every event is that field, unless it says that it is a property.
   const asked = (name: string) => (FIELDS.has(name) ? `properties.${name}` : name);
   const others = said.filter((name) => !names.has(name) && !OF_EVENTS.includes(name)).map(asked);
-  // A metric that does not count by country can be asked so all the same, as long as its events are there.
+  // A metric that does not count by country can be asked so all the same, as long as its events are
+  // there.
   const fields = said.length ? OF_EVENTS.filter((name) => !names.has(name)) : [];
   const read = [...fields, ...others].map((value) => ({ value, hint: "from the events" }));
   return [...counted.map((value) => ({ value })), ...read];
@@ -173,18 +219,32 @@ export function dimensionsOf(own: string[] = OF_EVENTS, said: string[] = []) {
 
 /** The events behind all that, as a query string; of one person whatever they did. */
 export function eventsQuery(q: Question, tz: string): string {
-  const of = q.user ? [["user", q.user]] : [["metric", metricOf(q)], ...filtersOf(q).map((f) => ["filter", f])];
+  const of = q.user
+    ? [["user", q.user]]
+    : [["metric", metricOf(q)], ...filtersOf(q).map((f) => ["filter", f])];
   const search = q.search ? [["search", q.search]] : [];
   const { weekStart, ...time } = timeOf(q as View);
   const week = weekStart ? [["week_start", weekStart]] : [];
-  return new URLSearchParams([...Object.entries(time), ["tz", tz], ...week, ...of, ...search]).toString();
+  return new URLSearchParams([
+    ...Object.entries(time),
+    ["tz", tz],
+    ...week,
+    ...of,
+    ...search,
+  ]).toString();
 }
 
 const running = (q: Question) => (q.running ? { running: String(q.running) } : {});
 
 /** The sum over all groups, step by step. */
 export function totalQuery(q: Question, tz: string): MetricQuery {
-  return { ...base(q, tz), ...running(q), step: stepOf(q), fill: "null", limit: limitOf(rowsFor(q, stepOf(q))) };
+  return {
+    ...base(q, tz),
+    ...running(q),
+    step: stepOf(q),
+    fill: "null",
+    limit: limitOf(rowsFor(q, stepOf(q))),
+  };
 }
 
 /** Each group, step by step. */
@@ -207,7 +267,9 @@ export const groupKey = (group: Row["group"]) => JSON.stringify(Object.entries(g
 
 export function groupLabel(group: Row["group"]): string {
   const values = Object.values(group ?? {});
-  return values.length ? values.map((v) => (v === "" ? EMPTY : (v ?? "(none)"))).join(" · ") : "All";
+  return values.length
+    ? values.map((v) => (v === "" ? EMPTY : (v ?? "(none)"))).join(" · ")
+    : "All";
 }
 
 const timesOf = (total: Answer) => total.data.map((row) => Date.parse(row.time ?? ""));
@@ -226,7 +288,17 @@ export function totalSeries(q: Question, total: Answer): { times: number[]; seri
     };
     if (!q.compare) return [now];
     const then = total.data.map((row) => row.compare?.values[name] ?? null);
-    return [now, { key: `${name}-before`, label: `${name}, before`, values: then, color, kind: "line", isFaint: true }];
+    return [
+      now,
+      {
+        key: `${name}-before`,
+        label: `${name}, before`,
+        values: then,
+        color,
+        kind: "line",
+        isFaint: true,
+      },
+    ];
   });
   return { times: timesOf(total), series };
 }
@@ -234,7 +306,11 @@ export function totalSeries(q: Question, total: Answer): { times: number[]; seri
 const REST = "other";
 
 /** One line for each of the top groups, the largest first, and a pale one for all others. */
-export function groupSeries(q: Question, parts: Answer, total: Answer): { times: number[]; series: Series[] } {
+export function groupSeries(
+  q: Question,
+  parts: Answer,
+  total: Answer,
+): { times: number[]; series: Series[] } {
   const kind = pictureOf(q) === "bar" ? "bar" : "line";
   const aggregate = aggregatesOf(q)[0] ?? "count";
   const times = timesOf(total);
@@ -261,11 +337,21 @@ export function groupSeries(q: Question, parts: Answer, total: Answer): { times:
       return { key, label, values, color: SERIES_COLORS[i % SERIES_COLORS.length] ?? "", kind };
     });
   if (rest?.values.some((value) => value))
-    series.push({ key: REST, label: rest.label, values: rest.values, color: "var(--series-8)", kind, isFaint: true });
+    series.push({
+      key: REST,
+      label: rest.label,
+      values: rest.values,
+      color: "var(--series-8)",
+      kind,
+      isFaint: true,
+    });
   return { times, series };
 }
 
-/** What the groups that are `shown` of an answer leave of the whole; null where groups do not add up, or shards are missing from either. */
+/**
+ * What the groups that are `shown` of an answer leave of the whole; null where groups do not add
+ * up, or shards are missing from either.
+ */
 export function restOf(
   shown: Row[],
   ranked: Answer | undefined,
@@ -278,4 +364,5 @@ export function restOf(
   return Math.max(0, all - shown.reduce((sum, row) => sum + (row.values[aggregate] ?? 0), 0));
 }
 
-export const shownGroup = (value: string | null | undefined) => (value === "" ? EMPTY : (value ?? UNKNOWN));
+export const shownGroup = (value: string | null | undefined) =>
+  value === "" ? EMPTY : (value ?? UNKNOWN);

@@ -9,19 +9,32 @@ interface ComparedProps {
   good: "up" | "down" | undefined;
 }
 
-/** How a funnel has changed. Only people whose time is over count: the others would make the present look bad. */
+/**
+ * How a funnel has changed. Only people whose time is over count: the others would make the present
+ * look bad.
+ */
 export function Compared({ now, before, comparedWith, good }: ComparedProps) {
   if (!now || !before || comparedWith === null) return null;
   const [share, earlier] = [now.conversion_settled, before.conversion_settled];
   const isKnown = share !== null && earlier !== null;
   if (!isKnown && now.conversion !== null && before.conversion !== null) {
-    return <span className="text-xs text-muted">too early to compare: nobody's time is over yet</span>;
+    return (
+      <span className="text-xs text-muted">too early to compare: nobody's time is over yet</span>
+    );
   }
   const isFew = hasFew(now) || hasFew(before);
   return (
     <span className="inline-flex flex-wrap items-center gap-x-1 text-xs text-muted">
-      <Delta now={share} before={earlier} comparedWith={comparedWith} isShare {...(good && !isFew ? { good } : {})} />
-      {isKnown ? <span>(of those whose time is over{isFew ? "; too few people to tell" : ""})</span> : null}
+      <Delta
+        now={share}
+        before={earlier}
+        comparedWith={comparedWith}
+        isShare
+        {...(good && !isFew ? { good } : {})}
+      />
+      {isKnown ? (
+        <span>(of those whose time is over{isFew ? "; too few people to tell" : ""})</span>
+      ) : null}
     </span>
   );
 }

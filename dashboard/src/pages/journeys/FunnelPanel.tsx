@@ -1,4 +1,5 @@
-// A share of people who begin something and end it, on a dashboard: followed person by person, where other shares are one number divided by another.
+// A share of people who begin something and end it, on a dashboard: followed person by person,
+// where other shares are one number divided by another.
 import { useEffect } from "react";
 import { useTogether } from "../../api/answers/completeness";
 import { useAnswer } from "../../api/answers/useAnswer";
@@ -32,19 +33,29 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
   const counts = [useAnswer(ask(asked)), useAnswer(ask(of))] as const;
   const shownTogether = useTogether(...counts);
   const steps = [of, asked].map((question) => stepOf(eventOf(question)));
-  const question = funnelQuery(steps, { ...panel.view, filter: panel.filters, window: "1d" }, panel.tz);
+  const question = funnelQuery(
+    steps,
+    { ...panel.view, filter: panel.filters, window: "1d" },
+    panel.tz,
+  );
   const funnel = useFunnel(isGuest() ? null : `${question}&step=${step}`);
   const compare = panel.view.compare ?? asked.compare;
-  const before = useFunnel(funnel.data && compare ? earlierQuery(question, compare, funnel.data.receipt) : null);
+  const before = useFunnel(
+    funnel.data && compare ? earlierQuery(question, compare, funnel.data.receipt) : null,
+  );
   const { refetch } = funnel;
-  const seen = counts.map(({ data }) => data?.data.reduce((sum, row) => sum + (row.values.count ?? 0), 0)).join();
+  const seen = counts
+    .map(({ data }) => data?.data.reduce((sum, row) => sum + (row.values.count ?? 0), 0))
+    .join();
   const isLight = (funnel.data?.receipt.took_ms ?? 0) < HEAVY_MS;
   useEffect(() => {
     if (seen && isLight && !isGuest()) void refetch({ cancelRefetch: false });
   }, [seen, isLight, refetch]);
-  // Where events are not kept, or are too many to follow people, both numbers are divided as elsewhere. So it is told there, too, that shards are missing.
+  // Where events are not kept, or are too many to follow people, both numbers are divided as
+  // elsewhere. So it is told there, too, that shards are missing.
   const isPartial = shownTogether.state === "partial" && counts.every(({ data }) => data);
-  if (isGuest() || isPartial || (funnel.isError && !funnel.data)) return <ShareOverTime {...props} />;
+  if (isGuest() || isPartial || (funnel.isError && !funnel.data))
+    return <ShareOverTime {...props} />;
   const whole = funnel.data?.data[0];
   const points = whole?.series ?? [];
   const times = points.map(({ time }) => Date.parse(time));
@@ -53,8 +64,20 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
   const receipt = funnel.data && covered(funnel.data.receipt, panel.tz);
   const column = (at: number) => points.map(({ people }) => people[at] ?? null);
   const series: Series[] = [
-    { key: "whole", label: inWords(of), values: column(0), color: SERIES_COLORS[0] ?? "", kind: "bar" },
-    { key: "part", label: inWords(asked), values: column(1), color: SERIES_COLORS[2] ?? "", kind: "bar" },
+    {
+      key: "whole",
+      label: inWords(of),
+      values: column(0),
+      color: SERIES_COLORS[0] ?? "",
+      kind: "bar",
+    },
+    {
+      key: "part",
+      label: inWords(asked),
+      values: column(1),
+      color: SERIES_COLORS[2] ?? "",
+      kind: "bar",
+    },
     {
       key: "rate",
       label: "Share",

@@ -56,7 +56,9 @@ export function Journeys() {
     queryFn: ({ signal }) => allMetrics(signal),
     refetchInterval: 30_000,
   });
-  const names = (metrics.data?.metrics ?? []).map((metric) => metric.name).filter((name) => name !== "*");
+  const names = (metrics.data?.metrics ?? [])
+    .map((metric) => metric.name)
+    .filter((name) => name !== "*");
   // Elsewhere `by` tells groups apart, of paths it makes the steps: one is no choice for the other.
   const open = (show: Journey["show"]) =>
     set((show === "paths") === (journey.show === "paths") ? { show } : { show, by: undefined });
@@ -79,11 +81,22 @@ export function Journeys() {
       {journey.show === "visits" ? (
         <Visits journey={journey} names={names} tz={tz} onChange={(change) => void set(change)} />
       ) : journey.show === "retention" ? (
-        <Retention journey={journey} names={names} tz={tz} onChange={(change) => void set(change)} />
+        <Retention
+          journey={journey}
+          names={names}
+          tz={tz}
+          onChange={(change) => void set(change)}
+        />
       ) : journey.show === "paths" ? (
         <Paths journey={journey} names={names} tz={tz} onChange={(change) => void set(change)} />
       ) : (
-        <Funnel journey={journey} names={names} isKnown={metrics.data !== undefined} tz={tz} set={set} />
+        <Funnel
+          journey={journey}
+          names={names}
+          isKnown={metrics.data !== undefined}
+          tz={tz}
+          set={set}
+        />
       )}
     </div>
   );
@@ -100,25 +113,31 @@ interface FunnelProps {
 
 /** How far people come, step by step: built by picking events from those that there are. */
 function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
-  const steps = journey.steps?.length ? journey.steps : proposedSteps(names).map((name) => stepOf(name));
+  const steps = journey.steps?.length
+    ? journey.steps
+    : proposedSteps(names).map((name) => stepOf(name));
   // Whatever one of the steps says tells people apart, also what they say only later.
   const said = useQueries({
     queries: [...new Set(steps.map(eventIn))].map(propertiesQuery),
     combine: (all) => all.map(({ data }) => data ?? []),
   });
-  const isLater = journey.by !== undefined && !DIMENSIONS.includes(journey.by) && !said[0]?.includes(journey.by);
+  const isLater =
+    journey.by !== undefined && !DIMENSIONS.includes(journey.by) && !said[0]?.includes(journey.by);
   const asked = steps.length >= 2 ? funnelQuery(steps, { ...journey, by: undefined }, tz) : null;
   const funnel = useFunnel(asked);
   const estimate = useEstimate(asked, funnel.isFetched);
   const byGroup = useFunnel(asked && journey.by ? funnelQuery(steps, journey, tz, isLater) : null);
   // What came before says nothing of another property.
   const groups = byGroup.data?.data.every(
-    ({ group, rest }) => !byGroup.isPlaceholderData || rest || (group && journey.by && journey.by in group),
+    ({ group, rest }) =>
+      !byGroup.isPlaceholderData || rest || (group && journey.by && journey.by in group),
   )
     ? byGroup.data.data
     : null;
   const earlier = useFunnel(
-    asked && funnel.data && journey.compare ? earlierQuery(asked, journey.compare, funnel.data.receipt) : null,
+    asked && funnel.data && journey.compare
+      ? earlierQuery(asked, journey.compare, funnel.data.receipt)
+      : null,
   );
   // Another funnel has other people.
   const setSteps = (next: string[]) => void set({ steps: next, at: undefined, state: undefined });
@@ -131,7 +150,9 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   const receipt = answer && covered(answer.receipt, tz);
   const excluded = excludedIn(journey);
   const toggleExcluded = (name: string) => {
-    const next = excluded.includes(name) ? excluded.filter((other) => other !== name) : [...excluded, name];
+    const next = excluded.includes(name)
+      ? excluded.filter((other) => other !== name)
+      : [...excluded, name];
     if (next.length <= EXCLUDED_MAX) void set({ exclude: next.length ? next : undefined });
   };
   const isAny = journey.order === "any";
@@ -214,11 +235,18 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
               </span>
               <span className="text-muted">
                 came through
-                {estimate || whole.conversion_settled === null || whole.conversion_settled === whole.conversion
+                {estimate ||
+                whole.conversion_settled === null ||
+                whole.conversion_settled === whole.conversion
                   ? ""
                   : `, ${percent(whole.conversion_settled)} of those whose time is over`}
               </span>
-              <Compared now={whole} before={before} comparedWith={comparedWith(journey.compare)} good="up" />
+              <Compared
+                now={whole}
+                before={before}
+                comparedWith={comparedWith(journey.compare)}
+                good="up"
+              />
               <span role="status" className="text-xs text-warn">
                 {estimate ? `Estimate from one person in ${SAMPLE}; the exact numbers follow` : ""}
               </span>
@@ -228,7 +256,9 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
       >
         {asked === null ? (
           names.length ? (
-            <p className="py-10 text-center text-muted">Add a second step, to see how many people come to it.</p>
+            <p className="py-10 text-center text-muted">
+              Add a second step, to see how many people come to it.
+            </p>
           ) : isKnown ? (
             <NoEventsYet event="page_view" />
           ) : (
@@ -246,7 +276,9 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
               isEstimate={estimate !== undefined}
               before={before}
               comparedWith={comparedWith(journey.compare)}
-              picked={journey.at && journey.state ? { at: journey.at, state: journey.state } : undefined}
+              picked={
+                journey.at && journey.state ? { at: journey.at, state: journey.state } : undefined
+              }
               onPick={(at, state) => void set({ at, state })}
             />
           </div>
@@ -256,14 +288,21 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
             {byGroup.isError && !byGroup.data ? (
               <Failed error={byGroup.error} onRetry={() => void byGroup.refetch()} />
             ) : groups ? (
-              <ByGroup groups={groups} names={rowNames(byGroup.data?.asked ?? "")} by={journey.by} />
+              <ByGroup
+                groups={groups}
+                names={rowNames(byGroup.data?.asked ?? "")}
+                by={journey.by}
+              />
             ) : (
               <Skeleton height="h-32" />
             )}
           </div>
         ) : null}
         {receipt ? (
-          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`} data-testid="covered">
+          <p
+            className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}
+            data-testid="covered"
+          >
             {receipt.text}
           </p>
         ) : null}
@@ -282,12 +321,16 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   );
 }
 
-/** What people can be told apart by: fields of every event, and what each step says, with the step that says it first. */
+/**
+ * What people can be told apart by: fields of every event, and what each step says, with the step
+ * that says it first.
+ */
 function fieldsOf(events: readonly string[], said: readonly string[][]) {
   const fields = new Map<string, string | undefined>(DIMENSIONS.map((name) => [name, undefined]));
   const names = [...new Set(events)];
   for (const [i, own] of said.entries()) {
-    for (const name of own) if (!fields.has(name)) fields.set(name, i > 0 ? `from ${names[i]} on` : undefined);
+    for (const name of own)
+      if (!fields.has(name)) fields.set(name, i > 0 ? `from ${names[i]} on` : undefined);
   }
   return [...fields].map(([value, hint]) => ({ value, hint }));
 }
@@ -312,7 +355,9 @@ function ByGroup({ groups, names, by }: { groups: FunnelGroup[]; names: string[]
         <tbody>
           {groups.map((group) => (
             <tr key={JSON.stringify([group.group, group.rest])} className="border-t border-line">
-              <td className="py-1.5">{group.rest ? "All others" : shownName(group.group?.[by] ?? null)}</td>
+              <td className="py-1.5">
+                {group.rest ? "All others" : shownName(group.group?.[by] ?? null)}
+              </td>
               {group.steps.map((step, i) => (
                 // biome-ignore lint/suspicious/noArrayIndexKey: a step is its place
                 <td key={i} className="px-3 text-right">

@@ -72,7 +72,9 @@ export function People({ asked, at, state, step, tz, onClose }: PeopleProps) {
                       {id}
                     </Link>
                   ) : (
-                    <span className="max-w-72 truncate font-medium">{person.session_id ?? "Somebody"}</span>
+                    <span className="max-w-72 truncate font-medium">
+                      {person.session_id ?? "Somebody"}
+                    </span>
                   )}
                   <span>{why.replaceAll("`", "")}</span>
                 </p>
@@ -91,7 +93,9 @@ export function People({ asked, at, state, step, tz, onClose }: PeopleProps) {
                       </li>
                     );
                   })}
-                  {events.length > EVENTS_SHOWN ? <li>{events.length - EVENTS_SHOWN} more</li> : null}
+                  {events.length > EVENTS_SHOWN ? (
+                    <li>{events.length - EVENTS_SHOWN} more</li>
+                  ) : null}
                 </ol>
               </li>
             );

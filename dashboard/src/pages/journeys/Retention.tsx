@@ -17,7 +17,8 @@ interface RetentionProps {
 
 /** Who comes back: a row for each day, week or month in which people began. */
 export function Retention({ journey, names, tz, onChange }: RetentionProps) {
-  const start = journey.start ?? names.find((name) => /sign.*(complete|up$)/i.test(name)) ?? names[0];
+  const start =
+    journey.start ?? names.find((name) => /sign.*(complete|up$)/i.test(name)) ?? names[0];
   const period = journey.period ?? "day";
   const answer = useRetention(start === undefined ? null : retentionQuery(start, journey, tz));
   const receipt = answer.data && covered(answer.data.receipt, tz);
@@ -82,7 +83,9 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
               <tbody>
                 {cohorts.map((cohort) => (
                   <tr key={cohort.from} className="border-t border-line">
-                    <td className="py-1.5 text-left">{wallClock(Date.parse(cohort.from), tz).slice(0, 10)}</td>
+                    <td className="py-1.5 text-left">
+                      {wallClock(Date.parse(cohort.from), tz).slice(0, 10)}
+                    </td>
                     <td className="px-2">{number(cohort.people)}</td>
                     {[cohort.same_period, ...cohort.periods].map((cell, i) => (
                       <td
@@ -94,7 +97,9 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
                           background: `color-mix(in srgb, var(--accent) ${Math.round(45 * (cell.share ?? 0))}%, transparent)`,
                         }}
                       >
-                        {cohort.people === 0 || (!cell.complete && cell.people === 0) ? "" : percent(cell.share, 0)}
+                        {cohort.people === 0 || (!cell.complete && cell.people === 0)
+                          ? ""
+                          : percent(cell.share, 0)}
                         {cell.complete || cell.people === 0 ? "" : " …"}
                       </td>
                     ))}
@@ -116,7 +121,9 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
           </section>
         )}
         {receipt ? (
-          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>{receipt.text}</p>
+          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>
+            {receipt.text}
+          </p>
         ) : null}
       </Panel>
     </>

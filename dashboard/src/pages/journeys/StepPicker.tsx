@@ -19,7 +19,8 @@ interface StepPickerProps {
 /** The steps of a funnel, each picked from the events that there are. */
 export function StepPicker({ steps, names, onChange }: StepPickerProps) {
   const options = names.map((name) => ({ value: name }));
-  const replace = (i: number, step: string) => onChange(steps.map((old, place) => (place === i ? step : old)));
+  const replace = (i: number, step: string) =>
+    onChange(steps.map((old, place) => (place === i ? step : old)));
   return (
     <>
       {steps.map((step, i) => (
@@ -32,7 +33,9 @@ export function StepPicker({ steps, names, onChange }: StepPickerProps) {
             selected={[eventIn(step)]}
             onToggle={(name) => replace(i, name === eventIn(step) ? step : stepOf(name))}
           />
-          {isPlain(step) ? <Filters step={step} at={i + 1} onChange={(next) => replace(i, next)} /> : null}
+          {isPlain(step) ? (
+            <Filters step={step} at={i + 1} onChange={(next) => replace(i, next)} />
+          ) : null}
           {steps.length > 2 ? (
             <button
               type="button"
@@ -62,7 +65,15 @@ export function StepPicker({ steps, names, onChange }: StepPickerProps) {
 }
 
 /** What the event of a step has to match, and a button to add to that. */
-function Filters({ step, at, onChange }: { step: string; at: number; onChange: (step: string) => void }) {
+function Filters({
+  step,
+  at,
+  onChange,
+}: {
+  step: string;
+  at: number;
+  onChange: (step: string) => void;
+}) {
   const { view, tz } = useView();
   const [event, filters] = [eventIn(step), filtersIn(step)];
   const properties = useQuery(propertiesQuery(event)).data ?? [];

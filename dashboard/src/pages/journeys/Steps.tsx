@@ -22,7 +22,15 @@ const MISSING: [Exclude<State, "reached">, string][] = [
 ];
 
 /** Steps one below the other, each as long as it has people; who is missing stands between them. */
-export function Steps({ group, asked, isEstimate, before, comparedWith, picked, onPick }: StepsProps) {
+export function Steps({
+  group,
+  asked,
+  isEstimate,
+  before,
+  comparedWith,
+  picked,
+  onPick,
+}: StepsProps) {
   const [names, isAny] = [rowNames(asked), isAnyOrder(asked)];
   const about = isEstimate ? "≈ " : "";
   const entered = Math.max(1, group.steps[0]?.people ?? 0);
@@ -51,7 +59,9 @@ export function Steps({ group, asked, isEstimate, before, comparedWith, picked, 
           <li key={i}>
             {missing.length ? (
               <div className="flex flex-wrap gap-2 py-1.5 pl-8">
-                {missing.map(([state, words]) => button(i + 1, state, `${about}${number(step[state])} ${words}`))}
+                {missing.map(([state, words]) =>
+                  button(i + 1, state, `${about}${number(step[state])} ${words}`),
+                )}
               </div>
             ) : null}
             <div className="relative flex min-h-11 items-center overflow-hidden rounded-md bg-raised px-3 py-1">
@@ -60,7 +70,9 @@ export function Steps({ group, asked, isEstimate, before, comparedWith, picked, 
                 className="absolute inset-y-0 left-0 rounded-md bg-accent/25"
                 style={{ width: `${(100 * step.people) / entered}%` }}
               />
-              {isAny ? null : <span className="tabular relative w-5 shrink-0 text-ink">{i + 1}</span>}
+              {isAny ? null : (
+                <span className="tabular relative w-5 shrink-0 text-ink">{i + 1}</span>
+              )}
               <span className="relative min-w-28 flex-1 truncate font-medium" title={names[i]}>
                 {names[i]}
               </span>
@@ -68,7 +80,9 @@ export function Steps({ group, asked, isEstimate, before, comparedWith, picked, 
                 {step.from_previous === null ? null : (
                   <span className="tabular text-right text-xs text-ink">
                     {percent(step.from_previous)} of the {isAny ? "row above" : "step before"}
-                    {earlier === null || earlier === undefined ? "" : ` (${comparedWith}: ${percent(earlier)})`}
+                    {earlier === null || earlier === undefined
+                      ? ""
+                      : ` (${comparedWith}: ${percent(earlier)})`}
                     {median ? <span className="block">half of them within {median}</span> : null}
                   </span>
                 )}

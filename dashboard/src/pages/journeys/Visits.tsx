@@ -14,14 +14,19 @@ interface VisitsProps {
   onChange: (change: Partial<{ [K in keyof Journey]: Journey[K] | undefined }>) => void;
 }
 
-/** How many visits there were, how long they lasted and who left at once: in all, and by where they came from. */
+/**
+ * How many visits there were, how long they lasted and who left at once: in all, and by where they
+ * came from.
+ */
 export function Visits({ journey, names, tz, onChange }: VisitsProps) {
   const by = journey.by ?? "source";
   const whole = useSessions(sessionsQuery(undefined, journey, tz));
   const groups = useSessions(sessionsQuery(by, journey, tz));
   const all = whole.data?.data[0];
   // What came before says nothing of another property.
-  const rows = groups.data?.data.every(({ group, rest }) => !groups.isPlaceholderData || rest || (group && by in group))
+  const rows = groups.data?.data.every(
+    ({ group, rest }) => !groups.isPlaceholderData || rest || (group && by in group),
+  )
     ? groups.data.data
     : null;
   const receipt = whole.data && covered(whole.data.receipt, tz);
@@ -31,7 +36,10 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
         ["People", number(all.people)],
         ["Half lasted longer than", spokenTime(all.median_duration_s) ?? "–"],
         ["Left after one event", percent(all.bounce_rate)],
-        ["Events of a visit", all.events_per_session === null ? "–" : all.events_per_session.toFixed(1)],
+        [
+          "Events of a visit",
+          all.events_per_session === null ? "–" : all.events_per_session.toFixed(1),
+        ],
       ]
     : [];
   return (
@@ -45,7 +53,11 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
           onToggle={(name) => onChange({ by: name })}
         />
       </section>
-      <Panel title="Visits" hint="What somebody did without a pause of more than half an hour" tz={tz}>
+      <Panel
+        title="Visits"
+        hint="What somebody did without a pause of more than half an hour"
+        tz={tz}
+      >
         {whole.isError && !whole.data ? (
           <Failed error={whole.error} onRetry={() => void whole.refetch()} />
         ) : !whole.data ? (
@@ -71,27 +83,39 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
             ) : (
               <Skeleton height="h-32" />
             )}
-            <section hidden={!rows} className="overflow-x-auto" aria-label="Visits by group" tabIndex={0}>
+            <section
+              hidden={!rows}
+              className="overflow-x-auto"
+              aria-label="Visits by group"
+              tabIndex={0}
+            >
               <table className="tabular w-full text-right">
                 <thead className="text-xs text-muted">
                   <tr>
                     <th className="py-1.5 text-left font-normal">{by}</th>
-                    {["Visits", "People", "Half lasted longer than", "Left after one event"].map((name) => (
-                      <th key={name} className="px-2 font-normal">
-                        {name}
-                      </th>
-                    ))}
+                    {["Visits", "People", "Half lasted longer than", "Left after one event"].map(
+                      (name) => (
+                        <th key={name} className="px-2 font-normal">
+                          {name}
+                        </th>
+                      ),
+                    )}
                   </tr>
                 </thead>
                 <tbody>
                   {(rows ?? []).map((row) => (
-                    <tr key={JSON.stringify([row.group, row.rest])} className="border-t border-line">
+                    <tr
+                      key={JSON.stringify([row.group, row.rest])}
+                      className="border-t border-line"
+                    >
                       <td className="py-1.5 text-left">
                         {row.rest ? "All others" : shownName(row.group?.[by] ?? null)}
                       </td>
                       <td className="px-2">
                         {number(row.sessions)}
-                        <span className="ml-2 text-xs text-muted">{percent(row.sessions / all.sessions, 0)}</span>
+                        <span className="ml-2 text-xs text-muted">
+                          {percent(row.sessions / all.sessions, 0)}
+                        </span>
                       </td>
                       <td className="px-2">{number(row.people)}</td>
                       <td className="px-2">{spokenTime(row.median_duration_s) ?? "–"}</td>
@@ -104,7 +128,9 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
           </>
         )}
         {receipt ? (
-          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>{receipt.text}</p>
+          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>
+            {receipt.text}
+          </p>
         ) : null}
       </Panel>
     </>

@@ -41,7 +41,11 @@ describe("the page of journeys", () => {
   it("names rows by their events, but in any order by their number", () => {
     const steps = ["a{page:/x}", "br\\{x\\}", "c|d"];
     expect(rowNames(funnelQuery(steps, {}, "UTC"))).toEqual(["a (page is /x)", "br{x}", "c|d"]);
-    expect(rowNames(funnelQuery(steps, { order: "any" }, "UTC"))).toEqual(["Any step", "Any 2 steps", "All 3 steps"]);
+    expect(rowNames(funnelQuery(steps, { order: "any" }, "UTC"))).toEqual([
+      "Any step",
+      "Any 2 steps",
+      "All 3 steps",
+    ]);
   });
 
   it("asks with exclusions, the event of a return and the property of paths", () => {
@@ -61,7 +65,11 @@ describe("the page of journeys", () => {
           { people: 0, open },
         ],
       }) as never;
-    expect([group(4, 0), group(500, 490), group(500, 100)].map(hasFew)).toEqual([true, true, false]);
+    expect([group(4, 0), group(500, 490), group(500, 100)].map(hasFew)).toEqual([
+      true,
+      true,
+      false,
+    ]);
   });
 
   it("asks within what the page shows", () => {
@@ -100,6 +108,12 @@ describe("the page of journeys", () => {
   });
 
   it("says how long it takes", () => {
-    expect([41, 150, 7_200, 172_800, null].map(spokenTime)).toEqual(["41 s", "2.5 min", "2 hours", "2 days", null]);
+    expect([41, 150, 7_200, 172_800, null].map(spokenTime)).toEqual([
+      "41 s",
+      "2.5 min",
+      "2 hours",
+      "2 days",
+      null,
+    ]);
   });
 });

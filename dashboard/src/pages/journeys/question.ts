@@ -31,7 +31,10 @@ export const journeySchema = viewSchema.extend({
 });
 export type Journey = z.infer<typeof journeySchema>;
 
-/** Of most things that are begun on a page an hour tells who gave up; with days, everybody of today still has time. */
+/**
+ * Of most things that are begun on a page an hour tells who gave up; with days, everybody of today
+ * still has time.
+ */
 export const WINDOW_DEFAULT = "1h";
 
 /** What most would ask first of such events: who comes, begins and ends something. */
@@ -51,10 +54,19 @@ const put = (params: URLSearchParams, view: View, tz: string) => {
 };
 
 /** The events that are excluded; steps in any order have no "between". */
-export const excludedIn = (journey: Journey): string[] => (journey.order === "any" ? [] : (journey.exclude ?? []));
+export const excludedIn = (journey: Journey): string[] =>
+  journey.order === "any" ? [] : (journey.exclude ?? []);
 
-/** The question without its time, for whoever asks for another one. `isLater`: what tells groups apart is said by a later step than the first. */
-export function funnelQuery(steps: readonly string[], journey: Journey, tz: string, isLater = false): string {
+/**
+ * The question without its time, for whoever asks for another one. `isLater`: what tells groups
+ * apart is said by a later step than the first.
+ */
+export function funnelQuery(
+  steps: readonly string[],
+  journey: Journey,
+  tz: string,
+  isLater = false,
+): string {
   const params = new URLSearchParams({ steps: steps.join(",") });
   put(params, journey, tz);
   params.set("window", journey.window ?? WINDOW_DEFAULT);
@@ -94,10 +106,17 @@ export function pathsQuery(journey: Journey, tz: string): string {
 function earlier(ms: number, compare: string, from: number, to: number): number {
   const time = new Date(ms);
   const [, count = "1", unit = compare] = /^(\d+)(d|w|mo)$/.exec(compare) ?? [];
-  if (unit === "month" || unit === "mo") return time.setUTCMonth(time.getUTCMonth() - Number(count));
+  if (unit === "month" || unit === "mo")
+    return time.setUTCMonth(time.getUTCMonth() - Number(count));
   if (unit === "year") return time.setUTCFullYear(time.getUTCFullYear() - 1);
   const day = 86_400_000 * Number(count);
-  const shifts: Record<string, number> = { previous: to - from, day, d: day, week: 7 * day, w: 7 * day };
+  const shifts: Record<string, number> = {
+    previous: to - from,
+    day,
+    d: day,
+    week: 7 * day,
+    w: 7 * day,
+  };
   const shift = shifts[unit] ?? from - Date.parse(compare);
   // A date that there is not is none to compare with.
   return ms - (Number.isNaN(shift) ? to - from : shift);
@@ -118,7 +137,9 @@ export function covered(receipt: JourneyReceipt, tz: string): { text: string; is
   const { shards, kept_since: since, sampled, flagged_people: flagged } = receipt;
   const wrong = [
     shards.answered < shards.asked && `${shards.answered} of ${shards.asked} shards answered`,
-    since !== null && since > receipt.from && `events are kept from ${moment(Date.parse(since), tz)} on`,
+    since !== null &&
+      since > receipt.from &&
+      `events are kept from ${moment(Date.parse(since), tz)} on`,
     sampled < 1 && `of some of these events ${percent(sampled)} are kept`,
   ].filter((text) => text !== false);
   const told = [
@@ -126,11 +147,18 @@ export function covered(receipt: JourneyReceipt, tz: string): { text: string; is
     `people who began from ${moment(Date.parse(receipt.from), tz)} on`,
     `${count(receipt.events, "event")} looked at in all`,
     ...(receipt.nameless_events > 0
-      ? [`${count(receipt.nameless_events, "event")} of nobody: they have no id of a user, a device or a visit`]
+      ? [
+          `${count(receipt.nameless_events, "event")} of nobody: they have no id of a user, a device or a visit`,
+        ]
       : []),
-    ...(flagged > 0 ? [`${count(flagged, "person", "people")} with too many events to look at all`] : []),
+    ...(flagged > 0
+      ? [`${count(flagged, "person", "people")} with too many events to look at all`]
+      : []),
   ];
-  return { text: told.join(" · ").replace(/^./, (first) => first.toUpperCase()), isBad: wrong.length > 0 };
+  return {
+    text: told.join(" · ").replace(/^./, (first) => first.toUpperCase()),
+    isBad: wrong.length > 0,
+  };
 }
 
 /** Seconds as people say them. */

@@ -10,13 +10,19 @@ export function stepInWords(step: string): string {
   return filters ? `${eventIn(step)} (${filters})` : eventIn(step);
 }
 
-export const isAnyOrder = (asked: string): boolean => new URLSearchParams(asked).get("order") === "any";
+export const isAnyOrder = (asked: string): boolean =>
+  new URLSearchParams(asked).get("order") === "any";
 
-/** The rows of the answer to a question. In any order, row n has those who did n of the steps, whichever they were. */
+/**
+ * The rows of the answer to a question. In any order, row n has those who did n of the steps,
+ * whichever they were.
+ */
 export function rowNames(asked: string): string[] {
   const steps = stepsIn(new URLSearchParams(asked).get("steps") ?? "");
   if (!isAnyOrder(asked)) return steps.map(stepInWords);
-  return steps.map((_, i) => (i === 0 ? "Any step" : `${i + 1 === steps.length ? "All" : "Any"} ${i + 1} steps`));
+  return steps.map((_, i) =>
+    i === 0 ? "Any step" : `${i + 1 === steps.length ? "All" : "Any"} ${i + 1} steps`,
+  );
 }
 
 /** Whether so few are done with a funnel that a change may well be chance. */

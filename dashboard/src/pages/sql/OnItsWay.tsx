@@ -9,7 +9,9 @@ export function OnItsWay({ why, isAsked, tz }: { why: string; isAsked: boolean; 
         <LoaderCircle size={24} aria-hidden className="animate-spin text-accent" />
         <p className="max-w-xl">{why}</p>
         <p className="text-xs text-muted">
-          {isAsked ? "The question is asked as soon as it is there." : "You can write a question meanwhile."}
+          {isAsked
+            ? "The question is asked as soon as it is there."
+            : "You can write a question meanwhile."}
         </p>
       </div>
     </Panel>

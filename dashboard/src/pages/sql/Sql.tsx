@@ -24,7 +24,8 @@ const SaveDialog = lazy(() => import("./saved/SaveDialog"));
 
 /** How often it is asked whether SQL is there by now, in milliseconds. */
 const WAIT_MS = 3_000;
-const waits = (query: { state: { error: unknown } }) => (isOnItsWay(query.state.error) ? WAIT_MS : false);
+const waits = (query: { state: { error: unknown } }) =>
+  isOnItsWay(query.state.error) ? WAIT_MS : false;
 const button =
   "inline-flex items-center gap-1.5 rounded-md border border-line px-2.5 py-1.5 hover:bg-raised disabled:opacity-40";
 
@@ -77,7 +78,12 @@ export function Sql() {
   const lacking = missing(parameters, said);
   const isLong = text.length > TEXT_CHARS_MAX;
   const run = (next = text, nextSaid = said) => {
-    if (next.trim() === "" || next.length > TEXT_CHARS_MAX || missing(parametersOf(next), nextSaid).length) return;
+    if (
+      next.trim() === "" ||
+      next.length > TEXT_CHARS_MAX ||
+      missing(parametersOf(next), nextSaid).length
+    )
+      return;
     remember(next);
     const isSame = next === q && JSON.stringify(nextSaid) === JSON.stringify(values ?? {});
     if (isSame) void answer.refetch();
@@ -96,7 +102,11 @@ export function Sql() {
     run(next, {});
   };
   const isWaiting = isOnItsWay(answer.error) || (!answer.data && isOnItsWay(schema.error));
-  const why = isOnItsWay(answer.error) ? answer.error : isOnItsWay(schema.error) ? schema.error : null;
+  const why = isOnItsWay(answer.error)
+    ? answer.error
+    : isOnItsWay(schema.error)
+      ? schema.error
+      : null;
 
   return (
     <div className="flex flex-col gap-4">
@@ -112,7 +122,9 @@ export function Sql() {
               shown="an example"
               options={EXAMPLES.map(({ title }) => ({ value: title }))}
               selected={[]}
-              onToggle={(title) => open(EXAMPLES.find((example) => example.title === title)?.text ?? "")}
+              onToggle={(title) =>
+                open(EXAMPLES.find((example) => example.title === title)?.text ?? "")
+              }
             />
             <SavedQueries onOpen={open} />
             <Picker
@@ -144,7 +156,11 @@ export function Sql() {
         />
         <div className="mt-3 flex flex-wrap items-center gap-2">
           {answer.isFetching && !isWaiting ? (
-            <button type="button" className={button} onClick={() => void client.cancelQueries({ queryKey })}>
+            <button
+              type="button"
+              className={button}
+              onClick={() => void client.cancelQueries({ queryKey })}
+            >
               <Square size={13} aria-hidden /> Cancel
             </button>
           ) : (
@@ -158,7 +174,12 @@ export function Sql() {
               <Play size={13} aria-hidden /> Run
             </button>
           )}
-          <button type="button" className={button} disabled={text.trim() === ""} onClick={() => setSaving(true)}>
+          <button
+            type="button"
+            className={button}
+            disabled={text.trim() === ""}
+            onClick={() => setSaving(true)}
+          >
             <Save size={13} aria-hidden /> Save
           </button>
           <span className="ml-auto text-xs text-muted">
@@ -175,7 +196,11 @@ export function Sql() {
       ) : asked.text ? (
         <Panel
           title="Answer"
-          {...(place ? { hint: `Line ${place.line}` } : answer.data ? { hint: told(answer.data) } : {})}
+          {...(place
+            ? { hint: `Line ${place.line}` }
+            : answer.data
+              ? { hint: told(answer.data) }
+              : {})}
           tz={tz}
           actions={answer.data ? <Actions text={asked.text} values={asked.values} /> : undefined}
         >
@@ -200,7 +225,15 @@ export function Sql() {
   );
 }
 
-const told = ({ rows, is_truncated, took_ms }: { rows: unknown[]; is_truncated: boolean; took_ms: number }) =>
+const told = ({
+  rows,
+  is_truncated,
+  took_ms,
+}: {
+  rows: unknown[];
+  is_truncated: boolean;
+  took_ms: number;
+}) =>
   `${is_truncated ? `The first ${count(rows.length, "row")}; a CSV has more` : count(rows.length, "row")}, in ${count(took_ms, "ms", "ms")}`;
 
 function Actions({ text, values }: { text: string; values: Values }) {
@@ -211,7 +244,8 @@ function Actions({ text, values }: { text: string; values: Values }) {
       (file) => download("answer.csv", file),
       (error) => setRefusal(error instanceof Error ? error.message : String(error)),
     );
-  const small = "inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-xs hover:bg-raised";
+  const small =
+    "inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-xs hover:bg-raised";
   return (
     <>
       {refusal ? (
@@ -225,9 +259,12 @@ function Actions({ text, values }: { text: string; values: Values }) {
       <button
         type="button"
         className={small}
-        onClick={() => navigator.clipboard?.writeText(window.location.href).then(() => setCopied(true))}
+        onClick={() =>
+          navigator.clipboard?.writeText(window.location.href).then(() => setCopied(true))
+        }
       >
-        {copied ? <Check size={13} aria-hidden /> : <Link2 size={13} aria-hidden />} {copied ? "Copied" : "Link"}
+        {copied ? <Check size={13} aria-hidden /> : <Link2 size={13} aria-hidden />}{" "}
+        {copied ? "Copied" : "Link"}
       </button>
     </>
   );

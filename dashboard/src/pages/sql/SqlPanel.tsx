@@ -15,8 +15,17 @@ import { Result } from "./result/Result";
 const POLL_MS = 60_000;
 const WAIT_MS = 5_000;
 
-/** The answer of a statement on a dashboard. `$from` and `$to` in it are the time that the page shows. */
-export default function SqlPanel({ panel: shown, actions }: { panel: BoardPanel; actions?: ReactNode }) {
+/**
+ * The answer of a statement on a dashboard. `$from` and `$to` in it are the time that the page
+ * shows.
+ */
+export default function SqlPanel({
+  panel: shown,
+  actions,
+}: {
+  panel: BoardPanel;
+  actions?: ReactNode;
+}) {
   const { view, tz, filters } = usePanel();
   const text = shown.sql ?? "";
   const parameters = parametersOf(text);

@@ -2,7 +2,9 @@
 import { z } from "zod";
 import { viewSchema } from "../../search/view";
 
-/** Longer texts do not fit into an address, which is asked for again when somebody opens the link. */
+/**
+ * Longer texts do not fit into an address, which is asked for again when somebody opens the link.
+ */
 export const TEXT_CHARS_MAX = 20_000;
 
 export const sqlSearchSchema = viewSchema.extend({

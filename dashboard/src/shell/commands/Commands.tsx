@@ -34,7 +34,12 @@ export function Commands() {
           if (hasRange) void set({ range: action.range, from: undefined, to: undefined });
           // A page without a range cannot show one: the overview does.
           else {
-            const search = (old: object) => ({ ...heldOf(old), range: action.range, from: undefined, to: undefined });
+            const search = (old: object) => ({
+              ...heldOf(old),
+              range: action.range,
+              from: undefined,
+              to: undefined,
+            });
             void navigate({ to: "/", search: search as never });
           }
           break;
@@ -94,7 +99,10 @@ export function Commands() {
 }
 
 function isTyping(target: EventTarget | null): boolean {
-  return target instanceof HTMLElement && (target.isContentEditable || target.matches("input, textarea, select"));
+  return (
+    target instanceof HTMLElement &&
+    (target.isContentEditable || target.matches("input, textarea, select"))
+  );
 }
 
 function Help({ onClose }: { onClose: () => void }) {

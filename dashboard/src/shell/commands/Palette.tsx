@@ -17,18 +17,25 @@ interface PaletteProps {
   onClose: () => void;
 }
 
-const item = "flex cursor-pointer items-center gap-3 rounded-md px-3 py-2 data-[selected=true]:bg-raised";
+const item =
+  "flex cursor-pointer items-center gap-3 rounded-md px-3 py-2 data-[selected=true]:bg-raised";
 const heading =
   "[&_[cmdk-group-heading]]:px-3 [&_[cmdk-group-heading]]:py-1.5 [&_[cmdk-group-heading]]:text-xs [&_[cmdk-group-heading]]:text-muted";
 
 const METRIC = "metric ";
 const PERSON = "person ";
 
-/** Metrics that are called so come before commands that speak of it, and people last: each word may be an id. */
+/**
+ * Metrics that are called so come before commands that speak of it, and people last: each word may
+ * be an id.
+ */
 function fit(value: string, wanted: string, keywords: string[] = []): number {
   if (value.startsWith(PERSON)) return 0.01;
   const isMetric = value.startsWith(METRIC);
-  const found = fitOf({ value: isMetric ? value.slice(METRIC.length) : value, hint: keywords.join(" ") }, wanted);
+  const found = fitOf(
+    { value: isMetric ? value.slice(METRIC.length) : value, hint: keywords.join(" ") },
+    wanted,
+  );
   return isMetric ? found : found * 0.95;
 }
 
@@ -37,16 +44,27 @@ export default function Palette({ isForMetrics, onAct, onClose }: PaletteProps) 
   const navigate = useNavigate();
   const [text, setText] = useState("");
   const person = text.trim();
-  const metrics = useQuery({ queryKey: ["catalogue"], queryFn: ({ signal }) => allMetrics(signal) });
+  const metrics = useQuery({
+    queryKey: ["catalogue"],
+    queryFn: ({ signal }) => allMetrics(signal),
+  });
   const explore = (metric: string) => {
     onClose();
-    void navigate({ to: "/explore", search: (old: object) => ({ ...heldOf(old), metric }) as never });
+    void navigate({
+      to: "/explore",
+      search: (old: object) => ({ ...heldOf(old), metric }) as never,
+    });
   };
   const look = (user: string) => {
     onClose();
-    void navigate({ to: "/explore", search: (old: object) => ({ ...heldOf(old), events: true, user }) as never });
+    void navigate({
+      to: "/explore",
+      search: (old: object) => ({ ...heldOf(old), events: true, user }) as never,
+    });
   };
-  const what = isForMetrics ? "Search for a metric" : "Search for a metric, a page or a command, or type a user id";
+  const what = isForMetrics
+    ? "Search for a metric"
+    : "Search for a metric, a page or a command, or type a user id";
   return (
     <Dialog label="Commands" onClose={onClose}>
       <Command label={what} loop filter={fit}>
@@ -64,7 +82,12 @@ export default function Palette({ isForMetrics, onAct, onClose }: PaletteProps) 
               {SHORTCUTS.filter(
                 (s) => s.action.do !== "metric" && (s.action.do !== "clear" || view.filter?.length),
               ).map((s) => (
-                <Command.Item key={s.label} value={s.label} className={item} onSelect={() => onAct(s.action)}>
+                <Command.Item
+                  key={s.label}
+                  value={s.label}
+                  className={item}
+                  onSelect={() => onAct(s.action)}
+                >
                   <span className="flex-1">{s.label}</span>
                   <span className="flex gap-1">
                     {s.keys.map((key) => (
@@ -99,14 +122,20 @@ export default function Palette({ isForMetrics, onAct, onClose }: PaletteProps) 
               >
                 <span className="min-w-0 flex-1">
                   <span className="block truncate">{m.name}</span>
-                  {m.description ? <span className="block truncate text-xs text-muted">{m.description}</span> : null}
+                  {m.description ? (
+                    <span className="block truncate text-xs text-muted">{m.description}</span>
+                  ) : null}
                 </span>
               </Command.Item>
             ))}
           </Command.Group>
           {person && !isForMetrics ? (
             <Command.Group heading="People" className={heading}>
-              <Command.Item value={`${PERSON}${person}`} className={item} onSelect={() => look(person)}>
+              <Command.Item
+                value={`${PERSON}${person}`}
+                className={item}
+                onSelect={() => look(person)}
+              >
                 <span className="min-w-0 flex-1 truncate">What did {person} do?</span>
               </Command.Item>
             </Command.Group>

@@ -1,4 +1,5 @@
-// What keys do. One list serves the keyboard, the help and the palette, so that none of them can say something else.
+// What keys do. One list serves the keyboard, the help and the palette, so that none of them can
+// say something else.
 import { RANGES } from "../../search/view";
 
 export type Action =

@@ -42,7 +42,12 @@ export function ConnectionLight() {
             data-light={light}
             aria-label={`${word}: ${reason}`}
           >
-            <svg aria-hidden viewBox="0 0 12 12" className={`size-2.5 fill-current ${tone}`} data-shape={shape}>
+            <svg
+              aria-hidden
+              viewBox="0 0 12 12"
+              className={`size-2.5 fill-current ${tone}`}
+              data-shape={shape}
+            >
               <path d={PATHS[shape]} />
             </svg>
             <span>{word}</span>

@@ -1,4 +1,5 @@
-// The light in the corner: green when all shards answer, yellow when slow or incomplete, red when nobody answers. The reason is always there in words.
+// The light in the corner: green when all shards answer, yellow when slow or incomplete, red when
+// nobody answers. The reason is always there in words.
 import { useIsLive } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
@@ -55,7 +56,8 @@ export function useConnection(): Connection {
   if (!query.data) return said("yellow", "Connecting", "Asking the node");
   const { shards, status, reasons, warnings = [], unreached = [] } = query.data;
   if (status !== "ok") {
-    const [light, word] = status === "failing" ? (["red", "Failing"] as const) : (["yellow", "Degraded"] as const);
+    const [light, word] =
+      status === "failing" ? (["red", "Failing"] as const) : (["yellow", "Degraded"] as const);
     return said(light, word, reasons?.join("; ") || `The node says ${status}`);
   }
   if (lacksShards) {
@@ -76,6 +78,9 @@ export function useConnection(): Connection {
   if (slow !== null && slow > SLOW_P95_MS) {
     return said("yellow", "Slow", `95 % of answers come within ${Math.round(slow)} ms`);
   }
-  const all = shards.total === 1 ? `The shard of ${node} answers` : `All ${shards.total} shards of ${node} answer`;
+  const all =
+    shards.total === 1
+      ? `The shard of ${node} answers`
+      : `All ${shards.total} shards of ${node} answer`;
   return said("green", isPushed ? "Live" : "Connected", [all, ...warnings].join("; "));
 }

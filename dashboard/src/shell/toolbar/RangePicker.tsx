@@ -8,7 +8,10 @@ import { CALENDAR, RANGES, rangeMs, rangeName } from "../../search/view";
 
 const iso = (ms: number) => new Date(ms).toISOString();
 
-/** Those of the calendar move on by themselves; what is still to come of them is not there yet, and the page says so. */
+/**
+ * Those of the calendar move on by themselves; what is still to come of them is not there yet, and
+ * the page says so.
+ */
 const PRESETS = [
   ...Object.entries(CALENDAR),
   ["15m", "Last 15 minutes"],
@@ -24,7 +27,10 @@ const WEEKS = [
 export function RangePicker() {
   const { view, tz, set } = useView();
   const isCustom = Boolean(view.from && view.to);
-  const other = !isCustom && view.range && !(RANGES as readonly string[]).includes(view.range) ? view.range : null;
+  const other =
+    !isCustom && view.range && !(RANGES as readonly string[]).includes(view.range)
+      ? view.range
+      : null;
   return (
     <div className="flex items-center rounded-md border border-line bg-surface p-0.5">
       <fieldset className="flex">

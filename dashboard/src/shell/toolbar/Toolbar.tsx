@@ -9,7 +9,8 @@ const field = "rounded-md border border-line bg-surface px-2.5 py-1.5";
 
 const SINCE = "since";
 /** This day a year ago, to begin with. */
-const lastYear = (tz: string) => wallClock(Date.now() - 365 * 86_400_000, tz).slice(0, "2026-01-31".length);
+const lastYear = (tz: string) =>
+  wallClock(Date.now() - 365 * 86_400_000, tz).slice(0, "2026-01-31".length);
 
 export function Toolbar() {
   const { view, tz, set } = useView();
@@ -17,7 +18,10 @@ export function Toolbar() {
   const hasComparison = useHasComparison();
   const since = view.compare && !(view.compare in COMPARISONS) ? view.compare : undefined;
   return (
-    <section aria-label="What is shown" className="flex flex-wrap items-center gap-2 border-b border-line pb-3">
+    <section
+      aria-label="What is shown"
+      className="flex flex-wrap items-center gap-2 border-b border-line pb-3"
+    >
       {hasRange ? <RangePicker /> : null}
       {hasComparison ? (
         <>
@@ -25,7 +29,11 @@ export function Toolbar() {
             aria-label="Compare with"
             className={field}
             value={since === undefined ? (view.compare ?? "") : SINCE}
-            onChange={(e) => set({ compare: e.target.value === SINCE ? lastYear(tz) : e.target.value || undefined })}
+            onChange={(e) =>
+              set({
+                compare: e.target.value === SINCE ? lastYear(tz) : e.target.value || undefined,
+              })
+            }
           >
             <option value="">No comparison</option>
             {Object.entries(COMPARISONS).map(([value, name]) => (
@@ -47,7 +55,10 @@ export function Toolbar() {
         </>
       ) : null}
       <Suspense fallback={<span className={`${field} text-muted`}>{tz}</span>}>
-        <ZonePicker tz={tz} onPick={(zone) => set({ tz: zone === browserZone() ? undefined : zone })} />
+        <ZonePicker
+          tz={tz}
+          onPick={(zone) => set({ tz: zone === browserZone() ? undefined : zone })}
+        />
       </Suspense>
     </section>
   );

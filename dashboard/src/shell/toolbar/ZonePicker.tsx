@@ -19,5 +19,7 @@ export default function ZonePicker({ tz, onPick }: { tz: string; onPick: (tz: st
       hint: zone === own ? `${offsetOf(zone, nowMs)}, this browser` : offsetOf(zone, nowMs),
     }));
   }, []);
-  return <Picker label="Time zone" shown={tz} options={options} selected={[tz]} onToggle={onPick} />;
+  return (
+    <Picker label="Time zone" shown={tz} options={options} selected={[tz]} onToggle={onPick} />
+  );
 }

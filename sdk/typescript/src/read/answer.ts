@@ -1,4 +1,5 @@
-// Validates the answers of a node: a shape that is not the documented one is an error to show, not a number to draw.
+// Validates the answers of a node: a shape that is not the documented one is an error to show, not
+// a number to draw.
 
 /** The time that a number is for. */
 export interface Covered {
@@ -92,9 +93,15 @@ export const isReceipt = (receipt: unknown): receipt is Receipt =>
   isNumber(receipt.other_share);
 
 export const isAnswer = (body: unknown): body is Answer =>
-  isObject<Answer>(body) && Array.isArray(body.data) && body.data.every(isRow) && isReceipt(body.receipt);
+  isObject<Answer>(body) &&
+  Array.isArray(body.data) &&
+  body.data.every(isRow) &&
+  isReceipt(body.receipt);
 
-/** A ready-made query may have the figure of this moment beside its rows; it becomes the row without a time. */
+/**
+ * A ready-made query may have the figure of this moment beside its rows; it becomes the row without
+ * a time.
+ */
 export function answerOf(body: unknown): Answer {
   if (!isAnswer(body)) throw new Error("this is no answer of a node");
   const { now } = body as { now?: unknown };

@@ -2,7 +2,13 @@
 
 export type Likeness = "is" | "contains" | "begins" | "ends" | "matches";
 
-const SIGNS: Record<Likeness, string> = { is: ":", contains: "*=", begins: "^=", ends: "$=", matches: "~=" };
+const SIGNS: Record<Likeness, string> = {
+  is: ":",
+  contains: "*=",
+  begins: "^=",
+  ends: "$=",
+  matches: "~=",
+};
 
 export interface Condition {
   dimension: string;
@@ -36,7 +42,10 @@ export function filterOf({ dimension, how, isNot, anyCase, values }: Condition):
   return `${isNot ? "!" : ""}${name}${SIGNS[how]}${anyCase ? "(?i)" : ""}${texts.join("|")}`;
 }
 
-/** A filter that holds where the dimension has exactly this value (`null`: where it has none), or one of several. */
+/**
+ * A filter that holds where the dimension has exactly this value (`null`: where it has none), or
+ * one of several.
+ */
 export const filterFor = (dimension: string, ...values: (string | null)[]): string =>
   filterOf({ dimension, how: "is", values });
 
@@ -60,9 +69,12 @@ export function conditionOf(filter: string): Condition {
   const found = /^(!?)((?:\\.|[^\\:])*?)(:|[*^$~]=)(\(\?i\))?(.*)$/s.exec(filter);
   if (!found) return { dimension: filter, how: "is", values: [null] };
   const [, not, name = "", sign, anyCase, rest = ""] = found;
-  const how = (Object.keys(SIGNS) as Likeness[]).find((likeness) => SIGNS[likeness] === sign) ?? "is";
+  const how =
+    (Object.keys(SIGNS) as Likeness[]).find((likeness) => SIGNS[likeness] === sign) ?? "is";
   const values =
-    how === "matches" ? [rest.replace(/\\(.)/gs, (pair, c) => (c === "," ? "," : pair))] : parts(rest).map(textOf);
+    how === "matches"
+      ? [rest.replace(/\\(.)/gs, (pair, c) => (c === "," ? "," : pair))]
+      : parts(rest).map(textOf);
   return { dimension: plain(name), how, isNot: Boolean(not), anyCase: Boolean(anyCase), values };
 }
 

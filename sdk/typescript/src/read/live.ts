@@ -1,4 +1,5 @@
-// Answers that come by themselves: one stream a reader carries every question of the page, because browsers allow few connections to one host.
+// Answers that come by themselves: one stream a reader carries every question of the page, because
+// browsers allow few connections to one host.
 import { type Answer, isAnswer, isReceipt, isRow, type Receipt, type Row } from "./answer.js";
 import { parsed } from "./request.js";
 
@@ -16,9 +17,15 @@ const isDelta = (message: Message): message is Message & Delta =>
   Array.isArray(message.removed) &&
   (message.receipt === undefined || isReceipt(message.receipt));
 
-/** Questions come and go in bursts, as a page is built up: the stream is opened again when they have settled, in milliseconds. */
+/**
+ * Questions come and go in bursts, as a page is built up: the stream is opened again when they have
+ * settled, in milliseconds.
+ */
 const SETTLE_MS = 100;
-/** The node pushes answers of up to so many rows; questions that allow for more have to be asked again. */
+/**
+ * The node pushes answers of up to so many rows; questions that allow for more have to be asked
+ * again.
+ */
 export const LIVE_ROWS_MAX = 20_000;
 /** Questions of one stream, as the node has it; those beyond it have to be asked again. */
 const CARRIED_MAX = 64;
@@ -30,11 +37,19 @@ const RETRY_MAX_MS = 60_000;
 const RANKED = "named/top_features";
 
 const rowKey = (row: { time?: string | null | undefined; group?: Row["group"] | null }): string =>
-  JSON.stringify([row.time ?? null, Object.entries(row.group ?? {}).sort(([a], [b]) => (a < b ? -1 : 1))]);
+  JSON.stringify([
+    row.time ?? null,
+    Object.entries(row.group ?? {}).sort(([a], [b]) => (a < b ? -1 : 1)),
+  ]);
 
-/** What `order` of the question asks for: `-value` and `value` by the first aggregate, else by time. Unknown values come last. */
+/**
+ * What `order` of the question asks for: `-value` and `value` by the first aggregate, else by time.
+ * Unknown values come last.
+ */
 function comparator(path: string): (a: Row, b: Row) => number {
-  const asked = new URLSearchParams(path.startsWith(RANKED) ? "agg=users&order=-value" : path.split("?")[1]);
+  const asked = new URLSearchParams(
+    path.startsWith(RANKED) ? "agg=users&order=-value" : path.split("?")[1],
+  );
   // `sum(properties.amount)` is answered as `sum`, and a formula by its name.
   const aggregate = asked.has("formula")
     ? (asked.get("name") ?? "value")
@@ -73,15 +88,24 @@ export interface Stream {
 }
 const CLOSED = 2;
 
-/** A question as the stream takes it. Shards that are missing are better than no answer; its receipt says so. */
+/**
+ * A question as the stream takes it. Shards that are missing are better than no answer; its receipt
+ * says so.
+ */
 function parameterOf(path: string): [string, string] {
-  // These answers have all of their rows unless a limit is named, which may be more than are pushed: one such question would have the stream refused for all.
+  // These answers have all of their rows unless a limit is named, which may be more than are
+  // pushed: one such question would have the stream refused for all.
   const isUnlimited = /[?&](formula|top)=/.test(path) && !/[?&]limit=/.test(path);
   const text = `${path}${isUnlimited ? `&limit=${LIVE_ROWS_MAX}` : ""}&partial=allow`;
-  return path.startsWith("named/") ? ["named", text.slice("named/".length)] : ["query", text.slice("query?".length)];
+  return path.startsWith("named/")
+    ? ["named", text.slice("named/".length)]
+    : ["query", text.slice("query?".length)];
 }
 
-/** One stream for all questions watched; the last word on whether an answer is being kept up to date. */
+/**
+ * One stream for all questions watched; the last word on whether an answer is being kept up to
+ * date.
+ */
 export class LiveFeed {
   readonly #open: (path: string) => Stream;
   readonly #watchers = new Map<string, Set<(answer: Answer) => void>>();
@@ -103,7 +127,10 @@ export class LiveFeed {
     this.#open = open;
   }
 
-  /** `onAnswer` gets every new answer to the question of that path until the returned function is called. */
+  /**
+   * `onAnswer` gets every new answer to the question of that path until the returned function is
+   * called.
+   */
   watch(path: string, onAnswer: (answer: Answer) => void): () => void {
     if (this.#watchers.size === 0) this.#look(true);
     const watchers = this.#watchers.get(path) ?? new Set();
@@ -122,7 +149,10 @@ export class LiveFeed {
     };
   }
 
-  /** A tab that nobody looks at holds no connection. Nothing of a feed that nobody needs any more stays behind in the page. */
+  /**
+   * A tab that nobody looks at holds no connection. Nothing of a feed that nobody needs any more
+   * stays behind in the page.
+   */
   #look(isWatched: boolean): void {
     const page = globalThis.document;
     if (isWatched) page?.addEventListener("visibilitychange", this.#onVisibility);
@@ -142,7 +172,10 @@ export class LiveFeed {
     return this.#live.has(path) ? this.#answers.get(path) : undefined;
   }
 
-  /** Until when the answer to that question was kept up to date, as far as is known, epoch milliseconds; 0: never. */
+  /**
+   * Until when the answer to that question was kept up to date, as far as is known, epoch
+   * milliseconds; 0: never.
+   */
   freshMs(path: string): number {
     return this.#live.has(path) ? this.#heardMs : (this.#endedMs.get(path) ?? 0);
   }
@@ -171,7 +204,11 @@ export class LiveFeed {
       this.#drop();
       return;
     }
-    if (this.#stream && wanted.length === this.#carried.length && wanted.every((path, i) => path === this.#carried[i]))
+    if (
+      this.#stream &&
+      wanted.length === this.#carried.length &&
+      wanted.every((path, i) => path === this.#carried[i])
+    )
       return;
     this.#stream?.close();
     for (const path of [...this.#answers.keys()]) if (!wanted.includes(path)) this.#forget(path);
@@ -192,7 +229,9 @@ export class LiveFeed {
     stream.addEventListener(
       "delta",
       ifCurrent((event) =>
-        this.#take(event, (delta, path, known) => (known && isDelta(delta) ? applyDelta(path, known, delta) : null)),
+        this.#take(event, (delta, path, known) =>
+          known && isDelta(delta) ? applyDelta(path, known, delta) : null,
+        ),
       ),
     );
     stream.addEventListener(
@@ -227,9 +266,13 @@ export class LiveFeed {
     return [message, this.#carried[message?.query ?? -1]];
   }
 
-  #take(event: MessageEvent, next: (message: Message, path: string, known: Answer | undefined) => Answer | null): void {
+  #take(
+    event: MessageEvent,
+    next: (message: Message, path: string, known: Answer | undefined) => Answer | null,
+  ): void {
     const [message, path] = this.#read(event);
-    const answer = message && path !== undefined ? next(message, path, this.#answers.get(path)) : null;
+    const answer =
+      message && path !== undefined ? next(message, path, this.#answers.get(path)) : null;
     if (path === undefined || !answer) {
       this.#giveUp();
       return;
@@ -243,7 +286,10 @@ export class LiveFeed {
     }
   }
 
-  /** No newer answer to that question for now: asking for it says why. Its next event makes it live again. */
+  /**
+   * No newer answer to that question for now: asking for it says why. Its next event makes it live
+   * again.
+   */
   #held(event: MessageEvent): void {
     const [, path] = this.#read(event);
     if (path !== undefined && this.#end(path)) this.#tell();

@@ -1,4 +1,5 @@
-// One question as the interface spells it. Its path is its identity: cache key, live subscription, and the curl that a person copies.
+// One question as the interface spells it. Its path is its identity: cache key, live subscription,
+// and the curl that a person copies.
 
 export interface MetricQuery {
   /** Nothing, where there is a `formula`. */
@@ -20,7 +21,10 @@ export interface MetricQuery {
   groupBy?: string[];
   /** Groups told apart, the largest over the whole range; all others are one. */
   top?: number;
-  /** `dim:value`, `dim:a|b`, `!dim:value`, `dim:` (none), `dim*=part`; all must hold. `filterOf` writes them. */
+  /**
+   * `dim:value`, `dim:a|b`, `!dim:value`, `dim:` (none), `dim*=part`; all must hold. `filterOf`
+   * writes them.
+   */
   filters?: string[];
   order?: string;
   limit?: number;

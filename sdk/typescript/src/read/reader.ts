@@ -8,11 +8,20 @@ import { asQuery, Together } from "./together.js";
 export interface ReaderOptions {
   /** Any node, or what stands before one; without it where the page came from. */
   url?: string | undefined;
-  /** A key that may ask these questions. In a page anybody can see it: take one that can do nothing else. */
+  /**
+   * A key that may ask these questions. In a page anybody can see it: take one that can do nothing
+   * else.
+   */
   key?: string | undefined;
-  /** The key of whoever uses the page, at each moment: it goes in a header, and so into no address and no log. For pages that a node serves itself. */
+  /**
+   * The key of whoever uses the page, at each moment: it goes in a header, and so into no address
+   * and no log. For pages that a node serves itself.
+   */
   sessionKey?: (() => string | null) | undefined;
-  /** Questions that are asked at once go in one request. For pages with many of them, that come from the node itself: others would have to be allowed first. */
+  /**
+   * Questions that are asked at once go in one request. For pages with many of them, that come from
+   * the node itself: others would have to be allowed first.
+   */
   isTogether?: boolean | undefined;
   /** Hears how long each answer took, in milliseconds. */
   onAnswer?: ((tookMs: number) => void) | undefined;
@@ -24,7 +33,10 @@ export interface ReaderOptions {
 const AGAIN_MIN_MS = 2_000;
 const AGAIN_MAX_MS = 60_000;
 
-/** Whether the same question may be answered later. A metric that is not known yet is there with its first event. */
+/**
+ * Whether the same question may be answered later. A metric that is not known yet is there with its
+ * first event.
+ */
 export const mayBeAnsweredLater = (error: unknown): boolean =>
   !(error instanceof Problem) || error.body.status >= 500 || [404, 429].includes(error.body.status);
 
@@ -59,7 +71,10 @@ export class Reader {
     if (isTogether) {
       this.#together = new Together((init) => {
         const inHead = sessionKey() ?? key;
-        const headers = { ...(init.headers as Record<string, string>), ...(inHead && authorization(inHead)) };
+        const headers = {
+          ...(init.headers as Record<string, string>),
+          ...(inHead && authorization(inHead)),
+        };
         return fetch(`${this.#url}/v1/query`, { ...init, headers });
       });
     }
@@ -74,14 +89,21 @@ export class Reader {
     return `${this.#url}/v1/${path}${key ? `&key=${encodeURIComponent(key)}` : ""}`;
   }
 
-  /** `isOld`: an answer that the node keeps will do, as old as its receipt says. Shards that do not answer are left out; the receipt says so, too. */
+  /**
+   * `isOld`: an answer that the node keeps will do, as old as its receipt says. Shards that do not
+   * answer are left out; the receipt says so, too.
+   */
   async ask(
     question: Question,
     { signal, isOld = false }: { signal?: AbortSignal; isOld?: boolean } = {},
   ): Promise<Answer> {
     const start = performance.now();
     if (this.#together && "metric" in question) {
-      const query = { ...asQuery(queryString(question)), partial: "allow", ...(isOld ? { cache: "on" } : {}) };
+      const query = {
+        ...asQuery(queryString(question)),
+        partial: "allow",
+        ...(isOld ? { cache: "on" } : {}),
+      };
       try {
         const answer = answerOf(await this.#together.ask(query, signal));
         this.#onAnswer(performance.now() - start);
@@ -91,7 +113,8 @@ export class Reader {
         throw error;
       }
     }
-    // In a page the key is a part of the address: a header would have to be asked for first, and no cache in between could tell the answers apart.
+    // In a page the key is a part of the address: a header would have to be asked for first, and no
+    // cache in between could tell the answers apart.
     const session = this.#sessionKey();
     const isInAddress = !session && "document" in globalThis;
     const address = this.#address(
@@ -112,7 +135,10 @@ export class Reader {
     return answerOf(body);
   }
 
-  /** `onAnswer` gets the answer and every later one, until the returned function is called. What makes no sense is told to `onProblem`; what may pass is tried again. */
+  /**
+   * `onAnswer` gets the answer and every later one, until the returned function is called. What
+   * makes no sense is told to `onProblem`; what may pass is tried again.
+   */
   watch(
     question: Question,
     onAnswer: (answer: Answer) => void,
@@ -139,7 +165,8 @@ export class Reader {
       }
       if (gone.signal.aborted) return;
       stop = this.feed.watch(path, onAnswer);
-      // What others have heard already may be newer than what the node had kept, and is not told again.
+      // What others have heard already may be newer than what the node had kept, and is not told
+      // again.
       onAnswer(this.feed.current(path) ?? answer);
     };
     void begin();

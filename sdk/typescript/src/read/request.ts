@@ -18,15 +18,23 @@ export class Unreachable extends Error {
   }
 }
 
-/** A request may take this long before it counts as unanswered, in milliseconds; the node's own limit is 30 s. */
+/**
+ * A request may take this long before it counts as unanswered, in milliseconds; the node's own
+ * limit is 30 s.
+ */
 const REQUEST_TIMEOUT_MS = 35_000;
 
 /** The answer, whatever its status, and its body as JSON; null where it is none. */
-export async function fetchJson(url: string, init: RequestInit = {}): Promise<{ response: Response; body: unknown }> {
+export async function fetchJson(
+  url: string,
+  init: RequestInit = {},
+): Promise<{ response: Response; body: unknown }> {
   const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   try {
     // Browsers before 2024 cannot join signals.
-    const signal = init.signal ? (AbortSignal.any?.([timeout, init.signal]) ?? init.signal) : timeout;
+    const signal = init.signal
+      ? (AbortSignal.any?.([timeout, init.signal]) ?? init.signal)
+      : timeout;
     const response = await fetch(url, { ...init, signal });
     const text = await response.text();
     return { response, body: parsed(text) };
@@ -37,7 +45,9 @@ export async function fetchJson(url: string, init: RequestInit = {}): Promise<{ 
 }
 
 export function problemOf({ status, statusText }: Response, body: unknown): Problem {
-  return new Problem(isProblem(body) ? body : { title: statusText || `Status ${status}`, status, code: "unknown" });
+  return new Problem(
+    isProblem(body) ? body : { title: statusText || `Status ${status}`, status, code: "unknown" },
+  );
 }
 
 export function parsed(text: string): unknown {

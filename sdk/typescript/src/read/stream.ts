@@ -1,11 +1,15 @@
-// An event source that sends a key, which the browser's own cannot: it would have to stand in the address.
+// An event source that sends a key, which the browser's own cannot: it would have to stand in the
+// address.
 import type { Stream } from "./live.js";
 
 export const CONNECTING = 0;
 export const OPEN = 1;
 export const CLOSED = 2;
 
-/** A stream that broke off is opened again after this long, unless it said otherwise itself, in milliseconds. */
+/**
+ * A stream that broke off is opened again after this long, unless it said otherwise itself, in
+ * milliseconds.
+ */
 const RETRY_MS = 3_000;
 
 interface Told {
@@ -40,7 +44,11 @@ export class KeyedStream implements Stream {
   #lastId = "";
   #retryMs = RETRY_MS;
 
-  constructor(url: string, headers: Record<string, string>, ask: typeof fetch = (...args) => fetch(...args)) {
+  constructor(
+    url: string,
+    headers: Record<string, string>,
+    ask: typeof fetch = (...args) => fetch(...args),
+  ) {
     void this.#run(url, headers, ask);
   }
 

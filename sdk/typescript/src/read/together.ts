@@ -1,10 +1,14 @@
-// Questions that are asked at once, as a page of charts does, go in one request. Each is answered as soon as the node knows, whatever the others take.
+// Questions that are asked at once, as a page of charts does, go in one request. Each is answered
+// as soon as the node knows, whatever the others take.
 import { isProblem } from "./answer.js";
 import { Problem, parsed, problemOf, Unreachable } from "./request.js";
 
 /** Questions of one request, as the node has it. */
 const QUESTIONS_MAX = 32;
-/** A node that says nothing for so long is gone, in milliseconds; its own limit for a question is 30 s. */
+/**
+ * A node that says nothing for so long is gone, in milliseconds; its own limit for a question is 30
+ * s.
+ */
 const SILENCE_MAX_MS = 35_000;
 
 interface Waiting {
@@ -48,7 +52,8 @@ export class Together {
   #flush(): void {
     const all = this.#waiting;
     this.#waiting = [];
-    for (let i = 0; i < all.length; i += QUESTIONS_MAX) void this.#ask(all.slice(i, i + QUESTIONS_MAX));
+    for (let i = 0; i < all.length; i += QUESTIONS_MAX)
+      void this.#ask(all.slice(i, i + QUESTIONS_MAX));
   }
 
   async #ask(asked: Waiting[]): Promise<void> {
@@ -74,7 +79,8 @@ export class Together {
       if (!response.ok || !response.body) throw problemOf(response, parsed(await response.text()));
       if (response.headers.get("content-type")?.includes("application/json")) {
         const { results = [] } = parsed(await response.text()) as { results?: unknown[] };
-        for (const [query, result] of results.entries()) take({ query, answer: result, problem: result });
+        for (const [query, result] of results.entries())
+          take({ query, answer: result, problem: result });
       } else {
         for await (const line of linesOf(response.body, listen)) take(parsed(line) as Line);
       }
@@ -89,7 +95,10 @@ export class Together {
   }
 }
 
-async function* linesOf(body: ReadableStream<Uint8Array>, onNews: () => void): AsyncGenerator<string> {
+async function* linesOf(
+  body: ReadableStream<Uint8Array>,
+  onNews: () => void,
+): AsyncGenerator<string> {
   const reader = body.getReader();
   const decoder = new TextDecoder();
   let text = "";

@@ -41,7 +41,13 @@ export function Channels({ list, hasMail, tz }: ChannelsProps) {
   );
 }
 
-function Row({ channel: { name, kind, host, last, failure }, tz }: { channel: Channel; tz: string }) {
+function Row({
+  channel: { name, kind, host, last, failure },
+  tz,
+}: {
+  channel: Channel;
+  tz: string;
+}) {
   const client = useQueryClient();
   const test = useMutation({ mutationFn: tryChannel });
   const remove = useMutation({
@@ -60,7 +66,9 @@ function Row({ channel: { name, kind, host, last, failure }, tz }: { channel: Ch
           <span className="text-muted">none yet</span>
         ) : (
           <>
-            <span className={failure ? "text-bad" : "text-good"}>{failure ? "refused" : "taken"}</span>{" "}
+            <span className={failure ? "text-bad" : "text-good"}>
+              {failure ? "refused" : "taken"}
+            </span>{" "}
             {moment(Date.parse(last), tz)}
             {failure ? <span className="block break-words text-muted">{failure}</span> : null}
           </>
@@ -68,10 +76,20 @@ function Row({ channel: { name, kind, host, last, failure }, tz }: { channel: Ch
       </Cell>
       <Cell>
         <span className="flex gap-2">
-          <button type="button" disabled={isBusy} className={button} onClick={() => test.mutate(name)}>
+          <button
+            type="button"
+            disabled={isBusy}
+            className={button}
+            onClick={() => test.mutate(name)}
+          >
             Send a test<span className="sr-only"> to {name}</span>
           </button>
-          <button type="button" disabled={isBusy} className={button} onClick={() => remove.mutate(name)}>
+          <button
+            type="button"
+            disabled={isBusy}
+            className={button}
+            onClick={() => remove.mutate(name)}
+          >
             Remove<span className="sr-only"> {name}</span>
           </button>
         </span>

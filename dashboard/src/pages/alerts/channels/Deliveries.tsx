@@ -10,7 +10,11 @@ export function TestResult({
   test,
 }: {
   channel: string;
-  test: { isPending: boolean; data?: { sent: boolean; failure: string | null } | undefined; error: Error | null };
+  test: {
+    isPending: boolean;
+    data?: { sent: boolean; failure: string | null } | undefined;
+    error: Error | null;
+  };
 }) {
   if (test.isPending) return <Line icon={<Clock3 size={14} />}>Sending a test to {channel} …</Line>;
   if (test.data?.sent) {
@@ -27,7 +31,15 @@ export function TestResult({
   );
 }
 
-function Line({ icon, color = "text-muted", children }: { icon: ReactNode; color?: string; children: ReactNode }) {
+function Line({
+  icon,
+  color = "text-muted",
+  children,
+}: {
+  icon: ReactNode;
+  color?: string;
+  children: ReactNode;
+}) {
   return (
     <p className={`flex items-start gap-1.5 font-medium ${color}`}>
       <span aria-hidden className="mt-0.5 shrink-0">
@@ -50,7 +62,9 @@ export function Deliveries({ incident, tz }: { incident: Incident; tz: string })
   if (incident.told.length === 0) return <span className="text-muted">nobody</span>;
   const deliveries = incident.deliveries.length
     ? incident.deliveries
-    : incident.told.map((channel): Delivery => ({ channel, state: "forgotten", at: null, answer: null }));
+    : incident.told.map(
+        (channel): Delivery => ({ channel, state: "forgotten", at: null, answer: null }),
+      );
   return (
     <ul>
       {deliveries.map(({ channel, state, at, answer }) => {
@@ -58,7 +72,9 @@ export function Deliveries({ incident, tz }: { incident: Incident; tz: string })
         return (
           <li key={channel} title={at ? moment(Date.parse(at), tz) : undefined}>
             <span className={color}>
-              {state === "waiting" && answer ? `${channel} did not take it, and is tried again` : text(channel)}
+              {state === "waiting" && answer
+                ? `${channel} did not take it, and is tried again`
+                : text(channel)}
             </span>
             {answer ? <span className="block text-xs break-words text-muted">{answer}</span> : null}
           </li>

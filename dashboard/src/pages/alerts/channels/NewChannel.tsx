@@ -1,4 +1,5 @@
-// Where messages go, said once: below the list of channels, and in the form of an alert that has nobody to tell yet.
+// Where messages go, said once: below the list of channels, and in the form of an alert that has
+// nobody to tell yet.
 import { useMutation, useQueryClient } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { type Channel, saveChannel, tryChannel } from "../../../api/alerts";
@@ -6,18 +7,30 @@ import { TestResult } from "./Deliveries";
 
 const field = "rounded-md border border-line bg-transparent px-2.5 py-1.5 text-ink";
 const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
-const KINDS = { slack: "Slack", pagerduty: "PagerDuty", webhook: "Webhook", email: "E-mail" } as const;
+const KINDS = {
+  slack: "Slack",
+  pagerduty: "PagerDuty",
+  webhook: "Webhook",
+  email: "E-mail",
+} as const;
 type Kind = keyof typeof KINDS;
 /** What a channel needs that no answer shows again. */
 const SECRETS: Record<Kind, { label: string; type: string; hint: string }> = {
-  slack: { label: "Address of an incoming webhook", type: "url", hint: "https://hooks.slack.com/services/…" },
+  slack: {
+    label: "Address of an incoming webhook",
+    type: "url",
+    hint: "https://hooks.slack.com/services/…",
+  },
   pagerduty: { label: "Integration key", type: "password", hint: "of a service, Events API v2" },
   webhook: { label: "Address", type: "url", hint: "https://" },
   email: { label: "Mail server", type: "text", hint: "smtp://user:password@host:587" },
 };
 const NEW = { name: "", kind: "slack" as Kind, secret: "", from: "", to: "" };
 
-/** It is a part of addresses, which have no spaces. One that nobody has named takes the place of no other: whoever is told there would hear no more. */
+/**
+ * It is a part of addresses, which have no spaces. One that nobody has named takes the place of no
+ * other: whoever is told there would hear no more.
+ */
 function nameOf({ name, kind }: typeof NEW, taken: readonly string[]): string {
   const said = name.trim().replace(/\s+/g, "-");
   let free: string = kind;
@@ -69,7 +82,12 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
   const taken = known.map((channel) => channel.name);
   const name = nameOf(said, taken);
   const add = () => save.mutate(channelOf(said, name));
-  const input = (name: "name" | "secret" | "from" | "to", label: ReactNode, placeholder: string, type = "text") => (
+  const input = (
+    name: "name" | "secret" | "from" | "to",
+    label: ReactNode,
+    placeholder: string,
+    type = "text",
+  ) => (
     <label className="flex flex-col gap-1 text-xs text-muted">
       {label}
       <input
@@ -99,7 +117,8 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
           <select
             className={field}
             value={said.kind}
-            // What was a key is no address: it would be shown, or sent along where there is no field for it.
+            // What was a key is no address: it would be shown, or sent along where there is no
+            // field for it.
             onChange={(event) => setSaid({ ...said, kind: event.target.value as Kind, secret: "" })}
           >
             {Object.entries(KINDS).map(([kind, name]) => (
@@ -111,7 +130,12 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
         </label>
         {isByOwnMail
           ? null
-          : input("secret", SECRETS[said.kind].label, SECRETS[said.kind].hint, SECRETS[said.kind].type)}
+          : input(
+              "secret",
+              SECRETS[said.kind].label,
+              SECRETS[said.kind].hint,
+              SECRETS[said.kind].type,
+            )}
         {said.kind === "email" && !isByOwnMail ? input("from", "From", "alerts@example.com") : null}
         {said.kind === "email" ? input("to", "To", "ops@example.com, lead@example.com") : null}
         {input("name", "Name", nameOf({ ...said, name: "" }, taken))}
@@ -135,8 +159,8 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
       ) : null}
       {said.kind === "email" && !hasMail ? (
         <p className="text-xs text-muted">
-          Whoever runs the nodes can set a mail server once for all (alerts.mail_server in cluster.toml). Then it is
-          enough to say to whom.
+          Whoever runs the nodes can set a mail server once for all (alerts.mail_server in
+          cluster.toml). Then it is enough to say to whom.
         </p>
       ) : null}
       <div role="status">

@@ -61,7 +61,16 @@ interface EditorProps {
   tz: string;
 }
 
-export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, taken, tz }: EditorProps) {
+export function Editor({
+  draft,
+  onChange,
+  onDone,
+  metrics,
+  channels,
+  hasMail,
+  taken,
+  tz,
+}: EditorProps) {
   const [isAdding, setAdding] = useState(false);
   const client = useQueryClient();
   const rule = ruleOf(draft);
@@ -93,13 +102,20 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
         list={
           name !== "metric"
             ? undefined
-            : { metric: "metrics", fleet: "of nodes", formula: "", funnel: "", promql: "" }[draft.kind] || undefined
+            : { metric: "metrics", fleet: "of nodes", formula: "", funnel: "", promql: "" }[
+                draft.kind
+              ] || undefined
         }
         onChange={(event) => set({ [name]: event.target.value })}
       />
     </Labelled>
   );
-  const choice = <T extends string>(label: string, value: T, all: Record<T, string>, pick: (value: T) => void) => (
+  const choice = <T extends string>(
+    label: string,
+    value: T,
+    all: Record<T, string>,
+    pick: (value: T) => void,
+  ) => (
     <Labelled label={label}>
       <select className={field} value={value} onChange={(event) => pick(event.target.value as T)}>
         {Object.entries<string>(all).map(([of, name]) => (
@@ -126,7 +142,10 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
     const others = added.filter((name) => !draft.to.includes(name));
     if (others.length) onChange({ ...draft, to: [...draft.to, ...others] });
   }, [known]);
-  const ways = Object.fromEntries(waysOf(draft.kind).map((way) => [way, WAYS[way]])) as Record<Way, string>;
+  const ways = Object.fromEntries(waysOf(draft.kind).map((way) => [way, WAYS[way]])) as Record<
+    Way,
+    string
+  >;
   const offered: Record<string, string> = draft.kind === "funnel" ? OVERS_OF_PEOPLE : OVERS;
   const overs = draft.over in offered ? offered : { ...offered, [draft.over]: draft.over };
   const named = (names: readonly string[]) =>
@@ -134,9 +153,17 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
   const { rest } = draft;
   const setKind = (kind: Kind) => {
     const [pair] = pairsOf(metrics);
-    const steps = pair ? [pair.begun, pair.done] : metrics.filter((name) => name !== "*").slice(0, 2);
-    if (kind === "funnel") set({ ...OF_PEOPLE, metric: steps.map((name) => stepOf(name)).join(",") });
-    else set({ kind, metric: "", way: waysOf(kind).includes(draft.way) ? draft.way : (waysOf(kind)[0] ?? ">") });
+    const steps = pair
+      ? [pair.begun, pair.done]
+      : metrics.filter((name) => name !== "*").slice(0, 2);
+    if (kind === "funnel")
+      set({ ...OF_PEOPLE, metric: steps.map((name) => stepOf(name)).join(",") });
+    else
+      set({
+        kind,
+        metric: "",
+        way: waysOf(kind).includes(draft.way) ? draft.way : (waysOf(kind)[0] ?? ">"),
+      });
   };
   /** One that is emptied is left out. */
   const setMore = (name: keyof typeof MORE | "min_events" | "unknown", value: string) => {
@@ -184,32 +211,54 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
           ? choice(
               "with this much time",
               draft.window,
-              (draft.window in WINDOWS ? WINDOWS : { ...WINDOWS, [draft.window]: draft.window }) as Record<
-                string,
-                string
-              >,
+              (draft.window in WINDOWS
+                ? WINDOWS
+                : { ...WINDOWS, [draft.window]: draft.window }) as Record<string, string>,
               (window) => set({ window }),
             )
           : null}
         {draft.kind === "metric"
-          ? choice("counted as", draft.agg, named([...new Set([...AGGREGATES, draft.agg])]), (agg) => set({ agg }))
+          ? choice(
+              "counted as",
+              draft.agg,
+              named([...new Set([...AGGREGATES, draft.agg])]),
+              (agg) => set({ agg }),
+            )
           : null}
         {/* It looks at ten minutes as it is. */}
         {draft.kind === "fleet"
           ? null
-          : choice(draft.kind === "funnel" ? "the share that comes through" : "which", draft.way, ways, (way) =>
-              set(way === "unusual" ? { way, tz, for: "0s" } : isChange(way) ? { way, per: "" } : { way }),
+          : choice(
+              draft.kind === "funnel" ? "the share that comes through" : "which",
+              draft.way,
+              ways,
+              (way) =>
+                set(
+                  way === "unusual"
+                    ? { way, tz, for: "0s" }
+                    : isChange(way)
+                      ? { way, per: "" }
+                      : { way },
+                ),
             )}
         {hasAmount(draft.way) ? text("amount", isShare(draft) ? "percent" : "number", "20") : null}
-        {draft.kind !== "metric" && draft.kind !== "funnel" && hasAmount(draft.way) && !isChange(draft.way)
+        {draft.kind !== "metric" &&
+        draft.kind !== "funnel" &&
+        hasAmount(draft.way) &&
+        !isChange(draft.way)
           ? choice("in", draft.isPercent ? "%" : "1", { "1": "as it is", "%": "percent" }, (unit) =>
               set({ isPercent: unit === "%" }),
             )
           : null}
-        {isChange(draft.way) ? choice("against", draft.against, AGAINST, (against) => set({ against })) : null}
+        {isChange(draft.way)
+          ? choice("against", draft.against, AGAINST, (against) => set({ against }))
+          : null}
         {hasTime(draft)
-          ? choice(draft.kind === "funnel" ? "of who began within" : "within", draft.over, overs, (over) =>
-              set({ over }),
+          ? choice(
+              draft.kind === "funnel" ? "of who began within" : "within",
+              draft.over,
+              overs,
+              (over) => set({ over }),
             )
           : null}
         {draft.kind === "metric" && hasAmount(draft.way) ? (
@@ -229,7 +278,9 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
         {draft.kind === "funnel" ? null : text("for", "and that lasts", "5m")}
       </div>
       {draft.kind === "fleet" ? (
-        <p className="text-muted">How nodes were is not kept, so this cannot be tried on the past.</p>
+        <p className="text-muted">
+          How nodes were is not kept, so this cannot be tried on the past.
+        </p>
       ) : (
         <Trial
           rule={rule}
@@ -249,8 +300,11 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
         {draft.kind === "metric" || draft.kind === "fleet"
           ? null
           : text("called", "What messages call it", "conversion")}
-        {choice("How bad it is", draft.severity, named(SEVERITIES) as Record<Draft["severity"], string>, (severity) =>
-          set({ severity }),
+        {choice(
+          "How bad it is",
+          draft.severity,
+          named(SEVERITIES) as Record<Draft["severity"], string>,
+          (severity) => set({ severity }),
         )}
         <fieldset className="flex flex-col gap-1 text-xs text-muted">
           <legend className="mb-1">Who is told</legend>
@@ -262,18 +316,29 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
                   type="checkbox"
                   checked={draft.to.includes(name)}
                   onChange={({ target }) =>
-                    set({ to: target.checked ? [...draft.to, name] : draft.to.filter((of) => of !== name) })
+                    set({
+                      to: target.checked
+                        ? [...draft.to, name]
+                        : draft.to.filter((of) => of !== name),
+                    })
                   }
                 />
                 {name}
               </label>
             ))}
-            <button type="button" aria-expanded={isAdding} className={button} onClick={() => setAdding(!isAdding)}>
+            <button
+              type="button"
+              aria-expanded={isAdding}
+              className={button}
+              onClick={() => setAdding(!isAdding)}
+            >
               New channel
             </button>
           </span>
         </fieldset>
-        {draft.version === null ? text("name", "Name", nameFor({ ...draft, name: "" }, taken)) : null}
+        {draft.version === null
+          ? text("name", "Name", nameFor({ ...draft, name: "" }, taken))
+          : null}
         <button
           type="submit"
           disabled={save.isPending || draft.metric.trim() === ""}
@@ -291,7 +356,9 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
         </div>
       ) : null}
       <details className="text-xs text-muted">
-        <summary className="cursor-pointer">More: when it is over, how often it is told, what to do then</summary>
+        <summary className="cursor-pointer">
+          More: when it is over, how often it is told, what to do then
+        </summary>
         <div className="mt-3 flex flex-wrap items-end gap-3">
           {draft.kind === "promql" || draft.kind === "fleet" ? null : (
             <Labelled label="Judged from so many events on">
@@ -309,7 +376,9 @@ export function Editor({ draft, onChange, onDone, metrics, channels, hasMail, ta
               <select
                 className={field}
                 value={String(rest.unknown ?? "keep")}
-                onChange={({ target }) => setMore("unknown", target.value === "alert" ? "alert" : "")}
+                onChange={({ target }) =>
+                  setMore("unknown", target.value === "alert" ? "alert" : "")
+                }
               >
                 <option value="keep">leave it as it was</option>
                 <option value="alert">tell me that, too</option>

@@ -1,5 +1,14 @@
 import { describe, expect, it } from "vitest";
-import { alertSearchSchema, draftFrom, draftOf, inWords, NEW, nameFor, ruleOf, whenOf } from "./draft";
+import {
+  alertSearchSchema,
+  draftFrom,
+  draftOf,
+  inWords,
+  NEW,
+  nameFor,
+  ruleOf,
+  whenOf,
+} from "./draft";
 
 describe("a rule as the form has it", () => {
   it("begins with what every template begins with", () => {
@@ -10,7 +19,15 @@ describe("a rule as the form has it", () => {
   });
 
   it("is saved as it was read, with what the form does not show", () => {
-    for (const when of ["dropped > 20% hour", "rose > 50% week", "> 100", ">= 1_000", "< 5", "<= 0", "absent"]) {
+    for (const when of [
+      "dropped > 20% hour",
+      "rose > 50% week",
+      "> 100",
+      ">= 1_000",
+      "< 5",
+      "<= 0",
+      "absent",
+    ]) {
       const rule = ruleOf({ ...NEW, metric: "a" });
       const over = /^[<>a]/.test(when) ? "10m" : "5m";
       const read = { ...rule, when, keep: "1h", min_events: 7, query: { ...rule.query, over } };
@@ -34,11 +51,26 @@ describe("a rule as the form has it", () => {
       way: ">",
       isPercent: true,
     });
-    expect(formula).toMatchObject({ when: "> 20%", query: { metric: "", formula: "(a + b) / c", name: "money back" } });
-    const promql = ruleOf({ ...NEW, kind: "promql", metric: "sum(a) > 5", way: "given", over: "1h", group: "x" });
-    expect(promql).toMatchObject({ when: "", query: { metric: "", promql: "sum(a) > 5", over: "5m" } });
+    expect(formula).toMatchObject({
+      when: "> 20%",
+      query: { metric: "", formula: "(a + b) / c", name: "money back" },
+    });
+    const promql = ruleOf({
+      ...NEW,
+      kind: "promql",
+      metric: "sum(a) > 5",
+      way: "given",
+      over: "1h",
+      group: "x",
+    });
+    expect(promql).toMatchObject({
+      when: "",
+      query: { metric: "", promql: "sum(a) > 5", over: "5m" },
+    });
     expect(promql.query.group_by).toBeUndefined();
-    expect(ruleOf({ ...draftOf("a", promql, 1), rest: { min_events: 7 } }).min_events).toBeUndefined();
+    expect(
+      ruleOf({ ...draftOf("a", promql, 1), rest: { min_events: 7 } }).min_events,
+    ).toBeUndefined();
     for (const rule of [formula, promql]) expect(ruleOf(draftOf("a", rule, 1))).toEqual(rule);
     const named = { ...NEW, kind: "formula", metric: "a / b", way: "<" } as const;
     expect(nameFor(named)).toBe("a_b_low");
@@ -64,22 +96,42 @@ describe("a rule as the form has it", () => {
   });
 
   it("begins with what a panel shows", () => {
-    expect(draftFrom({ formula: "a / b" })).toMatchObject({ kind: "formula", way: "<", isPercent: true });
-    expect(draftFrom({ metric: "signup_completed", per: "signup_started" })).toMatchObject({ way: "<", amount: "20" });
-    expect(draftFrom({ promql: "sum(a)" })).toMatchObject({ kind: "promql", way: ">", isPercent: false });
-    expect(draftFrom({ metric: "a", per: "b", limit: 0.07, low: true })).toMatchObject({ way: "<", amount: "7" });
+    expect(draftFrom({ formula: "a / b" })).toMatchObject({
+      kind: "formula",
+      way: "<",
+      isPercent: true,
+    });
+    expect(draftFrom({ metric: "signup_completed", per: "signup_started" })).toMatchObject({
+      way: "<",
+      amount: "20",
+    });
+    expect(draftFrom({ promql: "sum(a)" })).toMatchObject({
+      kind: "promql",
+      way: ">",
+      isPercent: false,
+    });
+    expect(draftFrom({ metric: "a", per: "b", limit: 0.07, low: true })).toMatchObject({
+      way: "<",
+      amount: "7",
+    });
     const search = alertSearchSchema.parse({ metric: "a", counted: "sum(properties.amount)" });
     expect(draftFrom(search)?.agg).toBe("sum(properties.amount)");
   });
 
   it("is told with all that tells it from others", () => {
     const rule = ruleOf({ ...NEW, metric: "a", per: "b", way: "<", over: "1h" });
-    expect(inWords({ ...rule, min_events: 20 })).toBe("a per b < 20%, within 1h, for 5m, from 20 events on");
+    expect(inWords({ ...rule, min_events: 20 })).toBe(
+      "a per b < 20%, within 1h, for 5m, from 20 events on",
+    );
     expect(inWords({ ...ruleOf({ ...NEW, metric: "a" }), for: "0s" })).toBe("a dropped > 20% hour");
   });
 
   it("may be about how many people come through a funnel", () => {
-    const draft = draftFrom({ funnel: "begun,done{plan:pro,trial:no}", window: "1d", only: ["country_code:DE"] });
+    const draft = draftFrom({
+      funnel: "begun,done{plan:pro,trial:no}",
+      window: "1d",
+      only: ["country_code:DE"],
+    });
     const rule = draft && ruleOf(draft);
     expect(rule).toMatchObject({
       when: "< 30%",
@@ -103,6 +155,8 @@ describe("a rule as the form has it", () => {
     const rule = ruleOf({ ...NEW, kind: "fleet", metric: "disk_free < 10%", way: "given" });
     expect(rule).toMatchObject({ fleet: "disk_free < 10%", when: "", query: { metric: "" } });
     expect(ruleOf(draftOf("disks", rule, 1))).toEqual(rule);
-    expect(nameFor({ ...NEW, kind: "fleet", metric: "disk_free < 10%", way: "given" })).toBe("disk_free_10_alert");
+    expect(nameFor({ ...NEW, kind: "fleet", metric: "disk_free < 10%", way: "given" })).toBe(
+      "disk_free_10_alert",
+    );
   });
 });

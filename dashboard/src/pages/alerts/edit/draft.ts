@@ -148,11 +148,15 @@ export const NEW: Draft = {
   version: null,
 };
 
-/** What a rule about a funnel begins with: a day of people would hide for hours that the last ones do not get through. They are judged by the quarter hour, so there is nothing to wait for. */
+/**
+ * What a rule about a funnel begins with: a day of people would hide for hours that the last ones
+ * do not get through. They are judged by the quarter hour, so there is nothing to wait for.
+ */
 export const OF_PEOPLE = { kind: "funnel", way: "<", amount: "30", over: "6h", for: "0s" } as const;
 
 /** A list as a line of text, in which a comma of an item has a backslash. */
-const lineOf = (list: readonly string[] = []) => list.map((item) => item.replaceAll(",", "\\,")).join(", ");
+const lineOf = (list: readonly string[] = []) =>
+  list.map((item) => item.replaceAll(",", "\\,")).join(", ");
 const listed = (text: string) =>
   text
     .split(/(?<!\\),/)
@@ -167,30 +171,36 @@ export const hasTime = (draft: Draft) =>
   !isChange(draft.way) &&
   draft.way !== "unusual" &&
   draft.way !== "given";
-const isPer = (draft: Draft) => draft.kind === "metric" && draft.per.trim() !== "" && !isChange(draft.way);
+const isPer = (draft: Draft) =>
+  draft.kind === "metric" && draft.per.trim() !== "" && !isChange(draft.way);
 /** Whether the amount is a percentage. */
 export const isShare = (draft: Draft) =>
-  hasAmount(draft.way) && (isChange(draft.way) || isPer(draft) || draft.isPercent || draft.kind === "funnel");
+  hasAmount(draft.way) &&
+  (isChange(draft.way) || isPer(draft) || draft.isPercent || draft.kind === "funnel");
 
 export function whenOf(draft: Draft): string {
   if (draft.way === "given") return "";
   if (!hasAmount(draft.way)) return draft.way;
   const amount = `${draft.amount.trim()}${isShare(draft) ? "%" : ""}`;
-  return isChange(draft.way) ? `${draft.way} > ${amount} ${draft.against}` : `${draft.way} ${amount}`;
+  return isChange(draft.way)
+    ? `${draft.way} > ${amount} ${draft.against}`
+    : `${draft.way} ${amount}`;
 }
 
 function queryOf(draft: Draft): Rule["query"] {
   const [text, called] = [draft.metric.trim(), draft.called.trim()];
   const name = called ? { name: called } : {};
   if (draft.kind === "fleet") return { metric: "", agg: "count", over: "5m" };
-  if (draft.kind === "promql") return { metric: "", promql: text, ...name, agg: "count", over: "5m" };
+  if (draft.kind === "promql")
+    return { metric: "", promql: text, ...name, agg: "count", over: "5m" };
   const over = hasTime(draft) ? draft.over : "5m";
   if (draft.kind === "funnel") {
     const filter = listed(draft.filter);
     return { metric: "", funnel: text, window: draft.window, ...name, agg: "count", over, filter };
   }
   const groups = { group_by: listed(draft.group), filter: listed(draft.filter) };
-  if (draft.kind === "formula") return { metric: "", formula: text, ...name, agg: "count", over, ...groups };
+  if (draft.kind === "formula")
+    return { metric: "", formula: text, ...name, agg: "count", over, ...groups };
   return {
     metric: text,
     ...name,
@@ -219,12 +229,16 @@ export function ruleOf(draft: Draft): Rule {
 
 export function draftOf(name: string, rule: Rule, version: number | null): Draft {
   const { query, when, fleet, for: lasts = "0s", to = [], severity, ...rest } = rule;
-  const found = /^(dropped|rose|changed|>=|<=|>|<)\s*>?\s*([\d._-]+)(%?)\s*(hour|day|week)?$/.exec(when.trim());
+  const found = /^(dropped|rose|changed|>=|<=|>|<)\s*>?\s*([\d._-]+)(%?)\s*(hour|day|week)?$/.exec(
+    when.trim(),
+  );
   const kinds = { fleet, promql: query.promql, formula: query.formula, funnel: query.funnel };
-  const kind = (["fleet", "promql", "formula", "funnel"] as const).find((one) => kinds[one]) ?? "metric";
+  const kind =
+    (["fleet", "promql", "formula", "funnel"] as const).find((one) => kinds[one]) ?? "metric";
   const words = when.trim() === "unusual" ? "unusual" : when.trim() === "" ? "given" : "absent";
   // Of a share, 0.02 is as good as 2%.
-  const isFraction = found !== null && (query.per !== undefined || kind === "funnel") && found[3] === "";
+  const isFraction =
+    found !== null && (query.per !== undefined || kind === "funnel") && found[3] === "";
   const amount = found?.[2] ?? "20";
   return {
     name,
@@ -255,7 +269,8 @@ export function draftOf(name: string, rule: Rule, version: number | null): Draft
 export function inWords({ query, when, fleet, for: lasts, min_events: least }: Rule): string {
   const share = query.per ? ` per ${query.per}` : "";
   const steps = query.funnel && stepsIn(query.funnel).map(eventIn).join(" → ");
-  const asked = fleet ?? `${query.promql || query.formula || steps || query.metric}${share} ${when}`.trim();
+  const asked =
+    fleet ?? `${query.promql || query.formula || steps || query.metric}${share} ${when}`.trim();
   const isWithin = !fleet && !query.promql && !steps && /^([<>]|absent)/.test(when);
   return [
     asked,
@@ -269,9 +284,18 @@ export function inWords({ query, when, fleet, for: lasts, min_events: least }: R
 /** A name that says what it is about, and that no other alert has, for who gives none. */
 export function nameFor(draft: Draft, taken: readonly string[] = []): string {
   if (draft.name.trim()) return draft.name.trim();
-  const words: Partial<Record<Way, string>> = { ">": "high", ">=": "high", "<": "low", "<=": "low", given: "alert" };
-  const [last] = draft.kind === "funnel" ? stepsIn(draft.metric).slice(-1).map(eventIn) : [draft.metric];
-  const about = (draft.called.trim() || (last ?? "").trim()).replace(/[^\w.-]+/g, "_").replace(/^_+|_+$/g, "");
+  const words: Partial<Record<Way, string>> = {
+    ">": "high",
+    ">=": "high",
+    "<": "low",
+    "<=": "low",
+    given: "alert",
+  };
+  const [last] =
+    draft.kind === "funnel" ? stepsIn(draft.metric).slice(-1).map(eventIn) : [draft.metric];
+  const about = (draft.called.trim() || (last ?? "").trim())
+    .replace(/[^\w.-]+/g, "_")
+    .replace(/^_+|_+$/g, "");
   const name = `${about.slice(0, 60) || "all"}_${words[draft.way] ?? draft.way}`;
   let free = name;
   for (let next = 2; taken.includes(free); next++) free = `${name}_${next}`;
@@ -308,7 +332,10 @@ export function draftFrom(search: AlertSearch): Draft | null {
     filter: lineOf(search.only),
     ...(kind === "metric" && !isShare && search.limit === undefined
       ? {}
-      : { way: isLow ? ("<" as const) : (">" as const), amount: amountOf(search.limit, isLow, isShare) }),
+      : {
+          way: isLow ? ("<" as const) : (">" as const),
+          amount: amountOf(search.limit, isLow, isShare),
+        }),
     isPercent: kind === "formula" && isShare,
   };
 }

@@ -18,7 +18,10 @@ interface CausesProps {
   isWanted?: boolean;
 }
 
-/** Says what the events of an incident have in common, and leads to them. What somebody found is there for all. */
+/**
+ * Says what the events of an incident have in common, and leads to them. What somebody found is
+ * there for all.
+ */
 export function Causes({ rule, incident, tz, isWanted = false }: CausesProps) {
   const [isAsked, setAsked] = useState(isWanted);
   const asked = askedOf(rule, incident);
@@ -60,7 +63,11 @@ export function Causes({ rule, incident, tz, isWanted = false }: CausesProps) {
       {looked.error && !cause ? (
         <p className="text-warn">
           {looked.error.message}{" "}
-          <button type="button" className="text-accent underline" onClick={() => void looked.refetch()}>
+          <button
+            type="button"
+            className="text-accent underline"
+            onClick={() => void looked.refetch()}
+          >
             Try again
           </button>
         </p>
@@ -93,7 +100,11 @@ export function Causes({ rule, incident, tz, isWanted = false }: CausesProps) {
   );
 }
 
-function said({ now, expected, since }: Cause["suspects"][number], metric: string, tz: string): string {
+function said(
+  { now, expected, since }: Cause["suspects"][number],
+  metric: string,
+  tz: string,
+): string {
   const from = moment(Date.parse(since), tz);
   const usual = `where ${number(Math.round(expected))} were to be expected`;
   return now === 0

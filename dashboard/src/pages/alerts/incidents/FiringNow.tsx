@@ -45,7 +45,11 @@ export function FiringNow({ tz }: { tz: string }) {
           ))}
           {lasting.length > SHOWN_MAX ? (
             <li>
-              <Link to="/alerts" search={(old) => viewSchema.parse(old) as never} className="text-bad underline">
+              <Link
+                to="/alerts"
+                search={(old) => viewSchema.parse(old) as never}
+                className="text-bad underline"
+              >
                 and {lasting.length - SHOWN_MAX} more
               </Link>
             </li>
@@ -53,11 +57,19 @@ export function FiringNow({ tz }: { tz: string }) {
         </ul>
       ) : null}
       {over.length ? (
-        <ul aria-label="Incidents that are over" className="flex flex-wrap gap-x-5 gap-y-1 px-1 text-xs text-muted">
+        <ul
+          aria-label="Incidents that are over"
+          className="flex flex-wrap gap-x-5 gap-y-1 px-1 text-xs text-muted"
+        >
           {over.slice(0, SHOWN_MAX + 1).map(([{ id, rule, from, to, groups }, times]) => (
             <li key={id}>
-              <Link {...link(id)} title={groups[0]?.says} className="hover:text-ink hover:underline">
-                {rule.replaceAll("_", " ")} was firing {times > 1 ? `${count(times, "time")}, the last ` : ""}from{" "}
+              <Link
+                {...link(id)}
+                title={groups[0]?.says}
+                className="hover:text-ink hover:underline"
+              >
+                {rule.replaceAll("_", " ")} was firing{" "}
+                {times > 1 ? `${count(times, "time")}, the last ` : ""}from{" "}
                 {moment(Date.parse(from), tz)} to {moment(Date.parse(to ?? from), tz)}
               </Link>
             </li>
@@ -69,7 +81,10 @@ export function FiringNow({ tz }: { tz: string }) {
   );
 }
 
-/** The last incident of each alert, and how many there were: one that comes again and again is one line. */
+/**
+ * The last incident of each alert, and how many there were: one that comes again and again is one
+ * line.
+ */
 function byRule(incidents: readonly Incident[]): [Incident, number][] {
   const rules = new Map<string, [Incident, number]>();
   for (const incident of incidents) {

@@ -1,11 +1,15 @@
-// From an incident to what caused it: its metric around that time, by what the events may have in common.
+// From an incident to what caused it: its metric around that time, by what the events may have in
+// common.
 import { filterFor } from "@tallymesh/react";
 import type { Incident, Rule } from "../../../api/alerts";
 import type { Question } from "../../explore/question";
 
 const HOUR_MS = 3_600_000;
 /** What is looked at: of a formula or an expression its first metric. */
-export function askedOf({ query }: Rule, { metrics, groups }: Pick<Incident, "metrics" | "groups">) {
+export function askedOf(
+  { query }: Rule,
+  { metrics, groups }: Pick<Incident, "metrics" | "groups">,
+) {
   const [first] = metrics;
   // Of several groups each has causes of its own, or all have one.
   const [only, ...others] = groups;
@@ -20,7 +24,9 @@ const BEFORE_MS = 3 * HOUR_MS;
 /** Of one that lasts for long, how it began says more than the rest. */
 const SHOWN_MS_MAX = 24 * HOUR_MS;
 
-/** The question that the Explore page is opened with. While an incident is new, its range moves on. */
+/**
+ * The question that the Explore page is opened with. While an incident is new, its range moves on.
+ */
 export function causeOf(
   { metric, agg, filter }: Pick<Rule["query"], "metric" | "agg" | "filter">,
   { from, to }: Pick<Incident, "from" | "to">,
@@ -28,7 +34,11 @@ export function causeOf(
   nowMs: number,
 ): Question {
   const startMs = Date.parse(from) - BEFORE_MS;
-  const endMs = Math.min(to === null ? nowMs : Date.parse(to) + HOUR_MS, startMs + SHOWN_MS_MAX, nowMs);
+  const endMs = Math.min(
+    to === null ? nowMs : Date.parse(to) + HOUR_MS,
+    startMs + SHOWN_MS_MAX,
+    nowMs,
+  );
   const isNew = to === null && endMs === nowMs;
   return {
     metric,

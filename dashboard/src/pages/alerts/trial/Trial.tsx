@@ -1,4 +1,5 @@
-// What a rule would have done, on the numbers that it looks at: while one types, and for one that is there.
+// What a rule would have done, on the numbers that it looks at: while one types, and for one that
+// is there.
 import { Problem, queryString } from "@tallymesh/react";
 import { keepPreviousData, useMutation, useQuery, useQueryClient } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
@@ -8,7 +9,15 @@ import { Chart } from "../../../charts/Chart";
 import { SERIES_COLORS, type Series } from "../../../charts/model";
 import { count, moment, number, percent, soon } from "../../../lib/format";
 import { Skeleton } from "../../../panels/states";
-import { byHourOf, type Fixed, fixedOf, fromFirst, isUntried, limitOf, silenceOf } from "./trialResult";
+import {
+  byHourOf,
+  type Fixed,
+  fixedOf,
+  fromFirst,
+  isUntried,
+  limitOf,
+  silenceOf,
+} from "./trialResult";
 
 /** How soon it is tried again where there was nothing to try it on, in milliseconds. */
 const EMPTY_POLL_MS = 3_000;
@@ -49,10 +58,12 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
     enabled: aboutOf(asked) !== "",
     placeholderData: keepPreviousData,
     // The past of a new metric is counted meanwhile.
-    refetchInterval: ({ state }) => (state.data && isUntried(state.data, asked) ? EMPTY_POLL_MS : false),
+    refetchInterval: ({ state }) =>
+      state.data && isUntried(state.data, asked) ? EMPTY_POLL_MS : false,
     retry: false,
   });
-  const silence = tried.data && !tried.error && !tried.isPlaceholderData ? silenceOf(tried.data, asked) : null;
+  const silence =
+    tried.data && !tried.error && !tried.isPlaceholderData ? silenceOf(tried.data, asked) : null;
   const isUncounted =
     onKept !== undefined &&
     // Of a formula no one metric can be made.
@@ -66,8 +77,14 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
       <div className="flex flex-wrap items-center gap-3">
         <p role="status" className="min-w-0 flex-1 break-words">
           {aboutOf(asked) === "" ? "Say what it is about, and see what would have happened." : null}
-          {tried.error && !isUncounted ? <span className="text-warn">{tried.error.message}</span> : null}
-          {tried.data && !tried.data.young && !isUntried(tried.data, asked) && !tried.error && aboutOf(asked) !== ""
+          {tried.error && !isUncounted ? (
+            <span className="text-warn">{tried.error.message}</span>
+          ) : null}
+          {tried.data &&
+          !tried.data.young &&
+          !isUntried(tried.data, asked) &&
+          !tried.error &&
+          aboutOf(asked) !== ""
             ? told(tried.data, range)
             : null}
           {tried.data?.young && !tried.error ? <NotYet young={tried.data.young} tz={tz} /> : null}
@@ -104,7 +121,9 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
         </p>
       ))}
       {tried.isLoading ? <Skeleton height="h-52" /> : null}
-      {tried.data && !tried.error ? <Drawn tried={fromFirst(tried.data)} rule={asked} tz={tz} /> : null}
+      {tried.data && !tried.error ? (
+        <Drawn tried={fromFirst(tried.data)} rule={asked} tz={tz} />
+      ) : null}
     </div>
   );
 }
@@ -119,8 +138,8 @@ export function NotYet({
 }) {
   return (
     <span className="text-warn">
-      Needs {needs} of history: {from ? `judged from ${soon(Date.parse(from), tz)}` : "there are no such events so far"}
-      .
+      Needs {needs} of history:{" "}
+      {from ? `judged from ${soon(Date.parse(from), tz)}` : "there are no such events so far"}.
     </span>
   );
 }
@@ -135,7 +154,8 @@ function OfferFixed({ rule, onFixed }: { rule: Rule; onFixed: (fixed: Fixed) => 
   if (!fixed) {
     return hours.data ? (
       <span className="text-muted">
-        There were hours without any, so no limit of an hour fits yet; &ldquo;does not come any more&rdquo; works today.
+        There were hours without any, so no limit of an hour fits yet; &ldquo;does not come any
+        more&rdquo; works today.
       </span>
     ) : null;
   }
@@ -145,8 +165,8 @@ function OfferFixed({ rule, onFixed }: { rule: Rule; onFixed: (fixed: Fixed) => 
       className="rounded-md border border-line px-3 py-1.5 hover:bg-raised"
       onClick={() => onFixed(fixed)}
     >
-      Use a limit that works today: {fixed.way === "<" ? "less" : "more"} than {number(Number(fixed.amount))} within an
-      hour
+      Use a limit that works today: {fixed.way === "<" ? "less" : "more"} than{" "}
+      {number(Number(fixed.amount))} within an hour
     </button>
   );
 }
@@ -192,7 +212,9 @@ function Drawn({ tried, rule, tz }: { tried: Tried; rule: Rule; tz: string }) {
   if (times.length === 0) {
     return (
       <p className="py-6 text-center text-muted">
-        {isUntried(tried, rule) ? "There are no numbers to try it on yet." : "It gave no value in that time."}
+        {isUntried(tried, rule)
+          ? "There are no numbers to try it on yet."
+          : "It gave no value in that time."}
       </p>
     );
   }
@@ -212,11 +234,24 @@ function Drawn({ tried, rule, tz }: { tried: Tried; rule: Rule; tz: string }) {
   }));
   const [first] = tried.lines;
   const expected: Series[] = first?.expected.some((value) => value !== null)
-    ? [{ key: "expected", label: "Usual", values: first.expected, color: "var(--muted)", kind: "line", isFaint: true }]
+    ? [
+        {
+          key: "expected",
+          label: "Usual",
+          values: first.expected,
+          color: "var(--muted)",
+          kind: "line",
+          isFaint: true,
+        },
+      ]
     : [];
   const isIn = (ms: number) =>
-    tried.incidents.some(({ from, to }) => Date.parse(from) < ms + stepMs && (to === null || Date.parse(to) > ms));
-  const top = times.map((ms, i) => (isIn(ms) ? Math.max(...tried.lines.map((line) => line.values[i] ?? 0)) : null));
+    tried.incidents.some(
+      ({ from, to }) => Date.parse(from) < ms + stepMs && (to === null || Date.parse(to) > ms),
+    );
+  const top = times.map((ms, i) =>
+    isIn(ms) ? Math.max(...tried.lines.map((line) => line.values[i] ?? 0)) : null,
+  );
   const during: Series[] = tried.incidents.length
     ? [{ key: "incident", label: "Incident", values: top, color: "var(--bad)", kind: "bar" }]
     : [];
@@ -233,11 +268,23 @@ function Drawn({ tried, rule, tz }: { tried: Tried; rule: Rule; tz: string }) {
         format={print}
         {...(isRatio ? { axes: { left: (tick: number) => percent(tick) } } : {})}
         {...(limit
-          ? { lines: [{ value: limit.value, label: `the limit, ${print(limit.value)}`, color: "var(--bad)" }] }
+          ? {
+              lines: [
+                {
+                  value: limit.value,
+                  label: `the limit, ${print(limit.value)}`,
+                  color: "var(--bad)",
+                },
+              ],
+            }
           : {})}
       />
       {tried.incidents.length ? (
-        <ul aria-label="What would have been an incident" className="max-h-32 overflow-auto text-xs" tabIndex={0}>
+        <ul
+          aria-label="What would have been an incident"
+          className="max-h-32 overflow-auto text-xs"
+          tabIndex={0}
+        >
           {tried.incidents.toReversed().map((incident) => (
             <li key={incident.from} className="py-0.5">
               <span className="tabular text-muted">{moment(Date.parse(incident.from), tz)}</span>{" "}

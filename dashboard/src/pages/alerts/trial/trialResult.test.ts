@@ -8,7 +8,10 @@ const rule = (when: string, query: Partial<Rule["query"]> = {}): Rule => ({
   for: "5m",
   severity: "warning",
 });
-const tried = (values: (number | null)[], expected: (number | null)[] = values.map(() => null)): Tried => ({
+const tried = (
+  values: (number | null)[],
+  expected: (number | null)[] = values.map(() => null),
+): Tried => ({
   from: "2026-03-11T00:00:00Z",
   to: "2026-03-12T00:00:00Z",
   incidents: [],
@@ -23,9 +26,13 @@ describe("a trial without incidents", () => {
   it("says why a line beyond the limit is none", () => {
     const share = silenceOf(tried([0.4, 0.1]), rule("< 30%", { per: "b" }));
     expect(share).toMatchObject({ isTooShort: true, why: expect.stringContaining("chance") });
-    expect(silenceOf(tried([0.4, 0.1]), rule("< 30%", { per: "b", over: "1h" }))?.isTooShort).toBe(false);
+    expect(silenceOf(tried([0.4, 0.1]), rule("< 30%", { per: "b", over: "1h" }))?.isTooShort).toBe(
+      false,
+    );
     expect(silenceOf(tried([4, 12]), rule("> 10"))?.why).toContain("never for 5m");
-    expect(silenceOf(tried([4, 12]), { ...rule("> 10"), for: undefined })?.why).toContain("too few events");
+    expect(silenceOf(tried([4, 12]), { ...rule("> 10"), for: undefined })?.why).toContain(
+      "too few events",
+    );
     expect(silenceOf(tried([4, 12]), rule("> 10", { formula: "a / b" }))?.why).toContain("chance");
     expect(silenceOf(tried([4, 9]), rule("> 10"))).toBeNull();
   });
@@ -43,7 +50,10 @@ describe("a trial without incidents", () => {
     expect(fixedOf(quarters, "dropped > 20% day")).toEqual({ way: "<", amount: "640", over: "1h" });
     expect(fixedOf(quarters, "rose > 50% hour")).toEqual({ way: ">", amount: "1800", over: "1h" });
     expect(fixedOf({ ...tried([0, 5]), step_s: 900 }, "dropped > 20% hour")).toBeNull();
-    expect(byHourOf(rule("dropped > 20% day"))).toMatchObject({ when: "< 0", query: { over: "1h" } });
+    expect(byHourOf(rule("dropped > 20% day"))).toMatchObject({
+      when: "< 0",
+      query: { over: "1h" },
+    });
   });
 
   it("begins with the first number", () => {
@@ -53,7 +63,11 @@ describe("a trial without incidents", () => {
   });
 
   it("reads the limit as it is written", () => {
-    expect([limitOf("> 1_000")?.value, limitOf(">= 2%")?.value, limitOf("absent")]).toEqual([1_000, 0.02, null]);
+    expect([limitOf("> 1_000")?.value, limitOf(">= 2%")?.value, limitOf("absent")]).toEqual([
+      1_000,
+      0.02,
+      null,
+    ]);
     expect(limitOf("<= 5")?.isBeyond(5)).toBe(true);
   });
 });

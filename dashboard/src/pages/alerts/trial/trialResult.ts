@@ -1,4 +1,5 @@
-// What a trial says beside its incidents: why there are none, and from when on there is something to see.
+// What a trial says beside its incidents: why there are none, and from when on there is something
+// to see.
 import type { Rule, Tried } from "../../../api/alerts";
 
 export interface Limit {
@@ -16,10 +17,15 @@ export function limitOf(when: string): Limit | null {
 }
 
 /** Whether it is made of several numbers, in which chance has a say. */
-export const isShare = ({ query }: Rule): boolean => query.per !== undefined || Boolean(query.formula || query.funnel);
+export const isShare = ({ query }: Rule): boolean =>
+  query.per !== undefined || Boolean(query.formula || query.funnel);
 
-/** Whether there was nothing to try it on yet. An expression that gave nothing was well all the time. */
-export const isUntried = ({ lines }: Tried, { query }: Rule): boolean => lines.length === 0 && !query.promql;
+/**
+ * Whether there was nothing to try it on yet. An expression that gave nothing was well all the
+ * time.
+ */
+export const isUntried = ({ lines }: Tried, { query }: Rule): boolean =>
+  lines.length === 0 && !query.promql;
 
 export interface Silence {
   why: string;
@@ -31,7 +37,9 @@ export interface Silence {
 export function silenceOf(tried: Tried, rule: Rule): Silence | null {
   if (tried.incidents.length || tried.lines.length === 0 || tried.young) return null;
   const limit = limitOf(rule.when);
-  const isCrossed = tried.lines.some(({ values }) => values.some((value) => value !== null && limit?.isBeyond(value)));
+  const isCrossed = tried.lines.some(({ values }) =>
+    values.some((value) => value !== null && limit?.isBeyond(value)),
+  );
   if (!isCrossed) return null;
   if (!isShare(rule)) {
     const isAtOnce = !rule.for || rule.for === "0s";
@@ -51,7 +59,9 @@ export interface Fixed {
 
 const isRise = (when: string) => /^\s*rose/.test(when);
 
-/** The same question by the hour, of which nothing is an incident: for whoever looks for a limit. */
+/**
+ * The same question by the hour, of which nothing is an incident: for whoever looks for a limit.
+ */
 export const byHourOf = (rule: Rule): Rule => ({
   ...rule,
   query: { ...rule.query, over: "1h" },
@@ -59,13 +69,18 @@ export const byHourOf = (rule: Rule): Rule => ({
   for: "0s",
 });
 
-/** By as much beyond every hour that there was as the change may be. Null where there was no whole hour yet. */
+/**
+ * By as much beyond every hour that there was as the change may be. Null where there was no whole
+ * hour yet.
+ */
 export function fixedOf({ lines, step_s }: Tried, when: string): Fixed | null {
   const share = Number(/([\d.]+)%/.exec(when)?.[1] ?? 20) / 100;
   const hours = lines.flatMap(({ values }) => {
     const first = values.findIndex((value) => value !== null && value > 0);
     // Until an hour is whole, its number only rises.
-    return first < 0 ? [] : values.slice(first + Math.ceil(3_600 / step_s)).filter((value) => value !== null);
+    return first < 0
+      ? []
+      : values.slice(first + Math.ceil(3_600 / step_s)).filter((value) => value !== null);
   });
   if (hours.length === 0) return null;
   const limit = isRise(when) ? Math.max(...hours) * (1 + share) : Math.min(...hours) * (1 - share);
@@ -76,10 +91,20 @@ export function fixedOf({ lines, step_s }: Tried, when: string): Fixed | null {
 /** The same without the time before the first number. */
 export function fromFirst(tried: Tried): Tried {
   const first = Math.min(
-    ...tried.lines.map(({ values }) => values.findIndex((value) => value !== null)).filter((at) => at >= 0),
+    ...tried.lines
+      .map(({ values }) => values.findIndex((value) => value !== null))
+      .filter((at) => at >= 0),
   );
   if (!Number.isFinite(first) || first === 0) return tried;
   const cut = <T>(values: T[]) => values.slice(first);
-  const lines = tried.lines.map((line) => ({ ...line, values: cut(line.values), expected: cut(line.expected) }));
-  return { ...tried, from: new Date(Date.parse(tried.from) + first * tried.step_s * 1_000).toISOString(), lines };
+  const lines = tried.lines.map((line) => ({
+    ...line,
+    values: cut(line.values),
+    expected: cut(line.expected),
+  }));
+  return {
+    ...tried,
+    from: new Date(Date.parse(tried.from) + first * tried.step_s * 1_000).toISOString(),
+    lines,
+  };
 }

@@ -22,7 +22,11 @@ const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised";
 /** Somebody else saved first: both changes side by side, and what becomes of them. */
 export function Conflict({ name, base, mine, onClose, onTheirs, onMerged }: ConflictProps) {
   const { tz } = useView();
-  const newest = useQuery({ queryKey: ["conflict", name], queryFn: () => dashboard(name), gcTime: 0 });
+  const newest = useQuery({
+    queryKey: ["conflict", name],
+    queryFn: () => dashboard(name),
+    gcTime: 0,
+  });
   return (
     <Dialog label="Changed meanwhile" onClose={onClose}>
       <div className="p-5">
@@ -63,7 +67,17 @@ export function Conflict({ name, base, mine, onClose, onTheirs, onMerged }: Conf
   );
 }
 
-function Both({ who, theirs, mine, both }: { who: string; theirs: string[]; mine: string[]; both: string[] }) {
+function Both({
+  who,
+  theirs,
+  mine,
+  both,
+}: {
+  who: string;
+  theirs: string[];
+  mine: string[];
+  both: string[];
+}) {
   const list = (title: string, items: string[]) => (
     <div>
       <h3 className="text-xs text-muted">{title}</h3>
@@ -82,7 +96,9 @@ function Both({ who, theirs, mine, both }: { who: string; theirs: string[]; mine
         {list("You", mine)}
       </div>
       {both.length ? (
-        <p className="mt-3 text-xs text-warn">Both of you changed {both.join(", ")}: yours would hold.</p>
+        <p className="mt-3 text-xs text-warn">
+          Both of you changed {both.join(", ")}: yours would hold.
+        </p>
       ) : null}
     </>
   );

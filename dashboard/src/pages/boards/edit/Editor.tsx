@@ -49,10 +49,14 @@ export default function Editor({ name, held, made }: EditorProps) {
   const [isSaving, setSaving] = useState(false);
   const isLeaving = useRef(false);
   const isNew = name === "new";
-  const isDirty = JSON.stringify(draft) !== JSON.stringify({ ...made, panels: arranged(made.panels) });
+  const isDirty =
+    JSON.stringify(draft) !== JSON.stringify({ ...made, panels: arranged(made.panels) });
   useBlocker({
     shouldBlockFn: ({ current, next }) =>
-      isDirty && !isLeaving.current && current.pathname !== next.pathname && !window.confirm("Leave without saving?"),
+      isDirty &&
+      !isLeaving.current &&
+      current.pathname !== next.pathname &&
+      !window.confirm("Leave without saving?"),
     enableBeforeUnload: () => isDirty && !isLeaving.current,
   });
   const leave = (to = name) => {
@@ -89,12 +93,25 @@ export default function Editor({ name, held, made }: EditorProps) {
   };
   const add = (like: Partial<BoardPanel>) => {
     const id = freeId();
-    const panel = { title: "", kind: "query", x: 0, y: 0, w: 6, h: 4, query: { metric: "*" }, ...like, id };
+    const panel = {
+      title: "",
+      kind: "query",
+      x: 0,
+      y: 0,
+      w: 6,
+      h: 4,
+      query: { metric: "*" },
+      ...like,
+      id,
+    };
     setPanels((panels) => added(panels, panel));
     setOpen({ panel: id });
-    requestAnimationFrame(() => document.querySelector(`[data-panel="${id}"]`)?.scrollIntoView({ block: "center" }));
+    requestAnimationFrame(() =>
+      document.querySelector(`[data-panel="${id}"]`)?.scrollIntoView({ block: "center" }),
+    );
   };
-  const edited = open && typeof open === "object" ? draft.panels.find(({ id }) => id === open.panel) : undefined;
+  const edited =
+    open && typeof open === "object" ? draft.panels.find(({ id }) => id === open.panel) : undefined;
   const grid = useGrid(draft.panels, (panels) => setPanels(() => panels));
   return (
     <div className={edited ? "lg:pr-92" : ""}>
@@ -134,7 +151,8 @@ export default function Editor({ name, held, made }: EditorProps) {
       </Head>
       {held && held.version > base.version && theirs === null ? (
         <p role="status" className="mb-3 text-xs text-warn">
-          {held.by ?? "Somebody"} has changed this dashboard meanwhile. Nothing is lost: you see both when you save.
+          {held.by ?? "Somebody"} has changed this dashboard meanwhile. Nothing is lost: you see
+          both when you save.
         </p>
       ) : null}
       {error ? (
@@ -161,7 +179,9 @@ export default function Editor({ name, held, made }: EditorProps) {
               isOpen={edited?.id === panel.id}
               onEdit={() => setOpen({ panel: panel.id })}
               onCopy={() => add(panel)}
-              onRemove={() => setPanels((panels) => arranged(panels.filter(({ id }) => id !== panel.id)))}
+              onRemove={() =>
+                setPanels((panels) => arranged(panels.filter(({ id }) => id !== panel.id)))
+              }
             />
           )}
         />
@@ -170,7 +190,9 @@ export default function Editor({ name, held, made }: EditorProps) {
         <PanelForm
           key={edited.id}
           panel={edited}
-          onChange={(next) => setPanels((panels) => panels.map((panel) => (panel.id === next.id ? next : panel)))}
+          onChange={(next) =>
+            setPanels((panels) => panels.map((panel) => (panel.id === next.id ? next : panel)))
+          }
           onClose={() => setOpen(null)}
         />
       ) : null}

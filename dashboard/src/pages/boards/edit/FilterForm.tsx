@@ -28,7 +28,10 @@ export function FilterForm({ metric, dimensions, filters, onChange }: FilterForm
       {filters.length ? (
         <ul aria-label="Only where" className="flex flex-wrap gap-2">
           {filters.map((filter) => (
-            <li key={filter} className="inline-flex items-center gap-1 rounded-full bg-raised py-1 pr-1 pl-3 text-xs">
+            <li
+              key={filter}
+              className="inline-flex items-center gap-1 rounded-full bg-raised py-1 pr-1 pl-3 text-xs"
+            >
               {filterInWords(filter)}
               <button
                 type="button"

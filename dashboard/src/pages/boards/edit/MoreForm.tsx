@@ -17,7 +17,8 @@ interface MoreProps {
 }
 
 export function MoreForm({ panel, asked, isOverTime, isGrouped, set, ask }: MoreProps) {
-  const number = (text: string) => (text.trim() && Number.isFinite(Number(text)) ? Number(text) : undefined);
+  const number = (text: string) =>
+    text.trim() && Number.isFinite(Number(text)) ? Number(text) : undefined;
   return (
     <details className="text-xs text-muted">
       <summary className="cursor-pointer">Steps, comparison, unit, limit</summary>
@@ -37,7 +38,11 @@ export function MoreForm({ panel, asked, isOverTime, isGrouped, set, ask }: More
           </Choice>
         ) : null}
         {isOverTime ? (
-          <Choice name="Step" value={asked.step ?? ""} onChange={(step) => ask({ step: step || undefined })}>
+          <Choice
+            name="Step"
+            value={asked.step ?? ""}
+            onChange={(step) => ask({ step: step || undefined })}
+          >
             <option value="">by the range</option>
             {STEPS.filter((step) => step !== "auto").map((step) => (
               <option key={step}>{step}</option>
@@ -114,7 +119,15 @@ const Choice = ({ name, value, onChange, children }: ChoiceProps) => (
   </Labelled>
 );
 
-export function Labelled({ name, hint, children }: { name: string; hint?: string; children: ReactNode }) {
+export function Labelled({
+  name,
+  hint,
+  children,
+}: {
+  name: string;
+  hint?: string;
+  children: ReactNode;
+}) {
   return (
     // biome-ignore lint/a11y/noLabelWithoutControl: the control is what it is given
     <label className="flex flex-col gap-1 text-xs text-muted">

@@ -21,7 +21,10 @@ const PICTURES: Record<Picture, { name: string; icon: ReactNode; of: "groups" | 
   number: { name: "Number", icon: <Hash size={15} aria-hidden />, of: "one" },
   now: { name: "Now", icon: <Activity size={15} aria-hidden />, of: "one" },
 };
-/** Whoever chooses by what to group has chosen no other picture: lines stay lines, one for each group. Only a number has no groups, and a list of them no single one. */
+/**
+ * Whoever chooses by what to group has chosen no other picture: lines stay lines, one for each
+ * group. Only a number has no groups, and a list of them no single one.
+ */
 export function fitting(picture: Picture, isGrouped: boolean): Picture {
   const { of } = PICTURES[picture];
   if (isGrouped) return of === "one" ? "ranking" : picture;
@@ -54,7 +57,12 @@ export function PanelForm({ panel, onChange, onClose }: FormProps) {
         <h2 ref={title} tabIndex={-1} className="font-medium outline-none">
           Panel
         </h2>
-        <button type="button" aria-label="Close" className="rounded p-1 text-muted hover:bg-raised" onClick={onClose}>
+        <button
+          type="button"
+          aria-label="Close"
+          className="rounded p-1 text-muted hover:bg-raised"
+          onClick={onClose}
+        >
           <X size={16} aria-hidden />
         </button>
       </header>
@@ -149,19 +157,34 @@ function Expression({ name, example, text, onChange }: ExpressionProps) {
   );
 }
 
-function Numbers({ panel, set }: { panel: BoardPanel; set: (change: Partial<BoardPanel>) => void }) {
+function Numbers({
+  panel,
+  set,
+}: {
+  panel: BoardPanel;
+  set: (change: Partial<BoardPanel>) => void;
+}) {
   const asked: Asked = panel.query ?? { metric: "*" };
-  const metrics = useQuery({ queryKey: ["catalogue"], queryFn: ({ signal }) => allMetrics(signal) });
+  const metrics = useQuery({
+    queryKey: ["catalogue"],
+    queryFn: ({ signal }) => allMetrics(signal),
+  });
   const known = metrics.data?.metrics ?? [];
   const said = useQuery({
     queryKey: ["said", asked.metric || "*"],
     queryFn: ({ signal }) => saidBy(asked.metric || "*", signal),
     retry: false,
   });
-  const dimensions = dimensionsOf(known.find(({ name }) => name === asked.metric)?.dimensions, said.data?.names);
+  const dimensions = dimensionsOf(
+    known.find(({ name }) => name === asked.metric)?.dimensions,
+    said.data?.names,
+  );
   const groups = listOf(asked.group_by);
   const [aggregate = "count"] = wantedBy(asked);
-  const options = [EVERY, ...eventsFirst(known).map((metric) => ({ value: metric.name, hint: metric.description }))];
+  const options = [
+    EVERY,
+    ...eventsFirst(known).map((metric) => ({ value: metric.name, hint: metric.description })),
+  ];
   const nameOf = (metric: string) => (metric === "*" ? "every event" : metric);
   const picture = panel.picture ?? (groups.length ? "ranking" : "line");
   const ask = (change: Partial<Asked>) => {
@@ -193,7 +216,9 @@ function Numbers({ panel, set }: { panel: BoardPanel; set: (change: Partial<Boar
               <input
                 className={`${input} font-mono text-xs`}
                 defaultValue={asked.formula}
-                onBlur={(event) => event.target.value.trim() && ask({ formula: event.target.value.trim() })}
+                onBlur={(event) =>
+                  event.target.value.trim() && ask({ formula: event.target.value.trim() })
+                }
               />
             </Labelled>
           </div>
@@ -209,13 +234,20 @@ function Numbers({ panel, set }: { panel: BoardPanel; set: (change: Partial<Boar
             <Picker
               label="Show"
               shown={aggregate}
-              options={[...AGGREGATES.map((value) => ({ value })), ...(said.data ? aggregatesBy(said.data) : [])]}
+              options={[
+                ...AGGREGATES.map((value) => ({ value })),
+                ...(said.data ? aggregatesBy(said.data) : []),
+              ]}
               selected={[aggregate]}
               onToggle={(value) => ask({ agg: [value] })}
             />
           </>
         )}
-        <button type="button" className="text-xs text-muted underline hover:text-ink" onClick={change}>
+        <button
+          type="button"
+          className="text-xs text-muted underline hover:text-ink"
+          onClick={change}
+        >
           {asked.formula ? "Count one metric" : "Or a formula of several"}
         </button>
         <Picker
@@ -237,7 +269,9 @@ function Numbers({ panel, set }: { panel: BoardPanel; set: (change: Partial<Boar
             shown={panel.of ? nameOf(panel.of.metric) : "nothing"}
             options={[{ value: "nothing" }, ...options]}
             selected={panel.of ? [panel.of.metric] : ["nothing"]}
-            onToggle={(metric) => set({ of: metric === "nothing" ? undefined : { metric, agg: [aggregate] } })}
+            onToggle={(metric) =>
+              set({ of: metric === "nothing" ? undefined : { metric, agg: [aggregate] } })
+            }
           />
         )}
       </div>
@@ -260,7 +294,9 @@ function Numbers({ panel, set }: { panel: BoardPanel; set: (change: Partial<Boar
             </button>
           ))}
       </fieldset>
-      {groups.length ? null : <p className="text-xs text-muted">Choose a “By” for a ranking or a ring.</p>}
+      {groups.length ? null : (
+        <p className="text-xs text-muted">Choose a “By” for a ranking or a ring.</p>
+      )}
       <MoreForm
         panel={panel}
         asked={asked}

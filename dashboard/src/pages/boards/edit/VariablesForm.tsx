@@ -9,7 +9,13 @@ import { spoken } from "../proposal/eventRoles";
 type Variables = NonNullable<Dashboard["variables"]>;
 
 /** What can be chosen above the panels. */
-export function VariablesForm({ of, onChange }: { of: Variables; onChange: (variables: Variables) => void }) {
+export function VariablesForm({
+  of,
+  onChange,
+}: {
+  of: Variables;
+  onChange: (variables: Variables) => void;
+}) {
   const said = useQuery({
     queryKey: ["properties", "*"],
     queryFn: ({ signal }) => propertiesOf("*", signal),
@@ -37,7 +43,11 @@ export function VariablesForm({ of, onChange }: { of: Variables; onChange: (vari
           key={variable.dimension}
           variable={variable}
           onChange={(value) =>
-            onChange(of.map((one) => (one === variable ? { ...variable, default: value || undefined } : one)))
+            onChange(
+              of.map((one) =>
+                one === variable ? { ...variable, default: value || undefined } : one,
+              ),
+            )
           }
         />
       ))}
@@ -49,9 +59,21 @@ export function VariablesForm({ of, onChange }: { of: Variables; onChange: (vari
 const VALUES_MAX = 100;
 
 /** The value that is chosen until somebody chooses another. */
-function BeginsWith({ variable, onChange }: { variable: Variables[number]; onChange: (value: string) => void }) {
+function BeginsWith({
+  variable,
+  onChange,
+}: {
+  variable: Variables[number];
+  onChange: (value: string) => void;
+}) {
   const { label, dimension, default: value = "" } = variable;
-  const found = useMetrics({ metric: "*", groupBy: [dimension], order: "-value", limit: VALUES_MAX, range: "30d" });
+  const found = useMetrics({
+    metric: "*",
+    groupBy: [dimension],
+    order: "-value",
+    limit: VALUES_MAX,
+    range: "30d",
+  });
   const values = found.rows.flatMap((row) => row.group?.[dimension] || []);
   return (
     <label className="inline-flex items-center gap-2 rounded-md border border-line bg-surface py-1 pr-1 pl-2.5 text-xs text-muted">

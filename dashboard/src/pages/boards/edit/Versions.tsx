@@ -6,10 +6,21 @@ import { Failed, Skeleton } from "../../../panels/states";
 import { useView } from "../../../search/useView";
 
 /** Earlier versions; going back to one loses none of the later. */
-export function Versions({ name, onClose, onRestored }: { name: string; onClose: () => void; onRestored: () => void }) {
+export function Versions({
+  name,
+  onClose,
+  onRestored,
+}: {
+  name: string;
+  onClose: () => void;
+  onRestored: () => void;
+}) {
   const { tz } = useView();
   const client = useQueryClient();
-  const versions = useQuery({ queryKey: ["versions", name], queryFn: ({ signal }) => versionsOf(name, signal) });
+  const versions = useQuery({
+    queryKey: ["versions", name],
+    queryFn: ({ signal }) => versionsOf(name, signal),
+  });
   const restore = useMutation({
     mutationFn: (version: number) => restoreDashboard(name, version),
     onSuccess: async (held) => {

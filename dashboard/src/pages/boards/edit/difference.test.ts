@@ -17,7 +17,12 @@ describe("two who change the same dashboard", () => {
     expect(differences(base, theirs)).toEqual(["changed “b”", "changed the title"]);
     const both = merged(base, mine, theirs);
     expect(both.both).toEqual([]);
-    expect([both.dashboard.title, ...both.dashboard.panels.map(({ text }) => text)]).toEqual(["U", "2", "1", "3"]);
+    expect([both.dashboard.title, ...both.dashboard.panels.map(({ text }) => text)]).toEqual([
+      "U",
+      "2",
+      "1",
+      "3",
+    ]);
   });
 
   it("are told where they do: nothing that somebody changed goes unseen", () => {

@@ -1,10 +1,12 @@
-// What two people changed of one dashboard: told apart panel by panel, and brought together where they do not meet.
+// What two people changed of one dashboard: told apart panel by panel, and brought together where
+// they do not meet.
 import type { BoardPanel, Dashboard } from "../../../api/dashboards";
 import { arranged } from "../layout";
 import { titleOf } from "../questions";
 
 const isSame = (a: unknown, b: unknown) => JSON.stringify(a) === JSON.stringify(b);
-const panelOf = (dashboard: Dashboard, id: string) => dashboard.panels.find((panel) => panel.id === id);
+const panelOf = (dashboard: Dashboard, id: string) =>
+  dashboard.panels.find((panel) => panel.id === id);
 const contentOf = ({ x: _x, y: _y, w: _w, h: _h, ...content }: BoardPanel) => content;
 const placeOf = ({ x, y, w, h }: BoardPanel) => [x, y, w, h];
 
@@ -16,7 +18,9 @@ export function differences(before: Dashboard, after: Dashboard): string[] {
     if (!isSame(contentOf(old), contentOf(panel))) return [`changed “${titleOf(old)}”`];
     return isSame(placeOf(old), placeOf(panel)) ? [] : [`moved “${titleOf(panel)}”`];
   });
-  const gone = before.panels.filter(({ id }) => !panelOf(after, id)).map((panel) => `removed “${titleOf(panel)}”`);
+  const gone = before.panels
+    .filter(({ id }) => !panelOf(after, id))
+    .map((panel) => `removed “${titleOf(panel)}”`);
   const rest = (["title", "description", "variables", "range"] as const).filter(
     (name) => !isSame(before[name] ?? null, after[name] ?? null),
   );
@@ -24,7 +28,11 @@ export function differences(before: Dashboard, after: Dashboard): string[] {
 }
 
 /** Both changes of `base` together. Where both changed the same, mine holds, and it is named. */
-export function merged(base: Dashboard, mine: Dashboard, theirs: Dashboard): { dashboard: Dashboard; both: string[] } {
+export function merged(
+  base: Dashboard,
+  mine: Dashboard,
+  theirs: Dashboard,
+): { dashboard: Dashboard; both: string[] } {
   const both: string[] = [];
   const pick = <T>(old: T, own: T, other: T, name: string): T => {
     if (isSame(own, old)) return other;
@@ -35,7 +43,12 @@ export function merged(base: Dashboard, mine: Dashboard, theirs: Dashboard): { d
   const panels = ids.flatMap((id): BoardPanel[] => {
     const [old, own, other] = [base, mine, theirs].map((dashboard) => panelOf(dashboard, id));
     if (own && other) {
-      const content = pick(old && contentOf(old), contentOf(own), contentOf(other), `“${titleOf(own)}”`);
+      const content = pick(
+        old && contentOf(old),
+        contentOf(own),
+        contentOf(other),
+        `“${titleOf(own)}”`,
+      );
       // Where it lies is never worth a question.
       const place = old && isSame(placeOf(old), placeOf(own)) ? other : own;
       return [{ ...content, x: place.x, y: place.y, w: place.w, h: place.h } as BoardPanel];
@@ -51,7 +64,9 @@ export function merged(base: Dashboard, mine: Dashboard, theirs: Dashboard): { d
   const rest = { ...theirs };
   for (const name of ["title", "description", "variables", "range"] as const) {
     Object.assign(rest, {
-      [name]: pick(base[name] ?? null, mine[name] ?? null, theirs[name] ?? null, `the ${name}`) ?? undefined,
+      [name]:
+        pick(base[name] ?? null, mine[name] ?? null, theirs[name] ?? null, `the ${name}`) ??
+        undefined,
     });
   }
   return { dashboard: { ...rest, panels: arranged(panels) }, both };

@@ -21,7 +21,8 @@ export function useGrid(panels: BoardPanel[], onChange: (panels: BoardPanel[]) =
   const begin = (panel: BoardPanel, change: Change, event: PointerEvent<HTMLElement>) => {
     const cell = event.currentTarget.parentElement;
     // In a narrow window there are no columns to move to.
-    if (event.button !== 0 || !ref.current || !cell || !matchMedia("(width >= 64rem)").matches) return;
+    if (event.button !== 0 || !ref.current || !cell || !matchMedia("(width >= 64rem)").matches)
+      return;
     const width = (ref.current.clientWidth + GAP) / COLUMNS;
     const height = (cell.clientHeight + GAP) / panel.h;
     const [fromX, fromY] = [event.pageX, event.pageY];

@@ -14,22 +14,33 @@ import { eventOf, type Shown, withUnit } from "./pictureProps";
 /** `last 24h`, `this month`. */
 function spanOf(view: View, tz: string): string {
   const time = timeOf(view);
-  if ("from" in time) return `${moment(Date.parse(time.from), tz)} to ${moment(Date.parse(time.to), tz)}`;
+  if ("from" in time)
+    return `${moment(Date.parse(time.from), tz)} to ${moment(Date.parse(time.to), tz)}`;
   return endsNow(view) ? `last ${time.range}` : rangeName(time.range).toLowerCase();
 }
 
 /** One number of the whole range, or its share of another. */
-export default function Figure({ panel: shown, asked, of, actions }: Shown & { of?: Asked | undefined }) {
+export default function Figure({
+  panel: shown,
+  asked,
+  of,
+  actions,
+}: Shown & { of?: Asked | undefined }) {
   const panel = usePanel(asked.compare);
   const { groupBy: _, ...own } = queryOf(asked);
   const some = useAnswer(panel.inView(own));
   const all = useAnswer(panel.inView(of ? queryOf(of) : own), { enabled: Boolean(of) });
   const together = useTogether(some, all);
-  const [name, ofName] = [aggregatesOf(asked)[0] ?? "count", of ? (aggregatesOf(of)[0] ?? "count") : ""];
+  const [name, ofName] = [
+    aggregatesOf(asked)[0] ?? "count",
+    of ? (aggregatesOf(of)[0] ?? "count") : "",
+  ];
   const value = (isBefore: boolean) => {
-    const of_ = (row: { compare?: { values: Record<string, number | null> } | null | undefined } | undefined) =>
-      row?.compare?.values;
-    const [part, whole] = together.state === "partial" ? [] : together.answers.map((answer) => answer?.data[0]);
+    const of_ = (
+      row: { compare?: { values: Record<string, number | null> } | null | undefined } | undefined,
+    ) => row?.compare?.values;
+    const [part, whole] =
+      together.state === "partial" ? [] : together.answers.map((answer) => answer?.data[0]);
     if (of) {
       const values = isBefore ? [of_(part), of_(whole)] : [part?.values, whole?.values];
       return share(values[0]?.[name], values[1]?.[ofName]);
@@ -39,7 +50,8 @@ export default function Figure({ panel: shown, asked, of, actions }: Shown & { o
   };
   const now = value(false);
   const results = of ? [some, all] : [some];
-  const isOver = shown.threshold !== undefined && now !== null && now > shown.threshold && shown.good !== "up";
+  const isOver =
+    shown.threshold !== undefined && now !== null && now > shown.threshold && shown.good !== "up";
   return (
     <Panel
       title={titleOf(shown)}
@@ -55,7 +67,9 @@ export default function Figure({ panel: shown, asked, of, actions }: Shown & { o
             className={`tabular text-5xl font-semibold tracking-tight ${isOver ? "text-bad" : ""}`}
             data-testid={shown.id}
           >
-            {of ? percent(now, now !== null && now < 0.1 ? 2 : 1) : withUnit(number(now), shown.unit)}
+            {of
+              ? percent(now, now !== null && now < 0.1 ? 2 : 1)
+              : withUnit(number(now), shown.unit)}
           </span>
           <Delta
             now={now}

@@ -24,12 +24,16 @@ export function Now({ panel: shown, asked, actions }: Shown) {
   const { compare: _c, from: _f, to: _t, ...ofHour } = panel.inView(own);
   // One more than an hour has: the last one still runs.
   const hour = useAnswer({ ...ofHour, range: "61m", step: "1m", fill: "zero" });
-  // Whole minutes only: with the one that runs, the figure would fall each time that another begins. By the node's clock, not by the browser's.
+  // Whole minutes only: with the one that runs, the figure would fall each time that another
+  // begins. By the node's clock, not by the browser's.
   const endMs = wholeMinutesTo(hour.data);
   const span =
     endMs === null
       ? { range: `${ACTIVE_MINUTES}m` }
-      : { from: new Date(endMs - ACTIVE_MINUTES * MINUTE_MS).toISOString(), to: new Date(endMs).toISOString() };
+      : {
+          from: new Date(endMs - ACTIVE_MINUTES * MINUTE_MS).toISOString(),
+          to: new Date(endMs).toISOString(),
+        };
   const { range: _r, ...inView } = panel.inView(own);
   const live = useAnswer({ ...inView, ...span }, { enabled: endMs !== null, isPushed: false });
   const row = live.data?.data[0];
@@ -65,7 +69,15 @@ export function Now({ panel: shown, asked, actions }: Shown) {
         <Chart
           summary={`${what} per minute over the last hour; ${number(now)} in the last five minutes`}
           times={times}
-          series={[{ key: "active", label: what, values: active, color: SERIES_COLORS[0] ?? "", kind: "line" }]}
+          series={[
+            {
+              key: "active",
+              label: what,
+              values: active,
+              color: SERIES_COLORS[0] ?? "",
+              kind: "line",
+            },
+          ]}
           tz={panel.tz}
           stepMs={MINUTE_MS}
           isPartial={hour.data?.receipt.complete === false}

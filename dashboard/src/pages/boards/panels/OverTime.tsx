@@ -58,7 +58,8 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
   const fill = isSum ? ("zero" as const) : ("null" as const);
   const total = useAnswer({ ...totalQuery(question, panel.tz), fill });
   const parts = useAnswer(seriesQuery(question, panel.tz), { enabled: isGrouped });
-  // People of an hour and of the next are partly the same: what does not add up is asked for the whole range.
+  // People of an hour and of the next are partly the same: what does not add up is asked for the
+  // whole range.
   const whole = useAnswer(panel.inView({ ...queryOf(asked), groupBy: [] }), { enabled: !isSum });
   const results = [total, ...(isGrouped ? [parts] : []), ...(isSum ? [] : [whole])];
   const times = timesOf(total.data);
@@ -78,7 +79,9 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
   const filterOf = (key: string) => {
     const group = parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group;
     const [dimension, value] = Object.entries(group ?? {})[0] ?? [];
-    return dimension === undefined ? undefined : () => panel.addFilter(filterFor(dimension, value ?? null));
+    return dimension === undefined
+      ? undefined
+      : () => panel.addFilter(filterFor(dimension, value ?? null));
   };
   return (
     <Panel
@@ -114,7 +117,11 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
           isPartial={total.data?.receipt.complete === false}
           {...(shown.threshold === undefined
             ? {}
-            : { lines: [{ value: shown.threshold, label: number(shown.threshold), color: "var(--bad)" }] })}
+            : {
+                lines: [
+                  { value: shown.threshold, label: number(shown.threshold), color: "var(--bad)" },
+                ],
+              })}
           onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
           pickSeries={(s) => filterOf(s.key)}
         />

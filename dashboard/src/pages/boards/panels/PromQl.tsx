@@ -20,20 +20,39 @@ const SERIES_MAX = 12;
 const matrixSchema = z.object({
   data: z.object({
     result: z.array(
-      z.object({ metric: z.record(z.string(), z.string()), values: z.array(z.tuple([z.number(), z.string()])) }),
+      z.object({
+        metric: z.record(z.string(), z.string()),
+        values: z.array(z.tuple([z.number(), z.string()])),
+      }),
     ),
   }),
 });
 type Matrix = z.infer<typeof matrixSchema>;
 
-async function ask(query: string, fromMs: number, toMs: number, stepMs: number, signal: AbortSignal): Promise<Matrix> {
-  const asked = { query, start: String(fromMs / 1_000), end: String(toMs / 1_000), step: String(stepMs / 1_000) };
+async function ask(
+  query: string,
+  fromMs: number,
+  toMs: number,
+  stepMs: number,
+  signal: AbortSignal,
+): Promise<Matrix> {
+  const asked = {
+    query,
+    start: String(fromMs / 1_000),
+    end: String(toMs / 1_000),
+    step: String(stepMs / 1_000),
+  };
   const address = `/prometheus/api/v1/query_range?${new URLSearchParams(asked)}`;
   const { response, body } = await fetchJson(address, { signal, headers: authorization() });
   if (response.ok) return matrixSchema.parse(body);
   const said = z.object({ error: z.string() }).safeParse(body);
   const detail = said.success ? said.data.error : response.statusText;
-  throw new Problem({ title: "This expression has no answer", status: response.status, code: "promql", detail });
+  throw new Problem({
+    title: "This expression has no answer",
+    status: response.status,
+    code: "promql",
+    detail,
+  });
 }
 
 /** Words of the language that look like names of metrics. */
@@ -58,12 +77,13 @@ const labelOf = (labels: Record<string, string>): string => {
 /** Each point has what was counted in the step before it, so that it stands at the step's start. */
 export function seriesOf({ data }: Matrix, stepMs: number): { times: number[]; series: Series[] } {
   const shown = data.result.slice(0, SERIES_MAX);
-  const times = [...new Set(shown.flatMap(({ values }) => values.map(([s]) => s * 1_000 - stepMs)))].sort(
-    (a, b) => a - b,
-  );
+  const times = [
+    ...new Set(shown.flatMap(({ values }) => values.map(([s]) => s * 1_000 - stepMs))),
+  ].sort((a, b) => a - b);
   const series = shown.map(({ metric, values }, i): Series => {
     const known = new Map(values.map(([s, text]) => [s * 1_000 - stepMs, Number(text)]));
-    const finite = (value: number | undefined) => (value === undefined || !Number.isFinite(value) ? null : value);
+    const finite = (value: number | undefined) =>
+      value === undefined || !Number.isFinite(value) ? null : value;
     const color = SERIES_COLORS[i % SERIES_COLORS.length] ?? "";
     return {
       key: `${i}`,
@@ -76,7 +96,13 @@ export function seriesOf({ data }: Matrix, stepMs: number): { times: number[]; s
   return { times, series };
 }
 
-export default function PromQl({ panel: shown, actions }: { panel: BoardPanel; actions?: ReactNode }) {
+export default function PromQl({
+  panel: shown,
+  actions,
+}: {
+  panel: BoardPanel;
+  actions?: ReactNode;
+}) {
   const panel = usePanel();
   const { view, tz } = panel;
   const stepMs = STEP_MS[stepFor(view)] ?? 60_000;
@@ -97,7 +123,9 @@ export default function PromQl({ panel: shown, actions }: { panel: BoardPanel; a
   return (
     <Panel
       title={titleOf(shown)}
-      hint={[shown.title && shown.promql, cut > 0 && `${cut} more lines are not drawn`].filter(Boolean).join("; ")}
+      hint={[shown.title && shown.promql, cut > 0 && `${cut} more lines are not drawn`]
+        .filter(Boolean)
+        .join("; ")}
       asks={shown.promql}
       staleSinceMs={answer.isError && answer.data ? answer.dataUpdatedAt : null}
       withoutFilters={panel.filters}

@@ -18,7 +18,10 @@ const Ring = lazy(() => import("./Ring"));
 const LISTED = 10;
 const LISTED_MAX = 100;
 
-/** Groups over the whole range, the largest first, each with its share of the whole: of what `of` counts, or of all groups together. */
+/**
+ * Groups over the whole range, the largest first, each with its share of the whole: of what `of`
+ * counts, or of all groups together.
+ */
 export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Asked | undefined }) {
   const panel = usePanel(asked.compare);
   const aggregates = aggregatesOf(asked);
@@ -43,7 +46,8 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   };
   const dimension = groups[0] ?? "";
   // What the panel compares by itself says nothing before there was something.
-  const isCompared = panel.view.compare !== undefined || rows.some((row) => row.compare?.values[aggregate]);
+  const isCompared =
+    panel.view.compare !== undefined || rows.some((row) => row.compare?.values[aggregate]);
   const people = aggregates.includes("users") && aggregate !== "users";
   const props = {
     label: `${titleOf(shown)}, the largest first`,
@@ -58,13 +62,20 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   return (
     <Panel
       title={titleOf(shown)}
-      hint={of ? `${inWords(asked)}, and their share of ${inWords(of).toLowerCase()}` : inWords(asked)}
+      hint={
+        of ? `${inWords(asked)}, and their share of ${inWords(of).toLowerCase()}` : inWords(asked)
+      }
       answers={all.data ? [ranked, all] : [ranked]}
       withoutFilters={panel.withoutFilters}
       tz={panel.tz}
       actions={actions}
     >
-      <PanelBody panel={panel} results={[ranked]} event={eventOf(asked)} isEmpty={rows.length === 0}>
+      <PanelBody
+        panel={panel}
+        results={[ranked]}
+        event={eventOf(asked)}
+        isEmpty={rows.length === 0}
+      >
         {isRing ? (
           <Ring {...props} total={total?.values[aggregate] ?? null} />
         ) : (
@@ -73,7 +84,9 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
             isOfOthers={Boolean(of)}
             aside={({ values }) =>
               people && values.users ? (
-                <span className="tabular text-xs text-muted max-sm:hidden">{count(values.users, "user")}</span>
+                <span className="tabular text-xs text-muted max-sm:hidden">
+                  {count(values.users, "user")}
+                </span>
               ) : null
             }
           />

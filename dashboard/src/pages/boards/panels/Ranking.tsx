@@ -15,7 +15,10 @@ interface RankingProps {
   comparedWith: string | null;
   /** Of the whole; null while that is not known. */
   shareOf: (row: Row, isBefore?: boolean) => number | null;
-  /** The whole is something else than all groups together: how its share changes says more than how the number does. */
+  /**
+   * The whole is something else than all groups together: how its share changes says more than how
+   * the number does.
+   */
   isOfOthers?: boolean;
   unit?: string | undefined;
   /** Beside the value, paler. */
@@ -25,7 +28,18 @@ interface RankingProps {
 
 /** Groups with a bar each, the largest first; a click shows one of them alone. */
 export function Ranking(props: RankingProps) {
-  const { label, rows, dimension, value, comparedWith, shareOf, isOfOthers = false, unit, aside, onPick } = props;
+  const {
+    label,
+    rows,
+    dimension,
+    value,
+    comparedWith,
+    shareOf,
+    isOfOthers = false,
+    unit,
+    aside,
+    onPick,
+  } = props;
   const max = Math.max(1e-9, ...rows.map((row) => row.values[value] ?? 0));
   return (
     <ol aria-label={label} className="flex h-full flex-col gap-px overflow-y-auto">

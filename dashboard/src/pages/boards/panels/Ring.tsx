@@ -24,8 +24,16 @@ interface Part {
 }
 
 /** Up to six parts, the others as one of them. */
-export function partsOf(rows: readonly Row[], dimension: string, value: string, total: number): Part[] {
-  const known = rows.map((row) => ({ name: row.group?.[dimension] ?? null, value: row.values[value] ?? 0 }));
+export function partsOf(
+  rows: readonly Row[],
+  dimension: string,
+  value: string,
+  total: number,
+): Part[] {
+  const known = rows.map((row) => ({
+    name: row.group?.[dimension] ?? null,
+    value: row.values[value] ?? 0,
+  }));
   const rest = (parts: typeof known) => total - parts.reduce((sum, part) => sum + part.value, 0);
   // Sums of parts of one may differ by a hair from the whole.
   const isAll = rest(known) <= total * 1e-6;
@@ -69,7 +77,11 @@ export default function Ring({ label, rows, dimension, value, total, unit, onPic
           const text = part.name === undefined ? "Other" : shownName(part.name);
           const content = (
             <>
-              <span aria-hidden className="size-2.5 shrink-0 rounded-sm" style={{ background: part.color }} />
+              <span
+                aria-hidden
+                className="size-2.5 shrink-0 rounded-sm"
+                style={{ background: part.color }}
+              />
               <span className="min-w-0 flex-1 truncate">{text}</span>
               <span className="tabular text-xs text-muted">{shareText(part.value / whole)}</span>
               <span className="tabular font-medium">{withUnit(number(part.value), unit)}</span>

@@ -11,14 +11,28 @@ import { Panel } from "../../../panels/Panel";
 import { Held, PanelBody } from "../../../panels/PanelBody";
 import { ShardsMissing } from "../../../panels/states";
 import { usePanel } from "../../../panels/usePanel";
-import { FINE_DAYS_MAX, fineStepFor, rangeMs, rowsFor, STEP_MS, stepFor, zoomOf } from "../../../search/view";
+import {
+  FINE_DAYS_MAX,
+  fineStepFor,
+  rangeMs,
+  rowsFor,
+  STEP_MS,
+  stepFor,
+  zoomOf,
+} from "../../../search/view";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
 
-/** More minutes than this are too many to see a course in: a line over these many steps leads through them. */
+/**
+ * More minutes than this are too many to see a course in: a line over these many steps leads
+ * through them.
+ */
 const NOISY_STEPS = 240;
-/** Minutes that the line leads through, by how many there are at least: over a week, a quarter of an hour is as noisy as a minute is over a day. */
+/**
+ * Minutes that the line leads through, by how many there are at least: over a week, a quarter of an
+ * hour is as noisy as a minute is over a day.
+ */
 const COURSES = [
   { from: 4_000, width: 60, label: "One-hour average" },
   { from: 0, width: 15, label: "15-minute average" },
@@ -42,7 +56,8 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
   // Of all events a minute has many; of others so few that their share jumps.
   const isOfMany = of.metric === "*" && filtersOf(of).length === 0;
   const ofLine = isOfMany ? fineStepFor(panel.view) : stepFor(panel.view);
-  const step = asked.step ?? (isBars ? (rangeMs(panel.view) > 8 * 86_400_000 ? "1d" : "1h") : ofLine);
+  const step =
+    asked.step ?? (isBars ? (rangeMs(panel.view) > 8 * 86_400_000 ? "1d" : "1h") : ofLine);
   const ask = (question: Asked) =>
     panel.inView({ ...queryOf(question), step, fill: "zero", limit: rowsFor(panel.view, step) });
   const results = [useAnswer(ask(asked)), useAnswer(ask(of))] as const;
@@ -85,23 +100,57 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
   const name = titleOf(shown);
   const series: Series[] = isBars
     ? [
-        { key: "whole", label: inWords(of), values: now.wholes, color: SERIES_COLORS[0] ?? "", kind: "bar" },
-        { key: "part", label: inWords(asked), values: now.parts, color: SERIES_COLORS[2] ?? "", kind: "bar" },
-        { key: "rate", label: "Share", values: now.steps, color: SERIES_COLORS[1] ?? "", kind: "line", axis: "right" },
+        {
+          key: "whole",
+          label: inWords(of),
+          values: now.wholes,
+          color: SERIES_COLORS[0] ?? "",
+          kind: "bar",
+        },
+        {
+          key: "part",
+          label: inWords(asked),
+          values: now.parts,
+          color: SERIES_COLORS[2] ?? "",
+          kind: "bar",
+        },
+        {
+          key: "rate",
+          label: "Share",
+          values: now.steps,
+          color: SERIES_COLORS[1] ?? "",
+          kind: "line",
+          axis: "right",
+        },
       ]
     : isNoisy
       ? [
-          { key: "rate", label: "Each minute", values: now.steps, color, kind: "line", isNoise: true },
+          {
+            key: "rate",
+            label: "Each minute",
+            values: now.steps,
+            color,
+            kind: "line",
+            isNoise: true,
+          },
           { key: "course", label: course?.label ?? "", values: now.course, color, kind: "line" },
         ]
       : [{ key: "rate", label: name, values: now.steps, color, kind: "line" }];
   if (before && panel.comparedWith && !isBars) {
     const values = isNoisy ? before.course : before.steps;
     const label = `The ${panel.comparedWith}`;
-    series.push({ key: "before", label, values, color: "var(--muted)", kind: "line", isFaint: true });
+    series.push({
+      key: "before",
+      label,
+      values,
+      color: "var(--muted)",
+      kind: "line",
+      isFaint: true,
+    });
   }
   const limit = shown.threshold;
-  const isOver = limit !== undefined && now.over !== null && now.over > limit && shown.good !== "up";
+  const isOver =
+    limit !== undefined && now.over !== null && now.over > limit && shown.good !== "up";
   const limitSaid = `${percentTick(limit ?? 0)} limit`;
   const line = {
     value: limit ?? 0,

@@ -17,9 +17,11 @@ export interface Shown {
 export function eventOf(asked: Asked): string {
   const named = filtersOf(asked).find((filter) => filter.startsWith("event:"));
   return (
-    named?.slice("event:".length).split("|")[0] ?? (asked.metric === "*" || asked.formula ? "page_view" : asked.metric)
+    named?.slice("event:".length).split("|")[0] ??
+    (asked.metric === "*" || asked.formula ? "page_view" : asked.metric)
   );
 }
 
 /** A figure with what it is counted in. */
-export const withUnit = (text: string, unit: string | undefined): string => (unit ? `${text} ${unit}` : text);
+export const withUnit = (text: string, unit: string | undefined): string =>
+  unit ? `${text} ${unit}` : text;

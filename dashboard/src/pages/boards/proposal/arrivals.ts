@@ -1,4 +1,5 @@
-// What arrives at the node: the names of events, how often each comes, and what they say. Dashboards are proposed by it.
+// What arrives at the node: the names of events, how often each comes, and what they say.
+// Dashboards are proposed by it.
 import type { Answer, MetricQuery } from "@tallymesh/react";
 import { useQueries, useQuery } from "@tanstack/react-query";
 import { useRef } from "react";
@@ -17,7 +18,10 @@ const LOOKED_AT = 100;
 /** What some events of a name say. */
 export interface Sample {
   event: string;
-  /** How many different values each property has among them, also `source`, `country_code` and the like. */
+  /**
+   * How many different values each property has among them, also `source`, `country_code` and the
+   * like.
+   */
   values: Record<string, number>;
   hasValue: boolean;
   hasPeople: boolean;
@@ -51,13 +55,25 @@ export function sampleOf(event: string, records: readonly EventRecord[]): Sample
   };
 }
 
-const QUESTION: MetricQuery = { metric: "*", groupBy: ["event"], order: "-value", limit: NAMES_MAX, range: "30d" };
+const QUESTION: MetricQuery = {
+  metric: "*",
+  groupBy: ["event"],
+  order: "-value",
+  limit: NAMES_MAX,
+  range: "30d",
+};
 
 const namesIn = (answer: Answer | undefined) =>
-  (answer?.data ?? []).flatMap((row) => (row.values.count && row.group?.event ? [row.group.event] : []));
+  (answer?.data ?? []).flatMap((row) =>
+    row.values.count && row.group?.event ? [row.group.event] : [],
+  );
 
 /** Undefined until it is known; from then on what was known last, while more is found out. */
-export function useArrivals(isWanted: boolean): { arrivals: Arrivals | undefined; error: unknown; retry: () => void } {
+export function useArrivals(isWanted: boolean): {
+  arrivals: Arrivals | undefined;
+  error: unknown;
+  retry: () => void;
+} {
   const counted = useQuery({
     queryKey: ["arrivals"],
     queryFn: ({ signal }) => reader.ask(QUESTION, { signal }),
@@ -75,7 +91,10 @@ export function useArrivals(isWanted: boolean): { arrivals: Arrivals | undefined
       queryKey: ["sample", event],
       // Where events are not kept, there is nothing to see.
       queryFn: () =>
-        events(new URLSearchParams({ metric: event, limit: String(LOOKED_AT) }).toString(), null).then(
+        events(
+          new URLSearchParams({ metric: event, limit: String(LOOKED_AT) }).toString(),
+          null,
+        ).then(
           ({ data }) => sampleOf(event, data),
           () => sampleOf(event, []),
         ),
@@ -85,7 +104,11 @@ export function useArrivals(isWanted: boolean): { arrivals: Arrivals | undefined
   });
   const last = useRef<Arrivals>(undefined);
   if (counted.data && known.data && samples.every((sample) => sample.data)) {
-    const now = { names, samples: samples.flatMap(({ data }) => data ?? []), metrics: known.data.metrics };
+    const now = {
+      names,
+      samples: samples.flatMap(({ data }) => data ?? []),
+      metrics: known.data.metrics,
+    };
     if (JSON.stringify(now) !== JSON.stringify(last.current)) last.current = now;
   }
   return {

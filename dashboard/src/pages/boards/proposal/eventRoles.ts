@@ -1,11 +1,21 @@
 // Which part an event plays, by its name: teams call the same thing differently.
 
-/** The first of the names, the most frequent first, that one of the patterns fits; an earlier pattern fits better. */
+/**
+ * The first of the names, the most frequent first, that one of the patterns fits; an earlier
+ * pattern fits better.
+ */
 const first = (names: readonly string[], ...patterns: RegExp[]): string | undefined =>
-  patterns.map((pattern) => names.find((name) => pattern.test(name))).find((name) => name !== undefined);
+  patterns
+    .map((pattern) => names.find((name) => pattern.test(name)))
+    .find((name) => name !== undefined);
 
 export const pageOf = (names: readonly string[]) =>
-  first(names, /^\$?page_?views?$/i, /^(page|screen)[ _]?(viewed|view|visited|opened)$/i, /^\$?(screen|page|visit)$/i);
+  first(
+    names,
+    /^\$?page_?views?$/i,
+    /^(page|screen)[ _]?(viewed|view|visited|opened)$/i,
+    /^\$?(screen|page|visit)$/i,
+  );
 
 export const featureOf = (names: readonly string[]) => first(names, /^feature_used$/i, /^feature/i);
 
@@ -47,16 +57,22 @@ export function pairsOf(names: readonly string[]): Pair[] {
   const pairs = names.flatMap((begun): Pair[] => {
     const what = BEGUN.exec(begun)?.[1];
     const ends = DONE.flatMap((end) => [`${what}_${end}`, `${what} ${end}`]);
-    const done = what && names.find((name) => ends.some((end) => end.toLowerCase() === name.toLowerCase()));
+    const done =
+      what && names.find((name) => ends.some((end) => end.toLowerCase() === name.toLowerCase()));
     return done ? [{ what, begun, done }] : [];
   });
-  const rank = ({ what }: Pair) => (/^sign/i.test(what) ? 0 : /^(checkout|order|purchase)/i.test(what) ? 1 : 2);
+  const rank = ({ what }: Pair) =>
+    /^sign/i.test(what) ? 0 : /^(checkout|order|purchase)/i.test(what) ? 1 : 2;
   return pairs.sort((a, b) => rank(a) - rank(b));
 }
 
-/** Events that are looked at for what they say: those that play a part, else the most frequent one. */
+/**
+ * Events that are looked at for what they say: those that play a part, else the most frequent one.
+ */
 export function telling(names: readonly string[]): string[] {
-  const played = [pageOf(names), orderOf(names), requestOf(names)].filter((name) => name !== undefined);
+  const played = [pageOf(names), orderOf(names), requestOf(names)].filter(
+    (name) => name !== undefined,
+  );
   return [...new Set([...played, ...names.slice(0, 1)])];
 }
 

@@ -15,7 +15,13 @@ describe("what is proposed", () => {
     const first = proposed({ names: ["page_view"], samples, metrics: [] });
     expect(titles(first)).toEqual(["Top pages", "Page view"]);
     expect(first.panels[0]?.query).toMatchObject({ metric: "page_view", group_by: ["page"] });
-    const names = ["page_view", "signup_started", "signup_completed", "feature_used", "error_occurred"];
+    const names = [
+      "page_view",
+      "signup_started",
+      "signup_completed",
+      "feature_used",
+      "error_occurred",
+    ];
     const people = [sampleOf("page_view", [record({}, { user_id: "u" })])];
     expect(titles(proposed({ names, samples: people, metrics: [] })).slice(0, 4)).toEqual([
       "Active users now",
@@ -34,7 +40,11 @@ describe("what is proposed", () => {
   });
 
   it("goes by the team's own names in a template, each panel with an id of its own", () => {
-    const arrivals = { names: ["order placed", "checkout started", "checkout completed"], samples: [], metrics: [] };
+    const arrivals = {
+      names: ["order placed", "checkout started", "checkout completed"],
+      samples: [],
+      metrics: [],
+    };
     for (const template of Object.keys(TEMPLATES) as Template[]) {
       const { panels } = fromTemplate(template, arrivals);
       expect(new Set(panels.map(({ id }) => id)).size).toBe(panels.length);
@@ -45,13 +55,11 @@ describe("what is proposed", () => {
   });
 
   it("knows what goes wrong and what is begun by their names", () => {
-    expect(errorsOf(["error_occurred", "payment_failed", "terror", "$exception", "page_view"])).toEqual([
-      "error_occurred",
-      "payment_failed",
-      "$exception",
-    ]);
-    expect(pairsOf(["trip_started", "signup_started", "signup_completed", "trip_finished", "x_started"])).toMatchObject(
-      [{ what: "signup" }, { what: "trip", done: "trip_finished" }],
-    );
+    expect(
+      errorsOf(["error_occurred", "payment_failed", "terror", "$exception", "page_view"]),
+    ).toEqual(["error_occurred", "payment_failed", "$exception"]);
+    expect(
+      pairsOf(["trip_started", "signup_started", "signup_completed", "trip_finished", "x_started"]),
+    ).toMatchObject([{ what: "signup" }, { what: "trip", done: "trip_finished" }]);
   });
 });

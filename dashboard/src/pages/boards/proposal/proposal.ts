@@ -4,7 +4,16 @@ import type { Asked, BoardPanel, Dashboard, Picture } from "../../../api/dashboa
 import type { Metric } from "../../../api/metrics/metrics";
 import { COLUMNS } from "../layout";
 import type { Arrivals, Sample } from "./arrivals";
-import { errorsOf, featureOf, orderOf, type Pair, pageOf, pairsOf, requestOf, spoken } from "./eventRoles";
+import {
+  errorsOf,
+  featureOf,
+  orderOf,
+  type Pair,
+  pageOf,
+  pairsOf,
+  requestOf,
+  spoken,
+} from "./eventRoles";
 import { featureMetric } from "./featureMetric";
 
 type Content = Omit<BoardPanel, "x" | "y" | "w" | "h" | "kind">;
@@ -35,7 +44,12 @@ const active: Content = {
   picture: "now",
   query: every([], ["users", "sessions"]),
 };
-const users: Content = { id: "users", title: "Users", picture: "line", query: every([], ["users"]) };
+const users: Content = {
+  id: "users",
+  title: "Users",
+  picture: "line",
+  query: every([], ["users"]),
+};
 const events: Content = {
   id: "events",
   title: "Events",
@@ -70,12 +84,21 @@ const errors = (names: string[], of: Asked = every()): Content => ({
 
 /** Adoption: who uses it, of all who were there, and how that has changed since last week. */
 const features = (metrics: readonly Metric[]): Content => {
-  const { metric, dimension } = featureMetric(metrics) ?? { metric: "feature_usage", dimension: "feature" };
+  const { metric, dimension } = featureMetric(metrics) ?? {
+    metric: "feature_usage",
+    dimension: "feature",
+  };
   return {
     id: "top-features",
     title: "Top features",
     picture: "ranking",
-    query: { metric, agg: ["users"], group_by: [dimension], filter: [set(dimension)], compare: "week" },
+    query: {
+      metric,
+      agg: ["users"],
+      group_by: [dimension],
+      filter: [set(dimension)],
+      compare: "week",
+    },
     of: every([], ["users"]),
   };
 };
@@ -87,7 +110,13 @@ const top = (id: string, title: string, metric: string, dimension: string): Cont
   query: { metric, agg: ["count", "users"], group_by: [dimension], filter: [set(dimension)] },
 });
 
-const overTime = (id: string, title: string, metric: string, agg?: string[], picture: Picture = "line"): Content => ({
+const overTime = (
+  id: string,
+  title: string,
+  metric: string,
+  agg?: string[],
+  picture: Picture = "line",
+): Content => ({
   id,
   title,
   picture,
@@ -104,7 +133,14 @@ const partsBy = (id: string, title: string, dimension: string): Content => ({
 /** Two beside each other, as they come. */
 function laidOut(panels: readonly Content[]): BoardPanel[] {
   const w = COLUMNS / 2;
-  return panels.map((panel, i) => ({ ...panel, kind: "query", x: (i % 2) * w, y: Math.floor(i / 2) * 4, w, h: 4 }));
+  return panels.map((panel, i) => ({
+    ...panel,
+    kind: "query",
+    x: (i % 2) * w,
+    y: Math.floor(i / 2) * 4,
+    w,
+    h: 4,
+  }));
 }
 
 const known = (sample: Sample | undefined, names: readonly string[]) =>
@@ -114,14 +150,18 @@ const known = (sample: Sample | undefined, names: readonly string[]) =>
 const saidBy = (sample: Sample | undefined): string[] =>
   Object.entries(sample?.values ?? {})
     .filter(
-      ([name, count]) => count > 1 && count <= PARTS_MAX && !["source", "device_type", "country_code"].includes(name),
+      ([name, count]) =>
+        count > 1 &&
+        count <= PARTS_MAX &&
+        !["source", "device_type", "country_code"].includes(name),
     )
     .map(([name]) => name);
 
 /** What a team may want to see first of what it sends. */
 export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
   const sampleOf = (name: string | undefined) => samples.find(({ event }) => event === name);
-  const most = (dimension: string) => Math.max(0, ...samples.map(({ values }) => values[dimension] ?? 0));
+  const most = (dimension: string) =>
+    Math.max(0, ...samples.map(({ values }) => values[dimension] ?? 0));
   const [page, order, request] = [pageOf(names), orderOf(names), requestOf(names)];
   const pageBy = known(sampleOf(page), PAGES);
   const addressBy = known(sampleOf(request), ADDRESSES);
@@ -135,11 +175,19 @@ export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
     ...pairsOf(names).slice(0, 2).map(conversion),
     featureOf(names) !== undefined && features(metrics),
     page !== undefined && pageBy !== undefined && top("top-pages", "Top pages", page, pageBy),
-    order !== undefined && sampleOf(order)?.hasValue === true && overTime("revenue", "Revenue", order, ["sum"], "bar"),
-    order !== undefined && productBy !== undefined && top("top-products", "Top products", order, productBy),
+    order !== undefined &&
+      sampleOf(order)?.hasValue === true &&
+      overTime("revenue", "Revenue", order, ["sum"], "bar"),
+    order !== undefined &&
+      productBy !== undefined &&
+      top("top-products", "Top products", order, productBy),
     wrong.length > 0 && errors(wrong),
-    request !== undefined && addressBy !== undefined && top("top-requests", "Top requests", request, addressBy),
-    names.length > 1 ? events : frequent !== undefined && overTime("events", spoken(frequent), frequent),
+    request !== undefined &&
+      addressBy !== undefined &&
+      top("top-requests", "Top requests", request, addressBy),
+    names.length > 1
+      ? events
+      : frequent !== undefined && overTime("events", spoken(frequent), frequent),
     names.length > 1 && topEvents,
     frequent !== undefined &&
       said !== undefined &&
@@ -152,7 +200,9 @@ export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
   const choice = CHOICES.find((name) => most(name) > 1 && most(name) <= PARTS_MAX);
   return {
     title: "Overview",
-    panels: laidOut(panels.filter((panel) => panel !== false && panel !== undefined).slice(0, PANELS_MAX)),
+    panels: laidOut(
+      panels.filter((panel) => panel !== false && panel !== undefined).slice(0, PANELS_MAX),
+    ),
     ...(choice ? { variables: [{ label: spoken(choice), dimension: choice }] } : {}),
   };
 }
@@ -207,7 +257,12 @@ export function fromTemplate(template: Template, { names, samples, metrics }: Ar
       overTime("requests", "Requests", request),
       errors(wrong, { metric: "*", filter: [filterFor("event", request, ...wrong)] }),
       overTime("slow", "Slowest 5 % (value)", request, ["p95", "p50"]),
-      top("top-requests", "Top requests", request, known(sampleOf(request), ADDRESSES) ?? "endpoint"),
+      top(
+        "top-requests",
+        "Top requests",
+        request,
+        known(sampleOf(request), ADDRESSES) ?? "endpoint",
+      ),
     ],
   };
   return { title: TEMPLATES[template].title, panels: laidOut(panels[template]) };

@@ -16,7 +16,11 @@ const COLUMNS = [
 
 /** What lives on each node: whether it runs, how often it began again, what waits for it. */
 export function Actors({ tz }: { tz: string }) {
-  const list = useQuery({ queryKey: ["actors"], queryFn: ({ signal }) => actors(signal), refetchInterval: POLL_MS });
+  const list = useQuery({
+    queryKey: ["actors"],
+    queryFn: ({ signal }) => actors(signal),
+    refetchInterval: POLL_MS,
+  });
   return (
     <Panel
       title="Actors"
@@ -39,7 +43,9 @@ function Row({ line }: { line: Line }) {
     <tr>
       <Cell className="whitespace-nowrap">{line.node}</Cell>
       <Cell className="whitespace-nowrap">{line.name}</Cell>
-      <Cell className={`whitespace-nowrap ${isWell ? "text-muted" : "font-semibold"}`}>{line.state}</Cell>
+      <Cell className={`whitespace-nowrap ${isWell ? "text-muted" : "font-semibold"}`}>
+        {line.state}
+      </Cell>
       <Cell className="tabular text-right">{line.restarts || "–"}</Cell>
       <Cell className="tabular text-right whitespace-nowrap">{line.waiting ?? "–"}</Cell>
       <Cell className="text-xs break-words text-muted">{line.failure ?? ""}</Cell>

@@ -19,8 +19,17 @@ it("what failed comes first, and shards that always ran are one line", () => {
     actor("snapshots", "node"),
     actor("shard-0", "shards", { waiting: { count: 5, unit: "bytes" } }),
     actor("shard-1", "shards", { waiting: { count: 7, unit: "bytes" } }),
-    actor("shard-2", "shards", { state: "failed", restarts: 1, failure: "applying entry 17 panicked" }),
+    actor("shard-2", "shards", {
+      state: "failed",
+      restarts: 1,
+      failure: "applying entry 17 panicked",
+    }),
   ]);
-  expect(lines.map((line) => line.name)).toEqual(["shard-2", "log-writer", "snapshots", "2 shards"]);
+  expect(lines.map((line) => line.name)).toEqual([
+    "shard-2",
+    "log-writer",
+    "snapshots",
+    "2 shards",
+  ]);
   expect(lines.at(-1)?.waiting).toBe("12 bytes");
 });

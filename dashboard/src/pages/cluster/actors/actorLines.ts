@@ -11,9 +11,13 @@ export interface Line {
   waiting: string | null;
 }
 
-const waitingText = (waiting: Actor["waiting"]) => (waiting?.count ? `${waiting.count} ${waiting.unit}` : null);
+const waitingText = (waiting: Actor["waiting"]) =>
+  waiting?.count ? `${waiting.count} ${waiting.unit}` : null;
 
-/** The actors as people read them, those that failed first; shards that run and always did are one line a node. */
+/**
+ * The actors as people read them, those that failed first; shards that run and always did are one
+ * line a node.
+ */
 export function linesOf(actors: Actor[]): Line[] {
   const lines: Line[] = [];
   const quiet = new Map<string, { count: number; bytes: number }>();
@@ -24,13 +28,30 @@ export function linesOf(actors: Actor[]): Line[] {
       continue;
     }
     const { node, name, state, restarts, failure } = actor;
-    lines.push({ key: `${node}/${name}`, node, name, state, restarts, failure, waiting: waitingText(actor.waiting) });
+    lines.push({
+      key: `${node}/${name}`,
+      node,
+      name,
+      state,
+      restarts,
+      failure,
+      waiting: waitingText(actor.waiting),
+    });
   }
   for (const [node, { count, bytes }] of quiet) {
     const name = count === 1 ? "1 shard" : `${count} shards`;
     const waiting = waitingText({ count: bytes, unit: "bytes" });
-    lines.push({ key: `${node}/quiet`, node, name, state: "running", restarts: 0, failure: null, waiting });
+    lines.push({
+      key: `${node}/quiet`,
+      node,
+      name,
+      state: "running",
+      restarts: 0,
+      failure: null,
+      waiting,
+    });
   }
-  const rank = (line: Line) => (line.state === "failed" ? 0 : line.state === "restarting" ? 1 : line.restarts ? 2 : 3);
+  const rank = (line: Line) =>
+    line.state === "failed" ? 0 : line.state === "restarting" ? 1 : line.restarts ? 2 : 3;
   return lines.sort((a, b) => rank(a) - rank(b) || a.node.localeCompare(b.node));
 }

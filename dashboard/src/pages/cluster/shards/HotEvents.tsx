@@ -6,7 +6,10 @@ export function HotEvents({ state, tz }: { state: Cluster; tz: string }) {
   const hot = state.hot_events ?? [];
   if (hot.length === 0) return null;
   return (
-    <ul aria-label="Events that several shards count" className="mt-3 flex flex-col gap-1 text-xs text-muted">
+    <ul
+      aria-label="Events that several shards count"
+      className="mt-3 flex flex-col gap-1 text-xs text-muted"
+    >
       {hot.map(({ event, shards, from }) => (
         <li key={event} className="break-words">
           <span className="font-mono">{event}</span> is counted by {shards} shards together

@@ -12,14 +12,21 @@ const sorted = (state: Cluster) =>
   [...state.nodes].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
 
 const colorOf = (state: Cluster, node: string) =>
-  SERIES_COLORS[sorted(state).findIndex((n) => n.name === node) % SERIES_COLORS.length] ?? "var(--muted)";
+  SERIES_COLORS[sorted(state).findIndex((n) => n.name === node) % SERIES_COLORS.length] ??
+  "var(--muted)";
 
 function Badge({ tone, children }: { tone: string; children: ReactNode }) {
-  return <span className={`rounded-full border border-current px-2 py-0.5 text-xs ${tone}`}>{children}</span>;
+  return (
+    <span className={`rounded-full border border-current px-2 py-0.5 text-xs ${tone}`}>
+      {children}
+    </span>
+  );
 }
 
 function Dot({ color }: { color: string }) {
-  return <span aria-hidden className="size-2.5 shrink-0 rounded-sm" style={{ background: color }} />;
+  return (
+    <span aria-hidden className="size-2.5 shrink-0 rounded-sm" style={{ background: color }} />
+  );
 }
 
 export function Nodes({ state }: { state: Cluster }) {
@@ -31,7 +38,8 @@ export function Nodes({ state }: { state: Cluster }) {
           <span className="min-w-0 flex-1">
             <span className="block truncate font-medium">{node.name}</span>
             <span className="text-xs text-muted">
-              {node.version ? `version ${node.version}, ` : ""}leads {node.led_shards} of {node.replicas} shards
+              {node.version ? `version ${node.version}, ` : ""}leads {node.led_shards} of{" "}
+              {node.replicas} shards
             </span>
           </span>
           {node.draining ? <Badge tone="text-warn">draining</Badge> : null}
@@ -50,7 +58,12 @@ export function ShardMap({ state }: { state: Cluster }) {
   return (
     <ul aria-label="Shards and their leaders" className="grid grid-cols-4 gap-2 sm:grid-cols-8">
       {state.shards.map((s) => (
-        <Tile key={s.shard} shard={s} color={s.leader ? colorOf(state, s.leader) : null} nowMs={nowMs} />
+        <Tile
+          key={s.shard}
+          shard={s}
+          color={s.leader ? colorOf(state, s.leader) : null}
+          nowMs={nowMs}
+        />
       ))}
     </ul>
   );
@@ -58,8 +71,15 @@ export function ShardMap({ state }: { state: Cluster }) {
 
 function Tile({ shard: s, color, nowMs }: { shard: Shard; color: string | null; nowMs: number }) {
   const isDown = s.stopped !== null || s.leader === null;
-  const moved = s.last_failover && nowMs - Date.parse(s.last_failover.at) < FRESH_MS ? s.last_failover : null;
-  const tone = isDown ? "border-bad text-bad" : s.lag ? "border-warn" : moved ? "border-accent" : "border-line";
+  const moved =
+    s.last_failover && nowMs - Date.parse(s.last_failover.at) < FRESH_MS ? s.last_failover : null;
+  const tone = isDown
+    ? "border-bad text-bad"
+    : s.lag
+      ? "border-warn"
+      : moved
+        ? "border-accent"
+        : "border-line";
   const what = s.stopped
     ? `stopped: ${s.stopped}`
     : s.leader === null
@@ -83,10 +103,14 @@ function Tile({ shard: s, color, nowMs }: { shard: Shard; color: string | null; 
             <ArrowRight size={11} className="shrink-0" />
           </>
         ) : null}
-        <span className="truncate">{isDown ? (s.stopped ? "stopped" : "no leader") : s.leader}</span>
+        <span className="truncate">
+          {isDown ? (s.stopped ? "stopped" : "no leader") : s.leader}
+        </span>
       </span>
       <span aria-hidden className="block truncate text-xs text-muted">
-        {s.joining.length ? `to ${s.joining.map((c) => c.node).join(", ")}` : `lag ${number(s.lag)}`}
+        {s.joining.length
+          ? `to ${s.joining.map((c) => c.node).join(", ")}`
+          : `lag ${number(s.lag)}`}
       </span>
       <span className="sr-only">{what}</span>
     </li>

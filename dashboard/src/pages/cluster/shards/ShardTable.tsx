@@ -37,7 +37,9 @@ export function ShardTable({ state, tz }: { state: ClusterState; tz: string }) {
                 {s.stopped ? <span className="text-bad">{s.stopped}</span> : (s.leader ?? UNKNOWN)}
               </td>
               <td className="pr-4 whitespace-nowrap">
-                {s.replicas.map((r) => (r.role === "learner" ? `${r.node} (learns)` : r.node)).join(", ") || UNKNOWN}
+                {s.replicas
+                  .map((r) => (r.role === "learner" ? `${r.node} (learns)` : r.node))
+                  .join(", ") || UNKNOWN}
               </td>
               <td className="pr-4">{number(s.term)}</td>
               <td className="pr-4">{number(s.commit)}</td>
@@ -49,7 +51,9 @@ export function ShardTable({ state, tz }: { state: ClusterState; tz: string }) {
               <td className="pr-4 whitespace-nowrap">
                 {s.last_snapshot ? moment(Date.parse(s.last_snapshot), tz) : UNKNOWN}
               </td>
-              <td className="whitespace-nowrap">{s.watermark ? moment(Date.parse(s.watermark), tz) : UNKNOWN}</td>
+              <td className="whitespace-nowrap">
+                {s.watermark ? moment(Date.parse(s.watermark), tz) : UNKNOWN}
+              </td>
             </tr>
           ))}
         </tbody>

@@ -7,7 +7,10 @@ import { asTold, fateOf, fateText, heirsText, isOver, when } from "./failover";
 /** The node remembers more; these are the ones that somebody who looks now may mean. */
 const SHOWN_MAX = 4;
 
-/** Who took over from whom and how quickly: the node that was lost last stands first and largest. What was moved on purpose stands apart. */
+/**
+ * Who took over from whom and how quickly: the node that was lost last stands first and largest.
+ * What was moved on purpose stands apart.
+ */
 export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
   const over = useRef<Takeover[]>([]);
   const takeovers = asTold(over.current, state.takeovers);
@@ -16,9 +19,12 @@ export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
   const told = takeovers.map((takeover) => ({ takeover, fate: fateOf(takeover, state.nodes) }));
   const planned = told.filter(({ fate }) => fate === "moved").slice(0, SHOWN_MAX);
   const headline = told.find(({ fate }) => fate === "lost" || fate === "back");
-  const others = told.filter((one) => one.fate !== "moved" && one !== headline).slice(0, SHOWN_MAX - 1);
+  const others = told
+    .filter((one) => one.fate !== "moved" && one !== headline)
+    .slice(0, SHOWN_MAX - 1);
   const incidents = [...(headline ? [headline] : []), ...others];
-  // It is not over before every shard has a leader again: until then its time is the least that it takes.
+  // It is not over before every shard has a leader again: until then its time is the least that it
+  // takes.
   const isRunning = headline?.fate === "lost" && !isOver(over.current, headline.takeover);
   const leaderless = isRunning ? waiting : 0;
   return (
@@ -43,13 +49,19 @@ export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
                 </span>
                 <span className={`min-w-0 flex-1 ${isFirst ? "text-base" : ""}`}>
                   <span className="flex flex-wrap items-center gap-x-2">
-                    <Unplug size={14} aria-hidden className={fate === "lost" ? "text-bad" : "text-muted"} />
+                    <Unplug
+                      size={14}
+                      aria-hidden
+                      className={fate === "lost" ? "text-bad" : "text-muted"}
+                    />
                     <span className="font-medium">{fateText(takeover.from, fate)}</span>
                     <time dateTime={takeover.at} className="tabular text-xs text-muted">
                       {when(takeover.at, tz)}
                     </time>
                   </span>
-                  <span className={isFirst ? "" : "text-muted"}>{heirsText(takeover, isFirst ? leaderless : 0)}</span>
+                  <span className={isFirst ? "" : "text-muted"}>
+                    {heirsText(takeover, isFirst ? leaderless : 0)}
+                  </span>
                 </span>
               </li>
             );
@@ -62,8 +74,8 @@ export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
           <ol aria-label="Planned moves, the latest first" className="flex flex-col gap-1">
             {planned.map(({ takeover }) => (
               <li key={`${takeover.at} ${takeover.from}`} className="tabular">
-                <time dateTime={takeover.at}>{when(takeover.at, tz)}</time>, from {takeover.from}: {heirsText(takeover)}{" "}
-                in {number(takeover.gap_ms)} ms
+                <time dateTime={takeover.at}>{when(takeover.at, tz)}</time>, from {takeover.from}:{" "}
+                {heirsText(takeover)} in {number(takeover.gap_ms)} ms
               </li>
             ))}
           </ol>

@@ -6,10 +6,15 @@ type Failover = NonNullable<Shard["last_failover"]>;
 
 /** The time alone, as long as nobody wonders of which day. */
 export const when = (at: string, tz: string, nowMs = Date.now()): string =>
-  nowMs - Date.parse(at) < 12 * 3_600_000 ? clock(Date.parse(at), tz) : moment(Date.parse(at), tz, nowMs);
+  nowMs - Date.parse(at) < 12 * 3_600_000
+    ? clock(Date.parse(at), tz)
+    : moment(Date.parse(at), tz, nowMs);
 
-export const failoverText = ({ at, from, to, gap_ms }: Failover, tz: string, nowMs = Date.now()): string =>
-  `${when(at, tz, nowMs)}, ${from} → ${to}, ${number(gap_ms)} ms`;
+export const failoverText = (
+  { at, from, to, gap_ms }: Failover,
+  tz: string,
+  nowMs = Date.now(),
+): string => `${when(at, tz, nowMs)}, ${from} → ${to}, ${number(gap_ms)} ms`;
 
 const shards = (n: number) => count(n, "shard");
 
@@ -21,12 +26,17 @@ export const heirsText = ({ to }: Takeover, leaderless = 0): string =>
   ].join(", ");
 
 /**
- * How it is with the node that others took over from: `lost` is gone, `back` was away and is reached again, `slow` was connected all the while and did not answer in
- * time, as on a busy machine; `moved` gave its shards away.
+ * How it is with the node that others took over from: `lost` is gone, `back` was away and is
+ * reached again, `slow` was connected all the while and did not answer in time, as on a busy
+ * machine; `moved` gave its shards away.
  */
 export type Fate = "lost" | "back" | "slow" | "moved";
 
-export function fateOf({ from, lost, at, gap_ms }: Takeover, nodes: Cluster["nodes"], nowMs = Date.now()): Fate {
+export function fateOf(
+  { from, lost, at, gap_ms }: Takeover,
+  nodes: Cluster["nodes"],
+  nowMs = Date.now(),
+): Fate {
   if (!lost) return "moved";
   const node = nodes.find(({ name }) => name === from);
   if (!node?.alive) return "lost";
@@ -42,17 +52,28 @@ const FATES: Record<Fate, string> = {
 };
 export const fateText = (from: string, fate: Fate): string => `${from} ${FATES[fate]}`;
 
-/** Times within this are of the same takeover, in milliseconds; the node puts shards together by it, too. */
+/**
+ * Times within this are of the same takeover, in milliseconds; the node puts shards together by it,
+ * too.
+ */
 const TOGETHER_MS = 5_000;
 const sizeOf = ({ to }: Takeover) => to.reduce((sum, heir) => sum + heir.shards.length, 0);
 const isSame = (a: Takeover, b: Takeover) =>
-  a.from === b.from && a.lost === b.lost && Math.abs(Date.parse(a.at) - Date.parse(b.at)) <= TOGETHER_MS;
+  a.from === b.from &&
+  a.lost === b.lost &&
+  Math.abs(Date.parse(a.at) - Date.parse(b.at)) <= TOGETHER_MS;
 
-/** Takeovers as they were told when they were `over`: nodes that come and go later remember them a little differently. */
+/**
+ * Takeovers as they were told when they were `over`: nodes that come and go later remember them a
+ * little differently.
+ */
 export const asTold = (over: readonly Takeover[], told: readonly Takeover[]): Takeover[] =>
   told.map(
-    (takeover) => over.find((known) => isSame(known, takeover) && sizeOf(known) >= sizeOf(takeover)) ?? takeover,
+    (takeover) =>
+      over.find((known) => isSame(known, takeover) && sizeOf(known) >= sizeOf(takeover)) ??
+      takeover,
   );
 
 /** Whether the takeover is known to have been finished. */
-export const isOver = (over: readonly Takeover[], takeover: Takeover): boolean => over.includes(takeover);
+export const isOver = (over: readonly Takeover[], takeover: Takeover): boolean =>
+  over.includes(takeover);

@@ -12,7 +12,9 @@ const PLACES: Record<TierName, string> = {
 export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
   const store = state.history_store;
   const backup = state.last_backup;
-  const sums = tierSums(state.shards).filter((tier) => tier.rows > 0 || (tier.name === "hot" && tier.of === "windows"));
+  const sums = tierSums(state.shards).filter(
+    (tier) => tier.rows > 0 || (tier.name === "hot" && tier.of === "windows"),
+  );
   const waiting = backlog(state);
   return (
     <>
@@ -32,7 +34,9 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
               <td className="py-1.5 pr-4">{PLACES[tier.name]}</td>
               <td className="py-1.5 pr-4">{size(tier.bytes)}</td>
               <td className="py-1.5 pr-4">{`${number(tier.rows)} ${tier.of}`}</td>
-              <td className="py-1.5 pr-4">{tier.from ? moment(Date.parse(tier.from), tz) : UNKNOWN}</td>
+              <td className="py-1.5 pr-4">
+                {tier.from ? moment(Date.parse(tier.from), tz) : UNKNOWN}
+              </td>
             </tr>
           ))}
         </tbody>

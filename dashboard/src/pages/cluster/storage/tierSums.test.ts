@@ -11,7 +11,11 @@ it("adds up what shards have in each tier, and leaves out those that nobody has 
   });
   const shard = (tiers: Shard["tiers"]) => ({ tiers }) as Shard;
   const shards = [
-    shard({ hot: tier(100, "2026-01-03T00:00:00Z"), warm: tier(20, "2025-01-03T00:00:00Z"), cold: tier(0, null) }),
+    shard({
+      hot: tier(100, "2026-01-03T00:00:00Z"),
+      warm: tier(20, "2025-01-03T00:00:00Z"),
+      cold: tier(0, null),
+    }),
     shard({ hot: tier(50, "2026-01-02T00:00:00Z"), warm: tier(0, null), cold: tier(0, null) }),
     shard(null),
   ];

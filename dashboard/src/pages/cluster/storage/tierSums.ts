@@ -15,7 +15,10 @@ export interface TierSum {
 export function tierSums(shards: Cluster["shards"]): TierSum[] {
   return (["hot", "warm", "cold"] as const).flatMap((name) => {
     const tiers = shards.flatMap((shard) => (shard.tiers ? [shard.tiers[name]] : []));
-    const total = (of: TierSum["of"], parts: { bytes: number; rows: number; from: string | null }[]): TierSum => ({
+    const total = (
+      of: TierSum["of"],
+      parts: { bytes: number; rows: number; from: string | null }[],
+    ): TierSum => ({
       name,
       of,
       bytes: parts.reduce((all, part) => all + part.bytes, 0),
@@ -38,7 +41,10 @@ export function tierSums(shards: Cluster["shards"]): TierSum[] {
 /** What waits for the store: nothing where there is none. */
 export function backlog(state: Pick<Cluster, "shards" | "history_store">): number {
   if (!state.history_store) return 0;
-  return tierSums(state.shards).reduce((all, tier) => all + (tier.name === "warm" ? tier.bytes : 0), 0);
+  return tierSums(state.shards).reduce(
+    (all, tier) => all + (tier.name === "warm" ? tier.bytes : 0),
+    0,
+  );
 }
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];

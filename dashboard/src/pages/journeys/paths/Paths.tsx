@@ -21,7 +21,10 @@ interface PathsProps {
 const nameOf = (name: string | null) =>
   name === null ? "(nothing more)" : name === "__other__" ? "(others)" : shownName(name);
 
-/** What people do next: a column for each step, which has everybody. A click says where those went who were there. */
+/**
+ * What people do next: a column for each step, which has everybody. A click says where those went
+ * who were there.
+ */
 export function Paths({ journey, names, tz, onChange }: PathsProps) {
   const answer = usePaths(pathsQuery(journey, tz));
   const properties = useQuery(propertiesQuery(journey.start ?? "*")).data ?? [];
@@ -81,7 +84,9 @@ export function Paths({ journey, names, tz, onChange }: PathsProps) {
           <Picture answer={answer.data} />
         )}
         {receipt ? (
-          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>{receipt.text}</p>
+          <p className={`mt-3 text-xs ${receipt.isBad ? "text-warn" : "text-muted"}`}>
+            {receipt.text}
+          </p>
         ) : null}
       </Panel>
     </>
@@ -95,7 +100,10 @@ const LINE_MAX = 14;
 function Picture({ answer }: { answer: Answer }) {
   const [chosen, pick] = useState<Picked | null>(null);
   // Another answer may not have it.
-  const picked = chosen && answer.columns[chosen.column]?.some(({ name }) => name === chosen.name) ? chosen : null;
+  const picked =
+    chosen && answer.columns[chosen.column]?.some(({ name }) => name === chosen.name)
+      ? chosen
+      : null;
   const flows = drawn(flowsOf(answer), picked, columnOf(answer, 0, null).of);
   const largest = Math.max(...flows.map(({ people }) => people));
   const rows = Math.max(...answer.columns.map((nodes) => nodes.length));
@@ -107,7 +115,11 @@ function Picture({ answer }: { answer: Answer }) {
           // biome-ignore lint/suspicious/noArrayIndexKey: a step is its place
           <Fragment key={column}>
             {column > 0 ? (
-              <Lines flows={flows.filter((flow) => flow.column === column - 1)} largest={largest} rows={rows} />
+              <Lines
+                flows={flows.filter((flow) => flow.column === column - 1)}
+                largest={largest}
+                rows={rows}
+              />
             ) : null}
             <div className="min-w-0 md:flex-5">
               <h3 className="h-11 font-medium">

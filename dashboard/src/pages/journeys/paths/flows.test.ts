@@ -2,10 +2,20 @@ import { describe, expect, it } from "vitest";
 import { columnOf, drawn, flowsOf, type Picked } from "./flows";
 
 const node = (name: string | null, people: number) => ({ name, people });
-const link = (column: number, from: string, to: string | null, people: number) => ({ column, from, to, people });
+const link = (column: number, from: string, to: string | null, people: number) => ({
+  column,
+  from,
+  to,
+  people,
+});
 const answer = {
   columns: [[node("a", 150), node("b", 50)], [node(null, 149), node("c", 51)], [node(null, 200)]],
-  links: [link(1, "c", null, 51), link(0, "b", "c", 50), link(0, "a", "c", 1), link(0, "a", null, 149)],
+  links: [
+    link(1, "c", null, 51),
+    link(0, "b", "c", 50),
+    link(0, "a", "c", 1),
+    link(0, "a", null, 149),
+  ],
 };
 
 describe("paths", () => {
@@ -19,14 +29,19 @@ describe("paths", () => {
   });
 
   it("draws the large ways, or all of what was picked", () => {
-    const people = (picked: Picked | null) => drawn(flowsOf(answer), picked, 200).map((flow) => flow.people);
+    const people = (picked: Picked | null) =>
+      drawn(flowsOf(answer), picked, 200).map((flow) => flow.people);
     expect(people(null)).toEqual([149, 50, 51]);
     expect(people({ column: 1, name: "c" })).toEqual([1, 50, 51]);
   });
 
   it("counts only those who were picked in the columns beside them", () => {
     const picked = { column: 0, name: "b" };
-    expect(columnOf(answer, 1, picked)).toEqual({ nodes: [node(null, 0), node("c", 50)], of: 50, isOfPicked: true });
+    expect(columnOf(answer, 1, picked)).toEqual({
+      nodes: [node(null, 0), node("c", 50)],
+      of: 50,
+      isOfPicked: true,
+    });
     expect(columnOf(answer, 2, picked)).toMatchObject({ of: 200, isOfPicked: false });
   });
 

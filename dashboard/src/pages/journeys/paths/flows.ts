@@ -8,32 +8,48 @@ export interface Picked {
   name: string | null;
 }
 
-/** A link, with the places of its ends in their columns and its share of those who were at the first. */
+/**
+ * A link, with the places of its ends in their columns and its share of those who were at the
+ * first.
+ */
 export type Flow = Paths["links"][number] & { fromRow: number; toRow: number; share: number };
 
 /** All links in the order of the picture; of those from one place, the largest first. */
 export function flowsOf({ columns, links }: Answer): Flow[] {
-  const rowOf = (column: number, name: string | null) => columns[column]?.findIndex((node) => node.name === name) ?? -1;
+  const rowOf = (column: number, name: string | null) =>
+    columns[column]?.findIndex((node) => node.name === name) ?? -1;
   return links
     .map((link) => {
       const [fromRow, toRow] = [rowOf(link.column, link.from), rowOf(link.column + 1, link.to)];
-      return { ...link, fromRow, toRow, share: link.people / (columns[link.column]?.[fromRow]?.people || 1) };
+      return {
+        ...link,
+        fromRow,
+        toRow,
+        share: link.people / (columns[link.column]?.[fromRow]?.people || 1),
+      };
     })
     .sort((a, b) => a.column - b.column || a.fromRow - b.fromRow || b.people - a.people);
 }
 
-/** Links of a smaller share of all people are left to the table: with all of them, none could be followed. */
+/**
+ * Links of a smaller share of all people are left to the table: with all of them, none could be
+ * followed.
+ */
 const DRAWN_SHARE_MIN = 0.01;
 
 /** The links that are drawn: those of what was picked, or else the large ones. */
 export const drawn = (flows: Flow[], picked: Picked | null, all: number): Flow[] =>
   flows.filter(({ column, from, to, people }) =>
     picked
-      ? (column === picked.column && from === picked.name) || (column + 1 === picked.column && to === picked.name)
+      ? (column === picked.column && from === picked.name) ||
+        (column + 1 === picked.column && to === picked.name)
       : people >= DRAWN_SHARE_MIN * all,
   );
 
-/** A column, with the people that its shares are of: beside what was picked only those who were there, else all. */
+/**
+ * A column, with the people that its shares are of: beside what was picked only those who were
+ * there, else all.
+ */
 export function columnOf({ columns, links }: Answer, column: number, picked: Picked | null) {
   const nodes = columns[column] ?? [];
   const isOfPicked = picked !== null && Math.abs(picked.column - column) === 1;
@@ -45,7 +61,9 @@ export function columnOf({ columns, links }: Answer, column: number, picked: Pic
   const shown = nodes.map(({ name, people }) => {
     if (!isOfPicked) return { name, people };
     const link =
-      picked.column < column ? between(picked.column, picked.name, name) : between(column, name, picked.name);
+      picked.column < column
+        ? between(picked.column, picked.name, name)
+        : between(column, name, picked.name);
     return { name, people: link?.people ?? 0 };
   });
   return { nodes: shown, of: shown.reduce((sum, node) => sum + node.people, 0), isOfPicked };

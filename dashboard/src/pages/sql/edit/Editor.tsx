@@ -1,4 +1,5 @@
-// The editor, which loads when somebody comes to write. It lives in a shadow tree: there its styles may be made by script, which the page's policy refuses elsewhere.
+// The editor, which loads when somebody comes to write. It lives in a shadow tree: there its styles
+// may be made by script, which the page's policy refuses elsewhere.
 import {
   acceptCompletion,
   autocompletion,
@@ -29,7 +30,9 @@ interface EditorProps {
 const LOOK = EditorView.theme({
   "&": { fontSize: "13px", color: "var(--ink)", maxHeight: "45vh", minHeight: "8rem" },
   "&.cm-focused": { outline: "none" },
-  ".cm-scroller": { fontFamily: "ui-monospace, 'SF Mono', 'JetBrains Mono', Menlo, Consolas, monospace" },
+  ".cm-scroller": {
+    fontFamily: "ui-monospace, 'SF Mono', 'JetBrains Mono', Menlo, Consolas, monospace",
+  },
   ".cm-content": { caretColor: "var(--ink)" },
   ".cm-gutters": { backgroundColor: "transparent", color: "var(--muted)", border: "none" },
   ".cm-placeholder": { color: "var(--muted)" },
@@ -54,7 +57,9 @@ const COLORS = HighlightStyle.define([
   { tag: tags.comment, color: "var(--muted)" },
 ]);
 
-/** What is offered and coloured: PostgreSQL's own list has hundreds of words that nobody asks with. */
+/**
+ * What is offered and coloured: PostgreSQL's own list has hundreds of words that nobody asks with.
+ */
 const DIALECT = SQLDialect.define({
   keywords:
     "all and as asc between by case cast cross desc distinct else end except exists explain false filter from full group having ilike in inner intersect interval is join left like limit not null offset on or order over partition right select then true union using when where with",
@@ -66,7 +71,10 @@ const DIALECT = SQLDialect.define({
 
 const isOfWord = /[\w$]*$/;
 
-/** Columns of the tables that the text names, or of all, and functions. Tables, keywords and what follows a `.` the language has itself. */
+/**
+ * Columns of the tables that the text names, or of all, and functions. Tables, keywords and what
+ * follows a `.` the language has itself.
+ */
 function offer(schema: SqlSchema) {
   return (context: CompletionContext) => {
     const word = context.matchBefore(isOfWord);
@@ -105,7 +113,11 @@ function language(schema: SqlSchema | undefined) {
     name,
     {
       self: { label: name, type: "class", ...(about ? { info: about } : {}) },
-      children: columns.map((column) => ({ label: column.name, detail: column.type, type: "property" })),
+      children: columns.map((column) => ({
+        label: column.name,
+        detail: column.type,
+        type: "property",
+      })),
     },
   ]);
   const known = sql({ dialect: DIALECT, schema: Object.fromEntries(tables) });
@@ -128,10 +140,14 @@ function underlined(place: Place | null) {
   });
 }
 
-/** What is typed over a selection: left to the browser, it would bring the colour of the old text along, as a style that the page's policy refuses. */
+/**
+ * What is typed over a selection: left to the browser, it would bring the colour of the old text
+ * along, as a style that the page's policy refuses.
+ */
 const typedOver = EditorView.domEventHandlers({
   beforeinput(event, view) {
-    if (event.inputType !== "insertText" || !event.data || view.state.selection.main.empty) return false;
+    if (event.inputType !== "insertText" || !event.data || view.state.selection.main.empty)
+      return false;
     event.preventDefault();
     view.dispatch(view.state.replaceSelection(event.data), { userEvent: "input.type" });
     return true;
@@ -161,7 +177,12 @@ export default function Editor({ opened, schema, wrongAt, onChange, onRun }: Edi
       extensions: [
         Prec.highest(keymap.of([{ key: "Mod-Enter", run }])),
         // Without a list to choose from, Tab leads on to the next field, as everywhere.
-        keymap.of([{ key: "Tab", run: acceptCompletion }, ...completionKeymap, ...historyKeymap, ...defaultKeymap]),
+        keymap.of([
+          { key: "Tab", run: acceptCompletion },
+          ...completionKeymap,
+          ...historyKeymap,
+          ...defaultKeymap,
+        ]),
         lineNumbers(),
         history(),
         bracketMatching(),
@@ -197,7 +218,10 @@ export default function Editor({ opened, schema, wrongAt, onChange, onRun }: Edi
     const { doc } = view.current?.state ?? {};
     const { text } = opened;
     if (!doc || doc.toString() === text) return;
-    view.current?.dispatch({ changes: { from: 0, to: doc.length, insert: text }, selection: { anchor: text.length } });
+    view.current?.dispatch({
+      changes: { from: 0, to: doc.length, insert: text },
+      selection: { anchor: text.length },
+    });
   }, [opened]);
 
   return <div ref={host} data-testid="editor" />;

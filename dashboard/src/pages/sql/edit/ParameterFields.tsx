@@ -20,7 +20,11 @@ export function ParameterFields({ parameters, said, onChange, onRun }: Parameter
       }}
     >
       {parameters.map(({ name, type, value, about }) => (
-        <label key={name} className="flex flex-col gap-1 text-xs text-muted" title={about || undefined}>
+        <label
+          key={name}
+          className="flex flex-col gap-1 text-xs text-muted"
+          title={about || undefined}
+        >
           {name}
           <input
             className="w-44 rounded-md border border-line bg-transparent px-2.5 py-1.5 text-sm text-ink"

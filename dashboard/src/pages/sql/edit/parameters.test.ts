@@ -14,5 +14,9 @@ select '$no', "$neither", $days, $source, $other -- $nor
     ["other", "text", null, ""],
   ]);
   expect(missing(parameters, { source: "web", days: "soon" })).toEqual(["days", "other"]);
-  expect(valuesOf(parameters, { source: "5", other: "x" })).toEqual({ days: 7, source: "5", other: "x" });
+  expect(valuesOf(parameters, { source: "5", other: "x" })).toEqual({
+    days: 7,
+    source: "5",
+    other: "x",
+  });
 });

@@ -1,4 +1,5 @@
-// Values that a text leaves open: `$country`. Its first lines may say their types and defaults, as those of named queries do.
+// Values that a text leaves open: `$country`. Its first lines may say their types and defaults, as
+// those of named queries do.
 import type { Values } from "../../../api/sql";
 
 export interface Parameter {
@@ -13,7 +14,9 @@ const DECLARED = /^--\s*parameter\s+(\w+)\s*:\s*(\w+)\s*(?:=\s*(.*?))?\s*(?:--\s
 
 /** What the text has outside of quotations and comments. */
 const bare = (text: string) =>
-  text.replace(/'(?:[^']|'')*'|"(?:[^"]|"")*"|--.*|\/\*[\s\S]*?\*\//g, (found) => (found.startsWith("--") ? "" : " "));
+  text.replace(/'(?:[^']|'')*'|"(?:[^"]|"")*"|--.*|\/\*[\s\S]*?\*\//g, (found) =>
+    found.startsWith("--") ? "" : " ",
+  );
 
 export function parametersOf(text: string): Parameter[] {
   const declared = text.split("\n").flatMap((line): Parameter[] => {
@@ -30,12 +33,18 @@ export function missing(parameters: Parameter[], said: Record<string, string>): 
   return parameters.filter((one) => saidValue(one, said) === undefined).map(({ name }) => name);
 }
 
-function saidValue({ name, type, value }: Parameter, said: Record<string, string>): Values[string] | undefined {
+function saidValue(
+  { name, type, value }: Parameter,
+  said: Record<string, string>,
+): Values[string] | undefined {
   const text = said[name] || value;
   if (text === null) return undefined;
   if (type === "integer" || type === "number") {
     const number = Number(text);
-    const isGood = text.trim() !== "" && Number.isFinite(number) && (type === "number" || Number.isInteger(number));
+    const isGood =
+      text.trim() !== "" &&
+      Number.isFinite(number) &&
+      (type === "number" || Number.isInteger(number));
     return isGood ? number : undefined;
   }
   if (type === "boolean") return /^(true|false)$/.test(text) ? text === "true" : undefined;

@@ -86,8 +86,11 @@ function Bars({ of, bars }: Extract<Picture, { kind: "bars" }>) {
   return (
     <ol aria-label={of} className="flex min-h-0 flex-col gap-px overflow-y-auto">
       {bars.map(({ name, value }, i) => (
-        // biome-ignore lint/suspicious/noArrayIndexKey: rows have no other name; two may say the same
-        <li key={i} className="relative flex h-7 shrink-0 items-center overflow-hidden rounded-md px-3">
+        <li
+          // biome-ignore lint/suspicious/noArrayIndexKey: rows have no other name; two may say the same
+          key={i}
+          className="relative flex h-7 shrink-0 items-center overflow-hidden rounded-md px-3"
+        >
           <span
             aria-hidden
             className="absolute inset-y-0 left-0 rounded-md bg-accent/20"
@@ -105,11 +108,20 @@ function Bars({ of, bars }: Extract<Picture, { kind: "bars" }>) {
 function shown(value: unknown, type: string, tz: string): string {
   if (value === null || value === undefined) return "–";
   const ms = type === "timestamp" ? msOf(value) : null;
-  if (ms !== null) return new Date(ms + offsetMs(ms, tz)).toISOString().slice(0, 19).replace("T", " ");
+  if (ms !== null)
+    return new Date(ms + offsetMs(ms, tz)).toISOString().slice(0, 19).replace("T", " ");
   return typeof value === "object" ? JSON.stringify(value) : String(value);
 }
 
-function DataTable({ rows: { columns, rows }, tz, isPanel }: { rows: Rows; tz: string; isPanel: boolean }) {
+function DataTable({
+  rows: { columns, rows },
+  tz,
+  isPanel,
+}: {
+  rows: Rows;
+  tz: string;
+  isPanel: boolean;
+}) {
   const [shownMax, setShownMax] = useState(SHOWN);
   const isNumber = (type: string | undefined) => type === "integer" || type === "number";
   return (
@@ -123,8 +135,12 @@ function DataTable({ rows: { columns, rows }, tz, isPanel }: { rows: Rows; tz: s
           <thead className="sticky top-0 bg-surface text-muted">
             <tr>
               {columns.map(({ name, type }, at) => (
-                // biome-ignore lint/suspicious/noArrayIndexKey: a column is its place; two may have one name
-                <th key={at} scope="col" className={`py-1 pr-6 font-medium ${isNumber(type) ? "text-right" : ""}`}>
+                <th
+                  // biome-ignore lint/suspicious/noArrayIndexKey: a column is its place; two may have one name
+                  key={at}
+                  scope="col"
+                  className={`py-1 pr-6 font-medium ${isNumber(type) ? "text-right" : ""}`}
+                >
                   {name}
                 </th>
               ))}
@@ -139,7 +155,11 @@ function DataTable({ rows: { columns, rows }, tz, isPanel }: { rows: Rows; tz: s
                     // biome-ignore lint/suspicious/noArrayIndexKey: as above
                     key={at}
                     className={`max-w-96 truncate py-1 pr-6 ${isNumber(columns[at]?.type) ? "text-right" : ""}`}
-                    title={typeof value === "string" || typeof value === "object" ? shown(value, "", tz) : undefined}
+                    title={
+                      typeof value === "string" || typeof value === "object"
+                        ? shown(value, "", tz)
+                        : undefined
+                    }
                   >
                     {shown(value, columns[at]?.type ?? "", tz)}
                   </td>

@@ -8,7 +8,9 @@ const rows = (types: string[], ...all: unknown[][]) => ({
 const at = (hour: number) => `2026-12-20T${String(hour).padStart(2, "0")}:00:00Z`;
 
 test("a time makes lines, and bars where steps have no row", () => {
-  const whole = pictureOf(rows(["timestamp", "integer", "number"], [at(1), 5, 0.5], [at(0), 3, 0.1], [at(2), 4, 0.2]));
+  const whole = pictureOf(
+    rows(["timestamp", "integer", "number"], [at(1), 5, 0.5], [at(0), 3, 0.1], [at(2), 4, 0.2]),
+  );
   expect(whole).toMatchObject({
     kind: "time",
     isWhole: true,
@@ -16,12 +18,16 @@ test("a time makes lines, and bars where steps have no row", () => {
   });
   const gaps = pictureOf(rows(["timestamp", "integer"], [at(0), 3], [at(1), 5], [at(4), 4]));
   expect(gaps).toMatchObject({ isWhole: false, lines: [{ values: [3, 5, null, null, 4] }] });
-  const months = pictureOf(rows(["date", "integer"], ["2026-01-01", 1], ["2026-02-01", 2], ["2026-03-01", 3]));
+  const months = pictureOf(
+    rows(["date", "integer"], ["2026-01-01", 1], ["2026-02-01", 2], ["2026-03-01", 3]),
+  );
   expect(months).toMatchObject({
     isWhole: true,
     times: ["2026-01-01", "2026-02-01", "2026-03-01"].map((day) => Date.parse(day)),
   });
-  const groups = pictureOf(rows(["timestamp", "text", "integer"], [at(0), "a", 1], [at(0), "b", 2], [at(1), "a", 3]));
+  const groups = pictureOf(
+    rows(["timestamp", "text", "integer"], [at(0), "a", 1], [at(0), "b", 2], [at(1), "a", 3]),
+  );
   expect(groups).toMatchObject({
     isWhole: false,
     lines: [
@@ -67,5 +73,9 @@ test("a time without a zone is UTC", () => {
   ]) {
     expect(msOf(text), text).toBe(Date.parse(at(5)));
   }
-  expect([msOf("2026-12-20"), msOf("soon"), msOf(7)]).toEqual([Date.parse("2026-12-20"), null, null]);
+  expect([msOf("2026-12-20"), msOf("soon"), msOf(7)]).toEqual([
+    Date.parse("2026-12-20"),
+    null,
+    null,
+  ]);
 });

@@ -1,4 +1,5 @@
-// Which picture rows make, by the types of their columns. It shows every row, and the table beside it what it leaves out.
+// Which picture rows make, by the types of their columns. It shows every row, and the table beside
+// it what it leaves out.
 import type { Rows } from "../../../api/sql";
 
 /** Lines that can be told apart. */
@@ -11,7 +12,10 @@ export interface Line {
   values: (number | null)[];
 }
 export type Picture =
-  /** `leavesOut`: there are columns that it does not show. `isWhole`: every step has a row. Else lines would lead through what is not known. */
+  /**
+   * `leavesOut`: there are columns that it does not show. `isWhole`: every step has a row. Else
+   * lines would lead through what is not known.
+   */
   | { kind: "time"; times: number[]; lines: Line[]; isWhole: boolean; leavesOut: boolean }
   | { kind: "bars"; of: string; bars: { name: string | null; value: number | null }[] }
   | { kind: "figures"; figures: { name: string; value: number | null }[] };
@@ -23,19 +27,23 @@ const MOMENTS = ["timestamp", "date"];
 export function msOf(value: unknown): number | null {
   if (typeof value !== "string") return null;
   const isDate = /^\d{4}-\d\d-\d\d$/.test(value);
-  const ms = Date.parse(isDate || /(Z|[+-]\d\d:?\d\d)$/.test(value) ? value : `${value.replace(" ", "T")}Z`);
+  const ms = Date.parse(
+    isDate || /(Z|[+-]\d\d:?\d\d)$/.test(value) ? value : `${value.replace(" ", "T")}Z`,
+  );
   return Number.isNaN(ms) ? null : ms;
 }
 
 const numberOf = (value: unknown): number | null => (typeof value === "number" ? value : null);
 
 export function pictureOf({ columns, rows }: Pick<Rows, "columns" | "rows">): Picture | null {
-  const placesOf = (types: readonly string[]) => columns.flatMap(({ type }, at) => (types.includes(type) ? [at] : []));
+  const placesOf = (types: readonly string[]) =>
+    columns.flatMap(({ type }, at) => (types.includes(type) ? [at] : []));
   const numbers = placesOf(NUMBERS);
   const [time, ...otherTimes] = placesOf(MOMENTS);
   const [text, ...otherTexts] = placesOf(["text", "boolean"]);
   const [first] = numbers;
-  const others = columns.length - numbers.length - [time, text].filter((at) => at !== undefined).length;
+  const others =
+    columns.length - numbers.length - [time, text].filter((at) => at !== undefined).length;
   if (first === undefined || otherTimes.length || otherTexts.length || others > 0) return null;
   if (time !== undefined) return overTime(columns, rows, time, text, numbers);
   if (text !== undefined) {
@@ -43,7 +51,8 @@ export function pictureOf({ columns, rows }: Pick<Rows, "columns" | "rows">): Pi
       name: row[text] === null ? null : String(row[text]),
       value: numberOf(row[first]),
     }));
-    const isDrawn = bars.length > 1 && bars.length <= BARS_MAX && bars.every(({ value }) => (value ?? 0) >= 0);
+    const isDrawn =
+      bars.length > 1 && bars.length <= BARS_MAX && bars.every(({ value }) => (value ?? 0) >= 0);
     return isDrawn ? { kind: "bars", of: columns[first]?.name ?? "", bars } : null;
   }
   const [only] = rows;
@@ -70,7 +79,12 @@ function overTime(
   const seen = new Set<string>();
   for (const [i, row] of rows.entries()) {
     for (const column of text === undefined ? numbers : numbers.slice(0, 1)) {
-      const name = text === undefined ? (columns[column]?.name ?? "") : row[text] === null ? "–" : String(row[text]);
+      const name =
+        text === undefined
+          ? (columns[column]?.name ?? "")
+          : row[text] === null
+            ? "–"
+            : String(row[text]);
       const place = `${moments[i]} ${name}`;
       // Two values for one point of a line.
       if (seen.has(place)) return null;
@@ -87,7 +101,10 @@ function overTime(
   return { kind: "time", times: steps, lines: drawn, isWhole, leavesOut };
 }
 
-/** The same times with those between them that have no row; null where they are no steps. Days and months differ in length. */
+/**
+ * The same times with those between them that have no row; null where they are no steps. Days and
+ * months differ in length.
+ */
 function withGaps(known: number[]): number[] | null {
   if (known.length < 2) return null;
   const step = Math.min(...known.slice(1).map((ms, i) => ms - (known[i] ?? 0)));

@@ -66,8 +66,12 @@ export default function SaveDialog({ text, onClose }: { text: string; onClose: (
         </p>
         {save.isSuccess ? (
           <div className="flex flex-col gap-1 text-xs text-muted">
-            <p role="status">It is saved. Programs ask for it like this, and with format=csv for a table:</p>
-            <CopyLine text={`${curl()} '${window.location.origin}/v1/named/${name}${query ? `?${query}` : ""}'`} />
+            <p role="status">
+              It is saved. Programs ask for it like this, and with format=csv for a table:
+            </p>
+            <CopyLine
+              text={`${curl()} '${window.location.origin}/v1/named/${name}${query ? `?${query}` : ""}'`}
+            />
           </div>
         ) : null}
         <div className="flex gap-2">
@@ -78,7 +82,11 @@ export default function SaveDialog({ text, onClose }: { text: string; onClose: (
           >
             {there?.source === "saved" ? `Replace version ${there.version}` : "Save"}
           </button>
-          <button type="button" onClick={onClose} className="rounded-md border border-line px-3 py-1.5 hover:bg-raised">
+          <button
+            type="button"
+            onClick={onClose}
+            className="rounded-md border border-line px-3 py-1.5 hover:bg-raised"
+          >
             Close
           </button>
         </div>

@@ -4,7 +4,11 @@ import { Picker } from "../../../components/Picker";
 
 /** Queries that have a name, to begin with one of them. */
 export function SavedQueries({ onOpen }: { onOpen: (text: string) => void }) {
-  const named = useQuery({ queryKey: ["named"], queryFn: ({ signal }) => namedQueries(signal), retry: false });
+  const named = useQuery({
+    queryKey: ["named"],
+    queryFn: ({ signal }) => namedQueries(signal),
+    retry: false,
+  });
   const open = useMutation({ mutationFn: textOfNamed, onSuccess: onOpen });
   const own = (named.data?.data ?? []).filter(({ source }) => source !== "built_in");
   if (own.length === 0) return null;
