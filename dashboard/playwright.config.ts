@@ -12,7 +12,7 @@ const CHROMIUM_FLAGS = [
 
 export default defineConfig({
   testDir: "e2e",
-  // Pictures are taken of a demo, when asked for.
+  // Screenshots are taken from a demo, and only on request.
   testIgnore: process.env.SCREENSHOTS ? [] : ["**/screenshots.spec.ts"],
   // One node serves the tests of a worker.
   workers: 1,

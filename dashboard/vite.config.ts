@@ -18,7 +18,7 @@ const served = [
 
 export default defineConfig({
   plugins: [react(), tailwindcss()],
-  // As they stand: what a page of the dashboard needs of them is there at once.
+  // Use the SDK sources directly, so that changes to them are available at once.
   resolve: {
     alias: {
       "@tallymesh/client/read": sdk("typescript/src/read/index.ts"),
@@ -36,6 +36,6 @@ export default defineConfig({
     fs: { allow: [".."] },
     proxy: Object.fromEntries(served.map((path) => [path, { target: node, ws: true }])),
   },
-  // The time-out is for tests that hang: others may need the machine meanwhile.
+  // The timeout is generous and only catches tests that hang: the machine may be busy.
   test: { include: ["src/**/*.test.ts", "../sdk/*/test/**/*.test.ts"], testTimeout: 60_000 },
 });

@@ -32,7 +32,7 @@ SHOWN_MAX = 12
 
 
 def blank(text):
-    """Spaces in place of a text, so that lines keep their numbers."""
+    """Replaces a text with spaces, preserving line numbers."""
     return re.sub(r"[^\n]", " ", text)
 
 
@@ -109,8 +109,8 @@ class Crate:
         self.mentions += [(module, tuple(found[0].split("::"))) for found in PATH.finditer(code)]
 
     def resolve(self, module, path, depth=0):
-        """The module that defines what a path names, and the rest of the path. `None` if it is in
-        another crate, or a name of the module itself."""
+        """Returns the module that defines what a path names, and the rest of the path; `None` if
+        that is in another crate, or is a name in the module itself."""
         for at, name in enumerate(path):
             alias = self.aliases[module].get(name)
             if name in ("crate", "super", "self"):
@@ -136,7 +136,7 @@ class Crate:
 
 
 def circles(pairs):
-    """The sets of modules in which each leads to all others."""
+    """Finds the sets of modules in which each can reach all the others."""
     after = collections.defaultdict(set)
     for first, second in pairs:
         after[first].add(second)

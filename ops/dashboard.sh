@@ -21,7 +21,7 @@ if [ ! -f node_modules/.package-lock.json ] || [ package-lock.json -nt node_modu
   touch node_modules/.installed
 fi
 
-# The packages in sdk/ are built and tested with what the dashboard has.
+# The packages in sdk/ are built and tested with the dashboard's dependencies.
 ln -sfn ../dashboard/node_modules ../sdk/node_modules
 
 case "${1:-build}" in

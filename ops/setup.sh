@@ -1,7 +1,15 @@
 #!/usr/bin/env bash
-# Installs what a fresh Debian machine with Rust lacks to build Tallymesh; with --release also what a release does, with --browser what shows its dashboard to the tests, with --chaos
-# also what `make chaos` does harm with; with --promtool Prometheus' own client, with --s3 a small S3 server for tests, with --duckdb what reads our tables there, with --kafka producers for `make kafka`, with --clickhouse a ClickHouse for tests (180 MB; x86-64
-# only), all into a cache directory. Does nothing when all is there.
+# Installs what a fresh Debian machine with Rust needs to build Tallymesh. Does nothing if
+# everything is already there. Each option installs something more:
+#   --release     what a release build needs
+#   --browser     a browser for the dashboard tests
+#   --chaos       the fault injection tools for `make chaos`
+# These options install into a cache directory:
+#   --promtool    Prometheus' own client
+#   --s3          a small S3 server for tests
+#   --duckdb      DuckDB, to read our tables in the store
+#   --kafka       producers for `make kafka`
+#   --clickhouse  a ClickHouse for tests (180 MB; x86-64 only)
 set -euo pipefail
 
 need_packages=()
@@ -37,7 +45,7 @@ for component in rustfmt clippy; do
   $probe >/dev/null 2>&1 || rustup component add "$component"
 done
 
-# Out of Debian's package of Prometheus, without installing it: that would also start the service.
+# Extracted from Debian's Prometheus package, because installing that would also start the service.
 promtool="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-promtool/promtool"
 if [ "${1:-}" = --promtool ] && [ ! -x "$promtool" ]; then
   echo "getting promtool"
@@ -84,7 +92,7 @@ clickhouse="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-clickhouse"
 if [ "${1:-}" = --clickhouse ] && [ -z "${TALLYMESH_CLICKHOUSE:-}" ] && [ ! -x "$clickhouse/clickhouse" ]; then
   echo "getting ClickHouse for tests"
   if [ "$(uname -m)" != x86_64 ]; then
-    # The package for Python that there is for arm64 opens no port.
+    # The Python package available for arm64 cannot open a port.
     echo "there is no such package for $(uname -m): \`make test\` leaves out the tests with ClickHouse, unless TALLYMESH_CLICKHOUSE names the program \`clickhouse\`" >&2
     exit 0
   fi

@@ -1,5 +1,5 @@
-// What people were told wrongly elsewhere: each answer here is for what was asked, whole, and says
-// so where it cannot be.
+// Guards against wrong answers seen elsewhere: each answer must match the query and be complete, or
+// say that it is not.
 import { readFileSync } from "node:fs";
 import { expect, TestNode, test } from "./fixtures/node";
 import type { SentEvent } from "./fixtures/seed";
@@ -7,8 +7,8 @@ import type { SentEvent } from "./fixtures/seed";
 const DAY_MS = 86_400_000;
 let made = 0;
 
-// A node of its own: rates on the overview go by all events, and the tests of that know only
-// theirs.
+// Uses a separate node: the overview's rates depend on all events, and the overview tests only
+// expect their own.
 let node: TestNode;
 test.beforeAll(async () => {
   node = await TestNode.started();
@@ -116,7 +116,7 @@ test("a click on a day that is long ago shows its quarters of an hour, and one t
   await expect(figure).toHaveAccessibleName("count of ancient per 15m");
   await expect(figure).toHaveAccessibleDescription(/^96 steps from/);
 
-  // No minutes are left of that time, but its hours, which are enough for the days of Berlin.
+  // The minute windows of that period are gone, but its hourly ones are enough for Berlin's days.
   const [from, to] = [years - 3_600_000, years + DAY_MS - 3_600_000].map((ms) =>
     new Date(ms).toISOString(),
   );

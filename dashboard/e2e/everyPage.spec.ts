@@ -20,7 +20,7 @@ const PAGES = {
   "a new alert": "/alerts?formula=signup_completed%20%2F%20signup_started",
   keys: "/keys",
 };
-/** What opens over a page, by the button that opens it. */
+/** Overlays to check: the page, and the button that opens the overlay. */
 const OPENED: [path: string, button: RegExp][] = [
   ["/", /^Share$/],
   ["/", /^Note/],
@@ -35,7 +35,7 @@ const FIRST_LOAD_BYTES_MAX = 200 * 1_024;
 const LCP_MAX_MS = 1_500;
 /** On a slow machine the largest paint may take this many times as long as loading the scripts. */
 const LCP_PER_READY_MAX = 8;
-/** Other programs on the machine can only make a load slower: the best of these counts. */
+/** Number of page loads. The fastest counts, since other programs can only slow a load down. */
 const LOADS = 3;
 
 /** The rules of axe whose result depends on the theme. */
@@ -75,7 +75,7 @@ for (const [name, path] of Object.entries(PAGES)) {
 }
 
 test("the title of a panel leads to what its metric means", async ({ page, node }) => {
-  // Explore has a list of metrics of its own by then.
+  // By then the Explore page has fetched its own list of metrics.
   await page.goto(`${node.url}/explore?metric=page_view`);
   await page.locator("main h2").getByRole("link", { name: "page_view" }).click();
   await expect(
@@ -85,7 +85,7 @@ test("the title of a panel leads to what its metric means", async ({ page, node 
 
 test("axe finds nothing in the palette and the help", async ({ page, node }) => {
   await page.goto(node.url);
-  // Keys mean nothing before the page is there.
+  // Key presses have no effect until the page has rendered.
   await expect(page.locator("main h2").first()).toBeVisible();
   for (const keys of ["Control+k", "?"]) {
     await page.keyboard.press(keys);

@@ -1,8 +1,8 @@
 import { complaints, expect, TestNode, test } from "./fixtures/node";
 
 /**
- * A member counts as not reached once gossip has missed it for a while; on a busy machine that
- * takes its time.
+ * A member counts as unreachable once gossip has missed it for a while, which takes longer on a
+ * busy machine.
  */
 const NOTICED_WITHIN_MS = 45_000;
 

@@ -1,15 +1,15 @@
-// What a screen reader is told: every picture has a name, a description with figures in it and a
-// table; every list and table has a name.
+// Screen reader support: every chart has a name, a description with figures, and a table; every
+// list and table has a name.
 import type { Locator, Page } from "@playwright/test";
 import { expect, TestNode, test } from "./fixtures/node";
 import { seed } from "./fixtures/seed";
 
-/** What is not there at once will not come: everything is on the page when it is looked at. */
+/** A short timeout is enough: the page has fully loaded by the time it is checked. */
 test.use({ actionTimeout: 5_000 });
 
 const asked = (parts: Record<string, string>) => `/explore?${new URLSearchParams(parts)}`;
 const BY_COUNTRY = { metric: "page_view", group: '["country_code"]' };
-/** Pages, and how many pictures over time each has. */
+/** Pages, and the number of time series charts on each. */
 const PAGES = {
   "/": 4,
   [asked({ metric: "page_view" })]: 1,
@@ -41,7 +41,7 @@ async function isAllTold(page: Page, url: string, pictures: number): Promise<voi
   for (const region of await main.locator("section").all()) {
     await expect(region).toHaveAccessibleName(/\w/);
   }
-  // Pictures: none stands outside of a figure, none is read out as it is drawn.
+  // Every chart is inside a figure, and the drawing itself is not read out.
   const drawn = main.locator("svg.recharts-surface, canvas");
   await expect(main.getByRole("figure")).toHaveCount(pictures);
   if (pictures) await expect(drawn.first()).toBeAttached();

@@ -1,6 +1,6 @@
-// Pictures for the README, of a demo that runs: `npm run screenshots`, with the addresses of a demo
-// and of a fleet. With the process id of the fleet's last node in `KILL`, that one is killed for
-// the last picture.
+// Takes the README's screenshots from a running demo: `npm run screenshots`, with the addresses of
+// a demo and of a fleet. If `KILL` holds the process id of the fleet's last node, that node is
+// killed for the last screenshot.
 import { resolve } from "node:path";
 import { expect, test } from "@playwright/test";
 
@@ -50,7 +50,7 @@ test("failover-1440", async ({ page }) => {
   await page.waitForTimeout(3_000);
   process.kill(pid, "SIGKILL");
   await page.waitForTimeout(2_000);
-  // Two seconds are the promise: a picture that says less, or later, is none.
+  // Failover is promised within two seconds, so the screenshot must show it complete by then.
   const latest = page
     .getByRole("list", { name: "Takeovers, the latest first" })
     .getByRole("listitem")

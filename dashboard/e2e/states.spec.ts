@@ -3,7 +3,7 @@ import { complaints, expect, TestNode, test } from "./fixtures/node";
 import { seed } from "./fixtures/seed";
 
 const light = "[data-light]";
-/** One figure, of all that came: with the next event it is another. */
+/** A single total, which changes with the next event. */
 const LOGINS = "/explore?metric=login&picture=breakdown";
 const logins = (page: Page) => page.getByRole("main").getByRole("listitem");
 
@@ -80,7 +80,7 @@ test("an event is on the screen within a second of its ack", async ({ page, node
   await page.goto(node.url + LOGINS);
   await expect(page.getByRole("status").filter({ hasText: "Live" })).toBeVisible();
   let count = Number((await logins(page).textContent())?.replace("All", ""));
-  // A busy machine may be late with one, and not with all of them.
+  // A busy machine may deliver one update late, but not all of them.
   await expect(async () => {
     await expect(logins(page)).toHaveText(`All${count}`);
     await node.send([seed.oneMore(`live-${Date.now()}`)]);
@@ -90,7 +90,7 @@ test("an event is on the screen within a second of its ack", async ({ page, node
 });
 
 test("without a stream the page asks every five seconds, and says so", async ({ page }) => {
-  // A node of its own: another's first answer may be one that it had kept for somebody else.
+  // Uses a separate node: a shared one may answer first from what it cached for another test.
   const node = await TestNode.started();
   try {
     await node.send(seed.events);

@@ -13,7 +13,7 @@ const queries = new QueryClient({
   defaultOptions: {
     queries: {
       refetchOnWindowFocus: true,
-      // The node may well be on this machine: it answers also where the browser sees no network.
+      // The node may be on this machine, and so reachable even when the browser is offline.
       networkMode: "always",
       // A refusal will not change by asking again; a missing node may come back.
       retry: (failures, error) =>

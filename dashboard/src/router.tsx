@@ -12,12 +12,12 @@ import { boardSchema, shownSchema, viewSchema } from "./search/view";
 import { NotFound, Shell } from "./shell/Shell";
 
 /**
- * Pages of what is, not of what was counted: no range, comparison or filter holds there, and none
+ * For pages that show current state rather than counts: no range, comparison or filter applies or
  * is offered.
  */
 const NOW = { isOfNow: true };
 
-/** On its way while the rest of the page begins. */
+/** Loads while the rest of the page starts up. */
 const boards = () => import("./pages/boards/BoardPage");
 
 const root = createRootRoute({
@@ -146,9 +146,9 @@ declare module "@tanstack/react-router" {
   }
   interface StaticDataRouteOption {
     isOfNow?: boolean;
-    /** Whether a comparison holds at this address, on a page where it does not always. */
+    /** Whether a comparison applies at this URL, for pages where it only sometimes does. */
     isCompared?: (search: object) => boolean;
-    /** Without menu and tools: for those who see nothing else. */
+    /** Hides the menu and toolbar, for visitors who can see no other page. */
     isBare?: boolean;
   }
 }

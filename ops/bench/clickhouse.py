@@ -26,7 +26,7 @@ PACKAGE = "@chdb/lib-linux-x64-gnu@26.7.3-stable.1"
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "tallymesh-bench"
 CONNECTIONS = 16
 READY_WITHIN_S = 30
-# Merges that go on longer are not waited for; the table says so.
+# Maximum time to wait for merges; the table notes if it was exceeded.
 MERGED_WITHIN_S = 120
 WARM_UP = 10
 
@@ -44,7 +44,7 @@ SELECT toStartOf{Grain}(timestamp) AS start, event, device_type, country_code, s
     uniqState(user_id) AS users, uniqState(session_id) AS sessions, quantilesDDState(0.01, 0.5, 0.95, 0.99)(value) AS quantiles
 FROM bench.events GROUP BY start, event, device_type, country_code, source"""
 
-# The names of `tallymesh bench query`.
+# The query names match those of `tallymesh bench query`.
 QUERIES = {
     "events per minute": "SELECT start, countMerge(events) FROM bench.by_minute WHERE {range} GROUP BY start ORDER BY start",
     "top 10 events by unique users": "SELECT event, uniqMerge(users) AS u FROM bench.by_hour WHERE {range} GROUP BY event ORDER BY u DESC LIMIT 10",
@@ -132,7 +132,8 @@ def bodies(path, batch):
 
 
 def send(server, path, batch):
-    """Over kept-alive connections, each sends its next batch when the last is answered. Seconds, and the times of the batches, sorted."""
+    """Sends batches over keep-alive connections, one at a time on each. Returns the total seconds
+    and the sorted batch times."""
     waiting, times, lock = bodies(path, batch), [], threading.Lock()
     insert = "INSERT INTO bench.events FORMAT JSONEachRow"
     settings = "&input_format_json_read_objects_as_strings=1&date_time_input_format=best_effort"
@@ -252,7 +253,7 @@ def main():
     if not args.tallymesh:
         parser.error("name the release binary of tallymesh")
     library()
-    # Beside the working directory, not in memory: both have to reach a disk.
+    # Use the working directory rather than memory: both servers must write to a disk.
     directory = pathlib.Path(tempfile.mkdtemp(prefix="tallymesh-bench-", dir="."))
     try:
         events = directory / "events.ndjson"

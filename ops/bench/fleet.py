@@ -104,7 +104,8 @@ class Fleet:
             raise SystemExit(f"{accepted} of {args.events} events were accepted")
 
     def is_whole(self, lag_max):
-        """Every shard is led, is where it is to be, and no copy lacks more entries than that."""
+        """Whether every shard has a leader and its desired replicas, and lags by at most `lag_max`
+        entries."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.http[0]}/v1/cluster", timeout=5) as answer:
             cluster = json.load(answer)
         alive = sum(node["alive"] for node in cluster["nodes"])
@@ -192,7 +193,7 @@ class Writers:
 
     BATCH = 50
     THREADS = 3
-    # While they write a copy is never without any.
+    # While writes continue, a replica always lags a little.
     LAG_MAX = 50
     REQUEST_WITHIN_S = 10
 

@@ -28,7 +28,7 @@ TIMES = 200
 
 
 def made(path, of_step, begin_ms):
-    """Events of random people, in the order of their time as far as a batch goes."""
+    """Writes events of random people, sorted by time within each batch."""
     draw, events = random.Random(1), 3 * of_step
     with open(path, "w") as out:
         for batch in range(0, events, BATCH):

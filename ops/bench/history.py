@@ -32,7 +32,8 @@ INSERT = """INSERT INTO bench.{name} SELECT event_id, event, fromUnixTimestamp64
 
 
 def leave(node):
-    """Waits until all that can has left for files, and nothing waits for the store: days of this month and the last stay in memory."""
+    """Waits until all eligible data is in files and nothing is waiting for the store. The days of
+    this month and the last stay in memory."""
     seen = []
 
     def is_over():
@@ -165,7 +166,7 @@ def main():
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()
-    # Beside the working directory, not in memory: all have to reach a disk.
+    # Use the working directory rather than memory: everything must be written to a disk.
     with tempfile.TemporaryDirectory(prefix="tallymesh-history-", dir=".") as directory:
         whats[sys.argv[2]](program, pathlib.Path(directory).resolve(), *map(int, sys.argv[3:]))
 

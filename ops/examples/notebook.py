@@ -15,7 +15,8 @@ URL = os.environ.get("TALLYMESH_URL", "http://127.0.0.1:7070")
 
 
 def ask(metric: str, **question: str) -> pl.DataFrame:
-    """The answer to a question of /v1/query, whose parameters these are. It comes as Arrow: no text is parsed, and times are times."""
+    """Runs a /v1/query query with these parameters. The answer comes as Arrow, so no text is parsed
+    and times keep their type."""
     parameters = urllib.parse.urlencode({"metric": metric, **question, "format": "arrow"})
     request = urllib.request.Request(f"{URL}/v1/query?{parameters}")
     if key := os.environ.get("TALLYMESH_KEY"):
@@ -24,7 +25,7 @@ def ask(metric: str, **question: str) -> pl.DataFrame:
         with urllib.request.urlopen(request) as answer:
             return pl.read_ipc_stream(answer.read())
     except urllib.error.HTTPError as refusal:
-        # It says what is wrong, and often what to do.
+        # The response says what is wrong, and often what to do.
         raise SystemExit(json.load(refusal)["detail"]) from None
 
 

@@ -9,7 +9,7 @@ case "${1:-}" in
     touch corpus/.unpacked
     ;;
   pack)
-    # The same files make the same bytes.
+    # Reproducible: the same files give the same archive.
     tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 --mode=644 --exclude=.unpacked -cf - corpus/*/* | gzip -9n >corpus.tar.gz.new
     mv corpus.tar.gz.new corpus.tar.gz
     touch corpus/.unpacked

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Runs one fuzz target under libFuzzer for some minutes of CPU time: run.sh TARGET MINUTES. Stable Rust; needs a C++ compiler.
-# What is new goes to the working corpus in $CARGO_TARGET_DIR/fuzz/TARGET; `merge.sh TARGET` takes the least of it into fuzz/corpus/TARGET.
+# Runs one fuzz target under libFuzzer for some minutes of CPU time: run.sh TARGET MINUTES. Uses
+# stable Rust; needs a C++ compiler.
+# New inputs go to the working corpus in $CARGO_TARGET_DIR/fuzz/TARGET; `merge.sh TARGET` merges a
+# minimal subset into fuzz/corpus/TARGET.
 # A finding is a file fuzz/findings/TARGET-*, to be replayed with: run.sh TARGET 0 FILE
 set -euo pipefail
 cd "$(dirname "$0")/../.."

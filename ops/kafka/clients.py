@@ -1,4 +1,5 @@
-"""Producers of others against a node of its own. Run by run.sh, which installs what this imports."""
+"""Tests third-party Kafka producers against a fresh node. Run by run.sh, which installs the
+dependencies."""
 
 import json, os, signal, ssl, subprocess, sys, tempfile, threading, time, urllib.request
 
@@ -51,7 +52,7 @@ class Node:
         self.process.wait()
 
     def fail_over(self):
-        """Kills it, and has it back half a second later."""
+        """Kills the node and restarts it half a second later."""
         self.kill()
         self.comes_back = threading.Timer(0.5, self.start)
         self.comes_back.start()
@@ -99,7 +100,7 @@ def librdkafka(topic, batches, size, on_batch=lambda batch: None, ids=True, **co
         for i in range(size):
             producer.produce(topic, event(topic, batch * size + i, ids), on_delivery=lambda error, _: error and failures.append(error.str()))
         if batch % 2 == 0:
-            # The others are on their way when the next ones are.
+            # Flush every other batch only, so that the rest are still in flight with the next one.
             producer.flush()
         on_batch(batch)
     left = producer.flush(40)

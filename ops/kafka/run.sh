@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Producers as people have them (kafkajs, kafka-python, librdkafka, kcat) against a node: each event counted once although the node is killed between two batches, and what others complain of who speak
-# Kafka's protocol themselves.
+# Tests real producers (kafkajs, kafka-python, librdkafka, kcat) against a node: each event must be
+# counted once even if the node is killed between two batches. Also covers problems reported against
+# other implementations of Kafka's protocol.
 #   ops/kafka/run.sh [words of the cases to run]
-# Needs python3 with venv, node, and the first time PyPI, npm and Debian's packages. BIN (built if it is not given), PORT (7180).
+# Needs python3 with venv, node, and the first time PyPI, npm and Debian's packages. Variables: BIN
+# (built if not given), PORT (7180).
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)

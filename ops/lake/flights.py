@@ -28,7 +28,7 @@ CLICKHOUSE = os.environ.get("TALLYMESH_CLICKHOUSE", CACHE / "tallymesh-clickhous
 MOTO = os.environ.get("TALLYMESH_MOTO", CACHE / "tallymesh-moto/bin/moto_server")
 RANGE = {"from": "2013-01-01", "to": "2014-01-03"}
 OBJECTS_MAX = 1_000
-# What the publisher of the data says of the whole year.
+# The figures that the data's publisher gives for the whole year.
 YEAR = {
     "events": 336_776,
     "event ids": 336_776,
@@ -44,7 +44,7 @@ YEAR = {
 
 
 def count(path):
-    """The same figures of any file, the slow and obvious way."""
+    """Computes the same figures for any file, the slow and obvious way."""
     events = [json.loads(line) for line in gzip.open(path)]
     departed = [event for event in events if event["event"] == "flight_departed"]
     values = [event["value"] for event in events if event.get("value") is not None]
@@ -69,7 +69,7 @@ def until(what, is_so, within_s=600):
 
 
 class Server:
-    """A program on a port, ended with the block."""
+    """A server process that is stopped at the end of the `with` block."""
 
     def __init__(self, command, ready, log=subprocess.DEVNULL, **environment):
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, env={**os.environ, **environment})
@@ -128,7 +128,7 @@ class Lake:
             address = endpoint or f"http://127.0.0.1:{port}"
             bucket = urllib.request.Request(f"{address}/flights", method="PUT")
             if endpoint:
-                # It may have the bucket.
+                # The bucket may already exist.
                 answers(bucket)
             else:
                 self.server = Server([str(MOTO), "-H", "127.0.0.1", "-p", str(port)], bucket)
@@ -235,7 +235,7 @@ def run(program, file, kind, facts, directory):
         with node.start("windows.lateness=1s"):
             print(f"== {kind}: importing", flush=True)
             node.tell("seed", "--file", str(file))
-        # The least that may stay in memory.
+        # The smallest memory limits allowed.
         small = ("lake.hot=1MiB", "lake.raw=1MiB", "windows.lateness=1s")
         with node.start(*small):
             until("everything is in the store", node.has_left)
@@ -273,7 +273,7 @@ def main():
     if facts["events"] == YEAR["events"] and facts != YEAR:
         sys.exit(f"the file is not that of the year: {facts}")
     for kind in sys.argv[3:] or ["directory", "s3"]:
-        # Beside the working directory, not in memory: histories have to reach a disk.
+        # Use the working directory rather than memory: the history must be written to a disk.
         with tempfile.TemporaryDirectory(prefix="tallymesh-flights-", dir=".") as directory:
             run(program, file, kind, facts, pathlib.Path(directory).resolve())
 

@@ -1,5 +1,5 @@
-// The files that every node serves below `/sdk/`: the client as a plain script, and what reads
-// numbers as a module.
+// Builds the files that every node serves under `/sdk/`: the client as a plain script, and the read
+// API as a module.
 import { defineConfig } from "vite";
 
 export default defineConfig(({ mode }) => {

@@ -2,7 +2,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { expect, test } from "../fixtures/node";
 
-/** What a shop's page may do to send an event: each by a name of its own. */
+/** The ways in which a shop's page can send an event, by name. */
 const WAYS: Record<string, (url: string, event: string) => unknown> = {
   beacon_json: (url, event) =>
     navigator.sendBeacon(url, new Blob([JSON.stringify({ event })], { type: "application/json" })),

@@ -1,5 +1,5 @@
-// Alerts by mail, to a server as people run them: encrypted from the first byte on, or as soon as
-// it offers that, and never to one that cannot prove who it is.
+// Email alerts through realistic mail servers: with implicit TLS or STARTTLS, and never through a
+// server with an untrusted certificate.
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import type { AddressInfo } from "node:net";
@@ -10,7 +10,7 @@ import { BINARY, expect, TestNode, test } from "../fixtures/node";
 
 const HOST = "localhost";
 
-/** A certificate for this machine, and who signed it. */
+/** Creates a certificate for this machine, along with its issuer. */
 function certificate(directory: string) {
   execFileSync(BINARY, ["cluster", "certs", "--dir", directory, "--nodes", HOST], {
     stdio: "ignore",
@@ -21,7 +21,7 @@ function certificate(directory: string) {
 
 class MailServer {
   readonly mails: string[] = [];
-  /** Passwords that it was shown. */
+  /** The passwords that clients have sent to this server. */
   readonly tried: string[] = [];
   readonly #server: SMTPServer;
 
@@ -42,7 +42,7 @@ class MailServer {
         });
       },
     });
-    // Whoever does not believe its certificate hangs up.
+    // A client that does not trust the certificate disconnects.
     this.#server.on("error", () => {});
   }
 
@@ -103,7 +103,7 @@ test("mail goes out encrypted, to a server that proves who it is and takes the l
 
     const unproven = await tried(servers.unproven.address("smtp"));
     expect(unproven.failure).toMatch(/certificate.*SSL_CERT_FILE|SSL_CERT_FILE.*certificate/s);
-    // Nobody who pretends to be the server is shown the password.
+    // An untrusted server never receives the password.
     expect([servers.unproven.tried, servers.unproven.mails]).toEqual([[], []]);
   } finally {
     await node.remove();

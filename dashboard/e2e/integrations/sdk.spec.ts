@@ -1,5 +1,5 @@
-// The packages in sdk/, as their users have them: the examples in a browser and in Node, against a
-// node that is not always there.
+// Tests the packages in sdk/ as users get them: runs the examples in a browser and in Node, against
+// a node that is sometimes down.
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer, type Server } from "node:http";
@@ -14,7 +14,7 @@ import { test as base, complaints, expect, TestNode } from "../fixtures/node";
 const SDK = resolve(import.meta.dirname, "../../../sdk");
 const SCRIPT_BYTES_MAX = 3_000;
 
-/** A site of its own, and a node that lets its pages read. */
+/** A separate website, and a node that allows its pages to read. */
 class Site {
   readonly #pages = new Map<string, [type: string, body: string]>();
   readonly #server: Server;
@@ -46,12 +46,12 @@ class Site {
     await this.node.remove();
   }
 
-  /** Shows an example, which names a node at its usual address. */
+  /** Serves an example, which refers to a node at the default address. */
   serve(path: string, type: string, body: string): void {
     this.#pages.set(path, [type, body.replaceAll("http://127.0.0.1:7070", this.node.url)]);
   }
 
-  /** How many events of that name the node has counted, and of how many users. */
+  /** Returns how many events with this name the node has counted, and from how many users. */
   async counted(event: string, range = "1h"): Promise<[number, number]> {
     const answer = await (
       await fetch(
@@ -108,7 +108,7 @@ test("a web page counts itself and its sales, and shows them as they come", asyn
   await expect(page.locator("#sold")).toHaveText("1");
   await page.click("#buy");
   await expect(page.locator("#sold")).toHaveText("2");
-  // Gone before the second is over in which events are gathered.
+  // Leave the page before the one-second batching delay ends.
   await page.click("#buy");
   await page.goto(`${site.url}/thanks`);
   await expect.poll(() => site.counted("purchase")).toEqual([3, 1]);
@@ -147,7 +147,7 @@ test("what happens while no node answers is counted at the next visit, once", as
   await isReady(first);
   await site.node.kill();
   await track(first, "offline");
-  // Tried in vain.
+  // Wait for a failed attempt to send.
   await first.waitForEvent("requestfailed");
   await first.close();
   await site.node.start();
@@ -240,7 +240,7 @@ test("a React chart moves by itself over one connection, and asks anew when its 
   await signUp("old", Date.now() - 3 * 86_400_000);
   await page.goto(`${site.url}/chart`);
   await expect(page.locator("figcaption")).toHaveText("1 sign-ups in 24h");
-  // React mounts everything twice here, to show what does not clean up.
+  // React mounts everything twice here, to reveal missing cleanup.
   await expect.poll(() => page.evaluate("open()")).toBe(1);
   await signUp("b");
   await expect(page.locator("figcaption")).toHaveText("2 sign-ups in 24h");
@@ -264,7 +264,7 @@ test.describe("installed from their archives", () => {
         .trim()
         .split("\n")
         .at(-1) ?? "";
-    // The first builds both.
+    // Packing the first package builds both.
     const archives = [pack("typescript"), pack("react", "--ignore-scripts")].map(
       (name) => `./${name}`,
     );
@@ -277,7 +277,7 @@ test.describe("installed from their archives", () => {
       "--legacy-peer-deps",
       archives[0] ?? "",
     ]);
-    // What it needs from elsewhere is that of the dashboard.
+    // Its other dependencies are linked from the dashboard's `node_modules`.
     run("tar", ["-xzf", archives[1] ?? ""]);
     run("mv", ["package", "node_modules/@tallymesh/react"]);
     for (const name of ["react", "react-dom", "@tanstack"]) {

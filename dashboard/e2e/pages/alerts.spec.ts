@@ -6,8 +6,8 @@ const MINUTE_MS = 60_000;
 const DOMAINS = ["gmail.com", "outlook.com", "icloud.com", "yahoo.com"];
 
 /**
- * Of each provider somebody signs up every minute; mails to the first one are lost for 80 minutes
- * now.
+ * One sign-up per mail provider per minute; mail to the first provider has been getting lost for 80
+ * minutes.
  */
 function events(nowMs: number) {
   const of = (event: string, ago: number, mail_domain: string) => ({
@@ -45,7 +45,7 @@ test("an incident is on the first page, and two clicks lead to its cause", async
 
     await page.goto(node.url);
     await expect(page.getByRole("link", { name: "Alerts 1 firing" })).toBeVisible();
-    // Under the chart that it comes from, and above all.
+    // The incident is listed under its chart and at the top of the page.
     await expect(page.getByRole("list", { name: "Incidents" }).first()).toContainText(
       "signups since",
     );
@@ -56,11 +56,11 @@ test("an incident is on the first page, and two clicks lead to its cause", async
     expect(violations.map((v) => `${v.id}: ${v.nodes.map((n) => n.html).join(" | ")}`)).toEqual([]);
     await found.getByRole("link", { name: "mail_domain = gmail.com" }).click();
     await expect(page.getByRole("list", { name: "Legend" })).toContainText("gmail.com");
-    // The chart that it comes from shows it as well.
+    // The chart itself also shows the incident.
     await expect(page.getByRole("figure").first()).toHaveAccessibleDescription(
       /An incident of signups since/,
     );
-    // What was found stays with the incident, for whoever looks next.
+    // The findings are stored with the incident, for the next person who opens it.
     await page.goto(`${node.url}/alerts`);
     await expect(page.getByRole("list", { name: "What stands out" }).first()).toContainText(
       "mail_domain = gmail.com",
@@ -107,7 +107,7 @@ test("an alert that cannot be judged yet says so, and a limit that works today i
   page,
   untouched: node,
 }) => {
-  // Something that comes in each hour: one a minute.
+  // An event that occurs in every hour: one per minute.
   const minutes = Array.from({ length: 180 }, (_, ago) => Date.now() - (ago + 1) * 60_000);
   const events = JSON.stringify(minutes.map((timestamp) => ({ event: "order_placed", timestamp })));
   const headers = { "content-type": "application/json" };
@@ -145,7 +145,7 @@ test("a channel is added where an alert needs it, and says at once that it takes
     "slack has not taken the test message: 127.0.0.1 is an address",
   );
   await expect(form.getByRole("checkbox", { name: "slack" })).toBeChecked();
-  // What is typed next corrects it, and under no name takes the place of no other.
+  // The next input corrects this channel; with the name cleared, it replaces no existing channel.
   await channel.getByLabel("Address of an incoming webhook").fill("http://127.0.0.1:9/y");
   await expect(
     channel.getByRole("button", { name: "Replace slack and send a test" }),

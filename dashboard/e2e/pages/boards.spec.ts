@@ -1,5 +1,5 @@
-// Dashboards as people make them: composed, moved by keyboard, changed by two at once, marked, and
-// shown to others.
+// Tests building dashboards: composing, moving panels by keyboard, concurrent edits, annotations
+// and sharing.
 import AxeBuilder from "@axe-core/playwright";
 import type { Page } from "@playwright/test";
 import { complaints, expect, TestNode, test } from "../fixtures/node";
@@ -42,7 +42,7 @@ test("a dashboard is composed, arranged by keyboard and saved; what two change a
   await expect(page).toHaveURL(/\/dashboards\/growth/);
   await expect(page.getByRole("heading", { level: 1 })).toHaveText("Growth");
 
-  // Somebody else saves while it is being changed.
+  // Somebody else saves while the dashboard is being edited.
   await page.getByRole("link", { name: "Edit" }).click();
   await page.getByRole("button", { name: "Remove Text" }).click();
   const held = await (await fetch(`${node.url}/v1/dashboards/growth`)).json();

@@ -73,7 +73,8 @@ test("everything is in reach of the keyboard, and nothing breaks the policy of t
   await page.keyboard.press("c");
   await expect(page).toHaveURL(/\/cluster/);
   await expect(page.getByRole("heading", { name: "Shards", exact: true })).toBeVisible();
-  // What is now has no range: a key that asks for one leads to where there is one.
+  // This page shows current state and has no range, so a range shortcut goes to a page that has
+  // one.
   await expect(page.getByRole("group", { name: "Range" })).toHaveCount(0);
   await page.keyboard.press("2");
   await expect(page).toHaveURL(/\/\?.*range=6h/);
@@ -106,7 +107,7 @@ test("more than two thousand points are drawn on a canvas that can be read, clic
   await page.mouse.down();
   await page.mouse.up();
   await expect(page.getByRole("list", { name: "Filters" })).toContainText("country_code:");
-  // The events behind it, with all that they said.
+  // The underlying events, with all their fields.
   const event = page
     .getByRole("list", { name: "Events, the newest first" })
     .getByRole("listitem")
@@ -136,12 +137,12 @@ test("a breakdown shows the largest groups and what is left, and can be taken al
   const counts = new Map<string, number>();
   for (const { event } of seed.events) counts.set(event, (counts.get(event) ?? 0) + 1);
   const sorted = [...counts.values()].sort((a, b) => b - a);
-  // Other tests send more logins meanwhile: those are among the rest.
+  // Other tests send more logins in the meantime, which count towards the remainder.
   const shown = Number(/\d+$/.exec((await rows.last().textContent()) ?? "")?.[0]);
   expect(shown).toBeGreaterThanOrEqual(sorted.slice(5).reduce((total, n) => total + n, 0));
   await page.getByRole("button", { name: "10", exact: true }).click();
   await expect(page).toHaveURL(/top=10/);
-  // Other tests send events of names of their own.
+  // Other tests send events with other names.
   await expect.poll(() => rows.count()).toBeGreaterThanOrEqual(counts.size);
   const download = page.waitForEvent("download");
   await page.getByRole("button", { name: "PNG" }).click();
@@ -177,7 +178,7 @@ test("a formula, a part of a text and a running total are asked for by typing an
   await page.getByRole("button", { name: "Filter", exact: true }).click();
   await page.getByRole("combobox", { name: "Dimension" }).selectOption("country_code");
   await page.getByPlaceholder("Type a value").fill("d");
-  // What there is with a d in it, whatever its case.
+  // The options are the values that contain a "d", in either case.
   await page.getByRole("option", { name: /^DE/ }).click();
   await expect(rows).toHaveText([
     `All${seed.byCountry("page_view").find((e) => e.country === "DE")?.count}`,

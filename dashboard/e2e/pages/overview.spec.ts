@@ -11,7 +11,7 @@ test("the numbers on the overview are those of the events sent", async ({ page, 
   await expect(page.getByTestId("error-rate")).toHaveText(seed.errorRate);
   const rows = page.getByRole("region", { name: "Top features" }).getByRole("listitem");
   await expect(rows).toHaveText(seed.features.map(({ shown }) => shown));
-  // The picture has them too: its table, row by row.
+  // The chart has the same numbers: check its table row by row.
   const funnel = page.getByRole("region", { name: "Sign-up funnel" });
   await funnel.getByRole("button", { name: /^Table/ }).click();
   const cells = await funnel.getByRole("row").locator("td:nth-of-type(1)").allTextContents();
@@ -55,7 +55,7 @@ test("under every panel stands how far it can be trusted, and behind it why, in 
 test("a feature that is clicked filters the page, and panels that cannot be filtered by it say so", async ({
   page,
 }) => {
-  // One that keeps no events knows of no dimensions but those that are defined.
+  // A node that keeps no raw events knows only the dimensions that are defined.
   const node = await TestNode.started(["--set", "retention.raw=0s"]);
   await node.send(seed.events);
   await page.goto(node.url);
@@ -158,7 +158,7 @@ test("a week is drawn minute by minute, soon and from a small answer; longer ran
   await errors.getByRole("button", { name: /^Table/ }).click();
   await expect(errors.getByText(/^The last 500 of 10,08[01] steps$/)).toBeVisible();
   await errors.getByRole("button", { name: /^Chart/ }).click();
-  // How long the page is busy with a change that is pushed to it.
+  // Measures how long the page is busy handling a pushed update.
   const busy = page.evaluate(
     () =>
       new Promise<number>((done) => {

@@ -19,7 +19,7 @@ const WRONG = {
 const HOURS = Array.from({ length: 5 }, (_, i) => [`2026-12-20T0${i}:00:00Z`, 10 + i]);
 
 /**
- * The node's SQL has a process of its own; what the page makes of its answers is looked at here.
+ * The node runs SQL in a separate process; these tests only check how the page shows the answers.
  */
 async function withSql(page: Page) {
   const state = { isThere: false, asked: [] as { query: string; parameters: unknown }[] };

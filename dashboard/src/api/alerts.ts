@@ -1,16 +1,16 @@
-// Alert rules, what they found, and who is told.
+// Alert rules, their incidents, and notification channels.
 import { z } from "zod";
 import { request } from "./client/request";
 
 const watchedSchema = z.object({
   metric: z.string().default(""),
-  /** In place of a metric: a figure made of others, or a PromQL expression. */
+  /** Instead of a metric: a formula or a PromQL expression. */
   formula: z.string().optional(),
   promql: z.string().optional(),
-  /** The steps that people go through, and how much time they have. */
+  /** The steps of a funnel, and the time allowed to complete them. */
   funnel: z.string().optional(),
   window: z.string().optional(),
-  /** What messages call its value. */
+  /** The name of the value in notifications. */
   name: z.string().optional(),
   agg: z.string(),
   over: z.string(),
@@ -28,7 +28,7 @@ export const ruleSchema = z.looseObject({
   severity: z.enum(["critical", "error", "warning", "info"]).default("warning"),
   to: z.array(z.string()).optional(),
   min_events: z.number().optional(),
-  /** What follows where its numbers cannot be known. */
+  /** What to do when the value cannot be determined. */
   unknown: z.enum(["keep", "alert"]).optional(),
   clear: z.string().optional(),
   repeat: z.string().optional(),
@@ -38,14 +38,14 @@ export const ruleSchema = z.looseObject({
 export type Rule = z.infer<typeof ruleSchema>;
 
 const causeSchema = z.object({
-  /** When it was looked for. */
+  /** When the search for causes ran. */
   at: z.string(),
-  /** What stands out, most first. */
+  /** Likely causes, the most striking first. */
   suspects: z.array(
     z.object({
       dimension: z.string(),
       value: z.string().nullable(),
-      /** When that began; the alert may have noticed long after. */
+      /** When the change began; the alert may have fired much later. */
       since: z.string(),
       now: z.number(),
       expected: z.number(),
@@ -60,7 +60,7 @@ const deliverySchema = z.object({
   channel: z.string(),
   state: z.enum(["waiting", "taken", "refused", "forgotten"]),
   at: z.string().nullable(),
-  /** What a channel said that did not take it. */
+  /** The response of a channel that rejected the message. */
   answer: z.string().nullable(),
 });
 export type Delivery = z.infer<typeof deliverySchema>;
@@ -68,11 +68,11 @@ export type Delivery = z.infer<typeof deliverySchema>;
 const incidentSchema = z.object({
   id: z.string(),
   rule: z.string(),
-  /** What the rule looks at. */
+  /** The metrics that the rule watches. */
   metrics: z.array(z.string()).default([]),
   from: z.string(),
   to: z.string().nullable(),
-  /** It lasts, and nobody is told. */
+  /** The incident is ongoing, but nobody is notified. */
   silenced: z.boolean().default(false),
   groups: z.array(
     z.object({
@@ -84,7 +84,7 @@ const incidentSchema = z.object({
   ),
   more: z.number(),
   told: z.array(z.string()),
-  // Older nodes do not say.
+  // Older nodes omit this.
   deliveries: z.array(deliverySchema).default([]),
   cause: causeSchema.nullable().default(null),
 });
@@ -96,7 +96,7 @@ const alertSchema = z.object({
   rule: ruleSchema,
   state: z.enum(["ok", "pending", "firing", "silenced", "unknown"]),
   since: z.string().nullable(),
-  /** From when on it can be judged, where it has too little past yet. */
+  /** When the rule can first be evaluated, if it does not have enough history yet. */
   judged_from: z.string().nullable().default(null),
   troubles: z.array(z.string()),
   incident: incidentSchema.nullable(),
@@ -129,7 +129,7 @@ export const triedSchema = z.object({
     }),
   ),
   warnings: z.array(z.string()),
-  /** It needs more past to be judged by; then with the moment from which there is enough. */
+  /** Set if the rule needs more history, with the time from which there will be enough. */
   young: z
     .object({ needs: z.string(), judged_from: z.string().nullable() })
     .nullable()
@@ -146,7 +146,7 @@ const channelSchema = z.object({
 export type Channel = z.infer<typeof channelSchema>;
 export const channelsSchema = z.object({
   data: z.array(channelSchema),
-  /** Whether mail needs to know no more than to whom. */
+  /** Whether a mail channel needs only its recipients. */
   mail: z.boolean().default(false),
 });
 const sentSchema = z.object({ sent: z.boolean(), failure: z.string().nullable() });
@@ -201,7 +201,7 @@ export const tryRule = (rule: Rule, range: string, signal?: AbortSignal) =>
   request("/v1/alerts/test", triedSchema, { ...json("POST", { rule, range }), ...read(signal) });
 export const silences = (signal?: AbortSignal) =>
   request("/v1/silences", silencesSchema, read(signal));
-/** Until somebody ends it, where `lasts` says nothing. */
+/** Silences an alert; with an empty `lasts`, until somebody ends the silence. */
 export const silence = ({ name, lasts }: { name: string; lasts: string }) =>
   request(
     `${at("alerts", name)}/silence`,

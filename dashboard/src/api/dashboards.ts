@@ -20,19 +20,21 @@ const fieldsSchema = z.looseObject({
   range: z.string().optional(),
   compare: z.string().optional(),
 });
-/** Programs write null for what they do not say, which the node keeps as it is. */
+/**
+ * Drops null fields: programs write null for unset fields, and the node stores them as they are.
+ */
 const said = (asked: unknown) =>
   Object.fromEntries(Object.entries(asked ?? {}).filter(([, value]) => value !== null));
-/** As in the body of `POST /v1/query`; what this page does not know stays in it. */
+/** A query as in the body of `POST /v1/query`; unknown fields are preserved. */
 const askedSchema: z.ZodType<Asked> = z.preprocess(said, fieldsSchema);
 export interface Asked {
-  /** Nothing, where there is a formula. */
+  /** Empty if there is a formula. */
   metric: string;
   agg?: string | string[] | undefined;
   formula?: string | undefined;
   /** What the value of the formula is called. */
   name?: string | undefined;
-  /** `%` gives a hundred times the value. */
+  /** `%` multiplies the value by 100. */
   unit?: string | undefined;
   group_by?: string | string[] | undefined;
   filter?: string | string[] | undefined;
@@ -53,7 +55,7 @@ const panelSchema: z.ZodType<BoardPanel> = z.looseObject({
   h: z.number(),
   query: askedSchema.optional(),
   of: askedSchema.optional(),
-  /** One of a newer node is drawn as a line. */
+  /** An unknown chart type from a newer node is drawn as a line. */
   picture: z.enum(PICTURES).optional().catch(undefined),
   promql: z.string().optional(),
   sql: z.string().optional(),
@@ -71,7 +73,7 @@ export interface BoardPanel {
   w: number;
   h: number;
   query?: Asked | undefined;
-  /** What the numbers are a share of. */
+  /** The denominator, if the numbers are shown as a share. */
   of?: Asked | undefined;
   picture?: Picture | undefined;
   promql?: string | undefined;
@@ -132,7 +134,7 @@ const json = (body: unknown, headers: Record<string, string> = {}) => ({
   headers: { "content-type": "application/json", ...headers },
   body: JSON.stringify(body),
 });
-/** `from` is the version that it takes the place of, 0 for a new one. */
+/** Saves a dashboard. `from` is the version being replaced, or 0 for a new dashboard. */
 export const saveDashboard = (name: string, from: number, dashboard: Dashboard) =>
   request(pathOf(name), heldSchema, {
     method: "PUT",

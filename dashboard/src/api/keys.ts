@@ -1,4 +1,4 @@
-// Keys, and what the one that was given may do.
+// API keys, and the permissions of the current key.
 import { z } from "zod";
 import { request } from "./client/request";
 import { goOnWith } from "./client/session";
@@ -21,7 +21,7 @@ const keySchema = z.object({
   created: z.string(),
   expires: z.string().nullable(),
   expired: z.boolean(),
-  /** By a request to the node that was asked. */
+  /** When the key was last used on the node that answered. */
   last_used: z.string().nullable(),
 });
 export type Key = z.infer<typeof keySchema>;
@@ -37,14 +37,14 @@ export const whoAmISchema = z.object({
   runs_the_cluster: z.boolean(),
 });
 export type WhoAmI = z.infer<typeof whoAmISchema>;
-/** What a key is to be like; lists that are empty narrow nothing. */
+/** The settings of a new key; an empty list means no restriction. */
 export interface NewKey {
   name: string;
   scopes: Key["scopes"];
   events: string[];
   metrics: string[];
   origins: string[];
-  /** Ready-made queries, or dashboards that it shows. */
+  /** The named queries or dashboards that the key gives access to. */
   queries?: string[];
   expires_in?: string;
 }

@@ -1,10 +1,10 @@
-// SQL, and the queries that have a name.
+// SQL and named queries.
 import { Problem, problemOf } from "@tallymesh/react";
 import { z } from "zod";
 import { request } from "./client/request";
 import { authorization } from "./client/session";
 
-/** Rows that the page asks for; a file has them all. */
+/** How many rows the page requests; a download has them all. */
 const ROWS_MAX = 5_000;
 
 export const rowsSchema = z.object({
@@ -42,7 +42,7 @@ export const askSql = (query: string, parameters: Values, signal?: AbortSignal) 
     ...(signal ? { signal } : {}),
   });
 
-/** Every row there is, as a file. */
+/** Fetches all rows as a file. */
 export async function sqlFile(query: string, parameters: Values): Promise<Blob> {
   const response = await fetch("/v1/sql?format=csv", {
     method: "POST",
@@ -53,7 +53,7 @@ export async function sqlFile(query: string, parameters: Values): Promise<Blob> 
   return response.blob();
 }
 
-/** Whether SQL is still being made ready: the same request is answered soon. */
+/** Whether SQL is still starting up, so that the same request will succeed soon. */
 export const isOnItsWay = (error: unknown): error is Problem =>
   error instanceof Problem && error.body.status === 503;
 
@@ -71,7 +71,7 @@ export const namedSchema = z.object({
     z.object({
       name: z.string(),
       title: z.string(),
-      /** Those of the node have no text. */
+      /** Built-in queries have no SQL text. */
       source: z.enum(["built_in", "file", "saved"]),
       version: z.number().nullable(),
     }),
@@ -90,7 +90,7 @@ export const namedQueries = (signal?: AbortSignal) =>
 export const textOfNamed = async (name: string): Promise<string> =>
   (await request(`${pathOf(name)}/versions`, textsSchema)).data[0]?.sql ?? "";
 
-/** `from` is the version that it takes the place of, null for a new one. */
+/** Saves a named query. `from` is the version being replaced, or null for a new query. */
 export const saveNamed = (name: string, from: number | null, text: string) =>
   request(pathOf(name), z.object({ name: z.string() }), {
     method: "PUT",

@@ -11,10 +11,10 @@ import { notesAt } from "./notes";
 const role = (name: string) =>
   getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
-/** `var(--x)` as the canvas needs it. */
+/** Resolves `var(--x)` to a colour that the canvas can use. */
 const resolve = (color: string) => (color.startsWith("var(") ? role(color.slice(4, -1)) : color);
 
-/** Room for the words beside the pointer, pixels: beyond it they stand on its other side. */
+/** Room needed for the tooltip, in pixels; with less, it moves to the other side of the pointer. */
 const HOVER_WIDTH = 190;
 
 interface Hover {
@@ -23,7 +23,7 @@ interface Hover {
   width: number;
 }
 
-/** Many points: drawn on a canvas that is kept while only its data change. */
+/** A chart for many points, drawn on a canvas that is reused while only the data changes. */
 export default function CanvasChart(props: ChartProps) {
   const { times, series, tz, isPartial } = props;
   const theme = useTheme();
@@ -133,7 +133,7 @@ function optionsOf(
   const spanMs = () => (latest.current.times.at(-1) ?? 0) - (latest.current.times[0] ?? 0);
   const left = axes?.left ?? short;
   const right = axes?.right ?? ((value: number) => percent(value, 0));
-  /** Thresholds are worth seeing though nothing reaches them. */
+  /** Keep thresholds visible even if no value reaches them. */
   const highest = (max: number) =>
     Math.max(max, ...(latest.current.lines ?? []).map((l) => l.value));
   return {
@@ -260,7 +260,7 @@ function drawLines(plot: uPlot, { lines = [] }: ChartProps): void {
     plot.ctx.font = `${11 * scale}px sans-serif`;
     plot.ctx.textAlign = "right";
     plot.ctx.textBaseline = "bottom";
-    // Above the line and on a ground of its own: what is drawn there would make it unreadable.
+    // Put the label above the line, on its own background, so that the chart does not obscure it.
     const wide = plot.ctx.measureText(line.label).width;
     const at = { x: left + width - 4 * scale, y: y - 3 * scale };
     plot.ctx.fillStyle = role("--surface");
@@ -271,7 +271,7 @@ function drawLines(plot: uPlot, { lines = [] }: ChartProps): void {
   }
 }
 
-/** Marks of what happened, with their names at the top. */
+/** Draws the markers of notes, with their labels at the top. */
 function drawNotes(plot: uPlot, { notes = [] }: ChartProps): void {
   const { left, top, width, height } = plot.bbox;
   const scale = window.devicePixelRatio || 1;

@@ -16,10 +16,10 @@ const SvgChart = lazy(() => import("./SvgChart"));
 const CanvasChart = lazy(() => import("./CanvasChart"));
 const NotesDialog = lazy(() => import("./NotesDialog"));
 
-/** Rows of the table beside a chart at most; the CSV has them all. */
+/** Maximum number of rows in a chart's table; the CSV has them all. */
 const TABLE_ROWS_MAX = 500;
 
-/** Series and notes that the description of a chart tells of. */
+/** Maximum number of series and notes mentioned in a chart's description. */
 const SERIES_SAID_MAX = 8;
 const NOTES_SAID_MAX = 8;
 
@@ -100,8 +100,8 @@ export function Chart(given: ChartProps) {
 }
 
 /**
- * The picture in a few sentences: from when to when, and of each series the extremes and the last
- * full step.
+ * Describes the chart in a few sentences: its time range, and each series' extremes and last
+ * complete step.
  */
 function inWords(props: ChartProps): string {
   const {
@@ -150,7 +150,7 @@ function inWords(props: ChartProps): string {
   return `${parts.join(". ")}.`;
 }
 
-/** A height of its own, or what the panel leaves. */
+/** Uses the given height, or else fills the rest of the panel. */
 const room = (height: number | undefined) =>
   height
     ? { className: "shrink-0 overflow-y-auto", style: { height } }

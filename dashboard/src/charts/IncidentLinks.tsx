@@ -5,12 +5,12 @@ import { moment } from "../lib/format";
 import { viewSchema } from "../search/view";
 import { type Mark, marksOf, useIncidents } from "./incidents";
 
-/** There is room for so many under a chart; the page of alerts has all. */
+/** Maximum number of incidents listed under a chart; the Alerts page has them all. */
 const SHOWN_MAX = 3;
 
-/** From what a chart shows to the incidents in it. */
+/** Links to the incidents that a chart shows. */
 export function IncidentLinks({ marks, tz }: { marks: readonly Mark[]; tz: string }) {
-  // Whoever was only shown a dashboard has no other page.
+  // Visitors with a shared link cannot open other pages.
   if (marks.length === 0 || isShown()) return null;
   return (
     <ul aria-label="Incidents" className="mt-1.5 flex flex-wrap gap-x-4 gap-y-1 text-xs">
@@ -39,7 +39,7 @@ export function IncidentLinks({ marks, tz }: { marks: readonly Mark[]; tz: strin
 
 const DAY_MS = 86_400_000;
 
-/** The same of a metric where no chart is, of the last day. */
+/** Links to a metric's incidents of the last day, for places without a chart. */
 export function IncidentsOf({ metric, tz }: { metric: string; tz: string }) {
   const now = Date.now();
   const marks = marksOf(useIncidents().data?.data ?? [], [metric], {

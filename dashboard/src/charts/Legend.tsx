@@ -1,6 +1,6 @@
 import type { Series } from "./model";
 
-/** Names of what is drawn; those that stand for a group filter the page. */
+/** The chart's legend. Clicking an entry that stands for a group filters the page. */
 export function Legend({
   series,
   pickSeries,

@@ -10,15 +10,15 @@ import { CopyLine } from "../panels/states";
 import type { Note } from "./notes";
 
 interface NotesProps {
-  /** Those that the chart shows. */
+  /** The notes that the chart shows. */
   notes: Note[];
-  /** When a new one would be, unless somebody says otherwise. */
+  /** The default time of a new note. */
   atMs: number;
   tz: string;
   onClose: () => void;
 }
 
-/** Write on every chart that something happened. */
+/** A dialog for adding notes, which appear on every chart. */
 export default function NotesDialog({ notes, atMs, tz, onClose }: NotesProps) {
   const client = useQueryClient();
   const [text, setText] = useState("");

@@ -54,7 +54,7 @@ export default function SvgChart(props: ChartProps) {
     <ResponsiveContainer width="100%" height="100%">
       <ComposedChart
         data={points}
-        // A line at the very top has its name above it.
+        // Leave room for the label above a line at the very top.
         margin={{ top: lines.length ? 18 : 8, right: hasRight ? 0 : 8, bottom: 0, left: 0 }}
         barGap={1}
         barCategoryGap="18%"

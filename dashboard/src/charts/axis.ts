@@ -1,15 +1,15 @@
-// Where a time axis has its ticks, and from where on a step is not over yet.
+// Chooses the ticks of a time axis, and finds the step that is still open.
 import { offsetMs } from "../lib/zone";
 import type { ChartProps, Series } from "./model";
 
 const MINUTE_MS = 60_000;
 const DAY_MS = 86_400_000;
-/** Distances of ticks that people read easily. */
+/** Tick intervals that are easy to read. */
 const TICK_MS = [1, 5, 10, 15, 30, 60, 120, 180, 240, 360, 720, 1_440, 2_880, 10_080, 20_160].map(
   (m) => m * MINUTE_MS,
 );
 
-/** Starts of steps at round times of the zone's wall clock, about `ticksMax` at most. */
+/** Returns up to about `ticksMax` ticks: steps that start at round local times. */
 export function ticksOf(times: readonly number[], tz: string, ticksMax = 8): number[] {
   const [first, last] = [times[0], times.at(-1)];
   if (first === undefined || last === undefined) return [];
@@ -18,7 +18,7 @@ export function ticksOf(times: readonly number[], tz: string, ticksMax = 8): num
     Math.ceil((last - first) / ticksMax / DAY_MS) * DAY_MS;
   const ticks = times.filter((ms) => (ms + offsetMs(ms, tz)) % every === 0);
   if (ticks.length >= 2) return ticks;
-  // Steps that meet no round time have a tick where they pass one.
+  // If steps do not start at round times, put a tick wherever they cross one.
   const turn = (ms: number) => Math.floor((ms + offsetMs(ms, tz)) / every);
   const passing = times.filter((ms, i) => i > 0 && turn(ms) !== turn(times[i - 1] ?? ms));
   return passing.length >= 2
@@ -26,7 +26,9 @@ export function ticksOf(times: readonly number[], tz: string, ticksMax = 8): num
     : times.filter((_, i) => i % Math.ceil(times.length / ticksMax) === 0);
 }
 
-/** The distance of two steps, milliseconds; of a single one, `fallbackMs`. */
+/**
+ * Returns the interval between steps in milliseconds, or `fallbackMs` if there is only one step.
+ */
 export const stepOf = (times: readonly number[], fallbackMs = MINUTE_MS): number =>
   times.length > 1 ? (times[1] ?? 0) - (times[0] ?? 0) : fallbackMs;
 
@@ -54,7 +56,7 @@ export function openFrom(
   nowMs = Date.now(),
 ): number | null {
   const now = isRelative ? Date.parse(to ?? "") : nowMs;
-  // Days and months differ in length: a step ends where the next one begins.
+  // Days and months vary in length: a step ends where the next one begins.
   const open = times.find((ms, i) => {
     const end = times[i + 1] ?? ms + stepMs;
     return end > now || (isRelative && end === now);
@@ -63,14 +65,14 @@ export function openFrom(
 }
 
 /**
- * Where an answer's steps may begin to be drawn; not said where it stands for other times than were
- * asked.
+ * Returns the start of the range that was read; undefined if that range was rounded and so differs
+ * from the requested one.
  */
 export const readFrom = (
   read: { from: string; rounded?: boolean | undefined } | undefined,
 ): number | undefined => (read && !read.rounded ? Date.parse(read.from) : undefined);
 
-/** The picture without a first step that is cut off, as long as something is left to be seen. */
+/** Drops a partial first step from the chart, provided that something is left to show. */
 export function fromWholeStep<T extends Pick<ChartProps, "times" | "series" | "readFromMs">>(
   chart: T,
 ): T {
@@ -85,9 +87,9 @@ export function fromWholeStep<T extends Pick<ChartProps, "times" | "series" | "r
 }
 
 /**
- * What a line leads through: it ends with the last step that is over, for one that has just begun
- * would be a fall to nothing. Where there is nothing before it, it is shown all the same. Bars
- * stand on the open step.
+ * Returns the values to draw. A line ends at the last complete step, because a step that has just
+ * begun would look like a drop to zero. The open step is kept for bars, and if there is no value
+ * before it.
  */
 export function closedValues(
   series: Series,

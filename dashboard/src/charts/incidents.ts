@@ -1,4 +1,4 @@
-// Incidents of alerts: every chart shows those of what it is about, for as long as they lasted.
+// Alert incidents: every chart shows the incidents of its metrics, over their duration.
 import type { MetricQuery } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { createContext, useContext } from "react";
@@ -9,10 +9,10 @@ const POLL_MS = 30_000;
 
 export interface Mark {
   id: string;
-  /** The alert that it is of. */
+  /** The name of the alert. */
   rule: string;
   fromMs: number;
-  /** None while it lasts. */
+  /** Null while the incident is ongoing. */
   untilMs: number | null;
   says: string;
 }
@@ -20,7 +20,9 @@ export interface Mark {
 /** Names of metrics, formulas and expressions that the charts in a panel are about. */
 export const About = createContext<readonly string[]>([]);
 
-/** Metrics that a question is about: those of all events may be some of them. */
+/**
+ * Returns the metrics that a query is about; event names in an `event:` filter count as metrics.
+ */
 export function namesIn({ metric, formula, filters = [] }: MetricQuery): string[] {
   if (formula) return [formula];
   const events = filters
@@ -35,14 +37,14 @@ export const useIncidents = () =>
     queryFn: ({ signal }) => incidents(signal),
     refetchInterval: POLL_MS,
     retry: false,
-    // They are for those who belong to the team.
+    // Guests do not see incidents.
     enabled: !isGuest(),
   });
 
 const isOfName = (character: string | undefined) =>
   character !== undefined && /[\p{L}\p{N}_:.-]/u.test(character);
 
-/** Whether a text is the name of a metric, or has it as a word. */
+/** Whether a text is the metric's name, or contains it as a word. */
 export function names(text: string, metric: string): boolean {
   if (text === metric) return true;
   if (metric === "" || metric === "*") return false;
@@ -52,7 +54,7 @@ export function names(text: string, metric: string): boolean {
   return false;
 }
 
-/** Those that reach into a time, the newest first. */
+/** Returns the incidents that overlap a time range, the newest first. */
 export function marksOf(
   all: readonly Incident[],
   about: readonly string[],
@@ -70,7 +72,7 @@ export function marksOf(
     .filter((mark) => mark.fromMs < toMs && (mark.untilMs ?? toMs) > fromMs);
 }
 
-/** What a chart from its first step to the end of its last one shows. */
+/** Returns the incidents between a chart's first step and the end of its last one. */
 export function useMarks(times: readonly number[], stepMs: number): Mark[] {
   const about = useContext(About);
   const all = useIncidents().data?.data ?? [];
@@ -79,7 +81,7 @@ export function useMarks(times: readonly number[], stepMs: number): Mark[] {
   return marksOf(all, about, { fromMs: first, toMs: last + stepMs });
 }
 
-/** What stands beside the pointer: of the step that it is over. */
+/** Returns the incidents to show in the tooltip of the hovered step. */
 export const marksAt = (
   marks: readonly Mark[] | undefined,
   startMs: number,

@@ -1,4 +1,4 @@
-// What a chart is given, whoever draws it.
+// The input of a chart, independent of the renderer.
 import type { Mark } from "./incidents";
 import type { Note } from "./notes";
 
@@ -19,35 +19,36 @@ export interface Series {
 }
 
 export interface ChartProps {
-  /** Says what is shown, for those who cannot see it. */
+  /** Describes the chart for screen readers. */
   summary: string;
   /** Starts of the steps, epoch milliseconds, ascending. */
   times: number[];
   series: Series[];
   tz: string;
-  /** In pixels; without one the chart takes the room there is. */
+  /** In pixels; by default the chart fills the available space. */
   height?: number;
   /** Length of a step, milliseconds. */
   stepMs?: number;
-  /** How the axes write their values; `right` is a share unless said otherwise. */
+  /** Formatters for axis values; `right` defaults to a share. */
   axes?: { left?: (value: number) => string; right?: (value: number) => string };
   /**
-   * Where what was read begins: a step that began before it is cut off, and would look like a fall.
+   * The start of the range that was read. A step that began earlier is partial, and would look like
+   * a drop.
    */
   readFromMs?: number | undefined;
-  /** From here on the step is not over yet: drawn as such. */
+  /** The start of the step that is still open, which is drawn differently. */
   openFromMs?: number | null;
   /** Horizontal lines, such as a threshold. */
   lines?: { value: number; label: string; color: string; axis?: "left" | "right" }[];
-  /** What happened meanwhile; `Chart` adds them. */
+  /** Notes within the time range; `Chart` adds them. */
   notes?: Note[];
-  /** Incidents of what it is about; `Chart` adds them. */
+  /** Incidents of the chart's metrics; `Chart` adds them. */
   incidents?: Mark[];
   /** Drawn dashed: shards are missing from it. */
   isPartial?: boolean;
   format?: (value: number | null, series: Series) => string;
   onPick?: (timeMs: number, series: Series) => void;
-  /** Names in the legend that can be clicked: those for which this gives something to do. */
+  /** Returns the click handler of a legend entry, or undefined if it is not clickable. */
   pickSeries?: (series: Series) => (() => void) | undefined;
 }
 

@@ -1,33 +1,33 @@
-// Notes that people and scripts write, such as "release 4.2": every chart shows those of its time.
+// Notes from people and scripts, such as "release 4.2". Every chart shows the notes in its range.
 import { useQuery } from "@tanstack/react-query";
 import { annotations } from "../api/annotations";
 import { isGuest } from "../api/client/session";
 
 const POLL_MS = 30_000;
-/** What a chart has room for; the whole text is beside the pointer. */
+/** Maximum length of a label on a chart; the tooltip has the full text. */
 const NAME_CHARS_MAX = 24;
-/** Names that are nearer to each other than this share of the chart would cover each other. */
+/** Labels closer together than this fraction of the chart would overlap. */
 const ROOM = 0.18;
 
 export interface Note {
   id: string;
   atMs: number;
-  /** Of what took some time. */
+  /** The end time, if the note covers a period. */
   untilMs: number | null;
   text: string;
   link: string | null;
-  /** What stands at its mark; none where there is no room. */
+  /** The label at the note's marker; null if there is no room. */
   name: string | null;
 }
 
-/** Those between the first step and the end of the last one. */
+/** Returns the notes between the first step and the end of the last one. */
 export function useNotes(times: readonly number[], stepMs: number): Note[] {
   const all = useQuery({
     queryKey: ["annotations"],
     queryFn: ({ signal }) => annotations(signal),
     refetchInterval: POLL_MS,
     retry: false,
-    // They are for those who belong to the team.
+    // Guests do not see notes.
     enabled: !isGuest(),
   });
   const [first, last] = [times[0], times.at(-1)];
@@ -47,7 +47,7 @@ export function useNotes(times: readonly number[], stepMs: number): Note[] {
   );
 }
 
-/** By time, with names as far as they have room. */
+/** Sorts notes by time and labels those that have room for it. */
 export function named(notes: Omit<Note, "name">[], spanMs: number): Note[] {
   let free = Number.NEGATIVE_INFINITY;
   return notes.map((note) => {
@@ -61,7 +61,7 @@ export function named(notes: Omit<Note, "name">[], spanMs: number): Note[] {
   });
 }
 
-/** What stands beside the pointer: of the step that it is over. */
+/** Returns the notes to show in the tooltip of the hovered step. */
 export const notesAt = (
   notes: readonly Note[] | undefined,
   startMs: number,

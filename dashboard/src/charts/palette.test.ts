@@ -1,14 +1,13 @@
-// Colours that stand beside each other differ also for those who do not see red or green: measured,
-// not judged by eye.
+// Measures that adjacent colours are distinguishable, including with red-green colour blindness.
 import { readFileSync } from "node:fs";
 import { describe, expect, it } from "vitest";
 import { SERIES_COLORS } from "./model";
 
-/** CIEDE2000; from about 2 on a difference is seen when looked for, from 10 on at a glance. */
+/** In CIEDE2000: a difference of about 2 is visible on inspection, and 10 at a glance. */
 const DIFFERENCE_MIN = 10;
 /** The compared period and "other" are grey and dashed, with a name of their own. */
 const DIFFERENCE_OF_DASHED_MIN = 6;
-/** WCAG 1.4.11, of what has to be seen to understand the picture. */
+/** WCAG 1.4.11: the minimum contrast of graphics needed to understand a chart. */
 const CONTRAST_MIN = 3;
 
 type Triple = [number, number, number];
@@ -91,7 +90,7 @@ function contrast(a: string, b: string): number {
   return (light + 0.05) / (dark + 0.05);
 }
 
-/** The roles of a theme, as the pages have them. */
+/** Returns a theme's colours by role, as the pages define them. */
 function roles(selector: string): Map<string, string> {
   const css = readFileSync(new URL("../styles.css", import.meta.url), "utf8");
   const block = css.slice(css.indexOf(`${selector} {`)).split("}")[0] ?? "";
@@ -103,7 +102,7 @@ function roles(selector: string): Map<string, string> {
   );
 }
 
-/** Pairs that are less apart than they must be, to be read in the failure. */
+/** Returns the pairs that are too similar, formatted for the failure message. */
 function tooClose(theme: Map<string, string>, pairs: [string, string][], min: number): string[] {
   return pairs.flatMap(([a, b]) =>
     Object.entries(SIGHT).flatMap(([sight, matrix]) => {
@@ -123,7 +122,7 @@ const series = SERIES_COLORS.map((color) => color.slice("var(--".length, -1));
 
 describe("the difference of two colours", () => {
   it("is what its authors publish", () => {
-    // Pairs 1, 7, 17 and 25 of their test data.
+    // Pairs 1, 7, 17 and 25 from the test data of Sharma et al.
     for (const [a, b, apart] of [
       [[50, 2.6772, -79.7751], [50, 0, -82.7485], 2.0425],
       [[50, 0, 0], [50, -1, 2], 2.3669],

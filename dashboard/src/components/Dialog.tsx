@@ -18,7 +18,7 @@ export function Dialog({
   useEffect(() => {
     const element = dialog.current;
     element?.showModal();
-    // Whoever opens a search types at once.
+    // Focus the first field, so that the user can type at once.
     element?.querySelector<HTMLElement>("input, textarea")?.focus();
     return () => element?.close();
   }, []);
@@ -28,7 +28,7 @@ export function Dialog({
       ref={dialog}
       aria-label={label}
       onClose={onClose}
-      // Whoever selects a text and lets go outside clicks there, too.
+      // Selecting text and releasing the button outside the dialog also fires a click there.
       onMouseDown={(event) => {
         isPressedBeside.current = event.target === dialog.current;
       }}

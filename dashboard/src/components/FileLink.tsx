@@ -5,13 +5,13 @@ import { download } from "../lib/sheet";
 
 interface FileLinkProps extends ComponentProps<"a"> {
   href: string;
-  /** What it is saved as. */
+  /** The file name to save as. */
   file: string;
 }
 
 /**
- * A link to what the node answers. Browsers send no key with a link: whoever has one gets the file
- * from the page.
+ * A link to a response from the node. Browsers send no key with a link, so if there is a key, the
+ * page fetches the file itself.
  */
 export function FileLink({ href, file, onClick, children, ...others }: FileLinkProps) {
   const [refusal, setRefusal] = useState("");

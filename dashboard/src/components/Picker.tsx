@@ -14,7 +14,7 @@ interface PickerProps {
   options: Named[];
   selected: string[];
   onToggle: (value: string) => void;
-  /** Stays open for several. */
+  /** Stays open so that several entries can be picked. */
   isMany?: boolean;
 }
 

@@ -2,18 +2,18 @@ import type { ReactNode } from "react";
 
 interface Column {
   name: string;
-  /** Numbers stand at the right. */
+  /** Numbers are right-aligned. */
   isNumber?: boolean;
-  /** The name is only for those who do not see what is in it. */
+  /** The column name is only for screen readers. */
   isNameless?: boolean;
 }
 
 interface TableProps {
   name: string;
-  /** What is in it, for whoever scrolls by keyboard. */
+  /** Describes the contents for users who scroll by keyboard. */
   of: string;
   columns: Column[];
-  /** It is what the page is there for, and as long as it is. */
+  /** The table is the page's main content, so its height is not limited. */
   isWhole?: boolean;
   /** Rows of `Cell`s. */
   children: ReactNode;

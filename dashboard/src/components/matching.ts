@@ -1,17 +1,16 @@
-// What somebody means who types a part of it: names before descriptions, and those that begin with
-// it before those that have it somewhere.
+// Ranks search matches: names before descriptions, and prefixes before other substrings.
 
 export interface Named {
   value: string;
   hint?: string | null | undefined;
 }
 
-/** 0 where it is not meant; else the higher the better. */
+/** Scores a match: 0 for none, otherwise higher is better. */
 export function fitOf({ value, hint }: Named, wanted: string): number {
   const [name, word] = [value.toLowerCase(), wanted.trim().toLowerCase()];
   if (word === "" || name === word) return 1;
   if (name.startsWith(word)) return 0.9;
-  // As words of a name begin: `view` in `page_view`.
+  // Matches the start of a word within a name: `view` in `page_view`.
   if (new RegExp(`[^\\p{L}\\p{N}]${word.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")}`, "u").test(name))
     return 0.8;
   if (name.includes(word)) return 0.7;
@@ -20,7 +19,7 @@ export function fitOf({ value, hint }: Named, wanted: string): number {
   return word.split(/\s+/).every((part) => all.includes(part)) ? 0.3 : 0;
 }
 
-/** Those that may be meant, the best first; of equals the first stays first. */
+/** Returns the matches, the best first; ties keep their order. */
 export const foundIn = <T extends Named>(all: readonly T[], wanted: string): T[] =>
   all
     .map((one) => ({ one, fit: fitOf(one, wanted) }))
@@ -28,6 +27,6 @@ export const foundIn = <T extends Named>(all: readonly T[], wanted: string): T[]
     .sort((a, b) => b.fit - a.fit)
     .map(({ one }) => one);
 
-/** Events before what is made of them: most who type a part of a name mean the event. */
+/** Sorts events before derived metrics: people who type part of a name usually mean the event. */
 export const eventsFirst = <T extends { kind: string }>(metrics: readonly T[]): T[] =>
   [...metrics].sort((a, b) => Number(b.kind === "event") - Number(a.kind === "event"));

@@ -1,4 +1,4 @@
-// Numbers and times as people read them. Unknown is a dash, never a nought.
+// Formats numbers and times for display. An unknown value is a dash, never a zero.
 
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -8,13 +8,13 @@ export const UNKNOWN = "–";
 
 export function number(value: number | null | undefined): string {
   if (value === null || value === undefined) return UNKNOWN;
-  // Four digits of a large number would look like a whole one that it is not.
+  // Rounding a large number to four significant digits would make it look exact when it is not.
   return Number.isInteger(value) || Math.abs(value) >= 1_000
     ? whole.format(value)
     : fine.format(value);
 }
 
-/** `35 %`; what is not known has no unit. */
+/** Appends the unit, as in `35 %`. An unknown value gets none. */
 export const withUnit = (text: string, unit: string | undefined): string =>
   unit && text !== UNKNOWN ? `${text}\u00a0${unit}` : text;
 
@@ -23,8 +23,8 @@ export const count = (n: number, one: string, many = `${one}s`): string =>
   `${number(n)} ${n === 1 ? one : many}`;
 
 /**
- * One word for a shell, whatever is in it: whoever copies a command did not choose the names of
- * events.
+ * Quotes any text as a single shell word: the user who copies a command did not choose the event
+ * names in it.
  */
 export const asWord = (text: string): string =>
   /^\w[\w./:-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
@@ -38,15 +38,15 @@ export function percent(value: number | null | undefined, digits = 1): string {
   return value === null || value === undefined ? UNKNOWN : `${(value * 100).toFixed(digits)} %`;
 }
 
-/** A share beside others, of which the small ones need a digit more. */
+/** Formats a share as a percentage, with one decimal for small shares. */
 export const shareText = (value: number | null): string =>
   value === null ? "" : percent(value, value < 0.0995 ? 1 : 0);
 
-/** A value of a dimension, as people read it: the empty text is one, too. */
+/** Formats a dimension value for display. The empty string is a value, too. */
 export const shownName = (name: string | null): string =>
   name === "" ? "(empty text)" : (name ?? "(none)");
 
-/** On an axis: as many digits as the value has, two at most. */
+/** Formats a percentage for an axis, with as many decimals as needed, up to two. */
 export function percentTick(value: number): string {
   const digits =
     [0, 1].find((n) => Math.abs(Number((value * 100).toFixed(n)) - value * 100) < 1e-9) ?? 2;
@@ -58,7 +58,10 @@ export function plusMinus(relative: number | undefined): string | null {
   return relative ? `± ${(relative * 100).toFixed(relative < 0.01 ? 2 : 1)} %` : null;
 }
 
-/** `+12.5 %`, `39 times`, of a share `+0.3 points`; null when there is nothing to compare with. */
+/**
+ * Formats a change: `+12.5 %`, `39 times`, or `+0.3 points` for a share. Returns null if there is
+ * nothing to compare with.
+ */
 export function change(
   now: number | null | undefined,
   before: number | null | undefined,
@@ -98,10 +101,10 @@ export function tick(ms: number, tz: string, spanMs: number): string {
   return formatter(tz, options).format(ms);
 }
 
-/** So far from now a day and a month may be those of another year. */
+/** This far from now, a date without a year is ambiguous. */
 const YEAR_AFTER_MS = 300 * 86_400_000;
 
-/** With its year, where that may be in doubt. */
+/** Formats a time, with the year if that could be ambiguous. */
 export function moment(ms: number, tz: string, nowMs = Date.now()): string {
   return formatter(tz, {
     weekday: "short",
@@ -113,7 +116,7 @@ export function moment(ms: number, tz: string, nowMs = Date.now()): string {
   }).format(ms);
 }
 
-/** `14:05 tomorrow`: a moment that somebody waits for. */
+/** Formats an upcoming time, such as `14:05 tomorrow`. */
 export function soon(ms: number, tz: string, nowMs = Date.now()): string {
   const day = (at: number) =>
     formatter(tz, { year: "numeric", month: "numeric", day: "numeric" }).format(at);

@@ -5,8 +5,8 @@ import { wallClock } from "./zone";
 const BYTE_ORDER_MARK = "\uFEFF";
 
 /**
- * An apostrophe makes text of what would be a formula: at the start, behind white space, and behind
- * what ends a cell for a spreadsheet that does not go by commas. As the node does it.
+ * Inserts an apostrophe to turn a would-be formula into text: at the start, after white space, and
+ * after the cell separators of spreadsheets that do not use commas. The node does the same.
  */
 const safe = (text: string) =>
   text
@@ -25,7 +25,7 @@ export function sheet(columns: string[], rows: (string | number | null)[][]): st
   return BYTE_ORDER_MARK + [columns, ...rows].map((row) => `${line(row)}\r\n`).join("");
 }
 
-/** A moment as spreadsheets read it, by the wall clock of the zone; of a day its date. */
+/** Formats a time for spreadsheets, in the zone's local time; for daily steps, only the date. */
 export function cellOf(ms: number, tz: string, stepMs: number): string {
   const wall = wallClock(ms, tz);
   return stepMs >= 20 * 3_600_000 ? wall.slice(0, "2026-01-31".length) : wall.replace("T", " ");

@@ -1,8 +1,8 @@
-// Wall clocks of time zones, by the browser's own tables.
+// Local time in any zone, based on the browser's time zone data.
 
 export const browserZone = (): string => Intl.DateTimeFormat().resolvedOptions().timeZone || "UTC";
 
-/** Names in use today that browsers list by an older one only, if at all. */
+/** Current zone names that browsers list only under an older name, if at all. */
 const RENAMED = [
   "Asia/Kolkata",
   "Asia/Kathmandu",
@@ -20,7 +20,7 @@ export function zones(): string[] {
 
 const known = new Map<string, boolean>();
 
-/** Whether the browser can show times in it; an address may name anything. */
+/** Whether the browser supports this time zone; a URL may contain anything. */
 export function isZone(tz: string): boolean {
   let is = known.get(tz);
   if (is === undefined) {
@@ -65,8 +65,8 @@ export const wallClock = (ms: number, tz: string): string =>
   new Date(ms + offsetMs(ms, tz)).toISOString().slice(0, "2026-01-31T09:30".length);
 
 /**
- * The moment of a wall clock; one that a change of clocks leaves out is the moment that far after
- * the change. Null when it cannot be read.
+ * Converts a local time to epoch milliseconds. A time skipped by a clock change maps to the same
+ * distance after the change. Returns null if it cannot be parsed.
  */
 export function momentOf(wall: string, tz: string): number | null {
   const asUtc = Date.parse(`${wall}Z`);
@@ -77,7 +77,7 @@ export function momentOf(wall: string, tz: string): number | null {
   return Math.max(guess, again);
 }
 
-/** Midnight of the day that `ms` is in, or of one some days off. */
+/** Returns the start of the day that contains `ms`, shifted by `days`. */
 export function midnight(ms: number, tz: string, days = 0): number {
   const wall = new Date(ms + offsetMs(ms, tz));
   wall.setUTCDate(wall.getUTCDate() + days);

@@ -36,7 +36,7 @@ export function DeadLetters() {
   const first = list.data.pages[0];
   const letters = list.data.pages.flatMap((page) => page.data);
   const codes = counted(letters);
-  // None of them is left once all have been sent again.
+  // The chosen reason disappears once all its letters have been resent.
   const code = codes.some(([name]) => name === chosen) ? chosen : null;
   const shown = code ? letters.filter((l) => l.code === code) : letters;
   const button =

@@ -9,7 +9,7 @@ const FIELDS = [
   { name: "unit", label: "What its values are in", placeholder: "EUR" },
 ] as const;
 
-/** Says in words what a metric means. */
+/** Edits the description of a metric. */
 export function DescribeMetric({
   metric,
   onClose,

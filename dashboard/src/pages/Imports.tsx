@@ -16,12 +16,12 @@ const STATES = {
   failed: "stopped",
 } as const;
 
-/** What came with a label, and can be taken back as one. */
+/** Lists imports by label; each can be undone as a whole. */
 export function Imports() {
   const { tz } = useView();
   const client = useQueryClient();
   const [asked, setAsked] = useState<string | null>(null);
-  // All events are read for it: once is enough.
+  // This list scans all events, so fetch it only once.
   const list = useQuery({
     queryKey: ["imports"],
     queryFn: ({ signal }) => imports(signal),
@@ -35,7 +35,7 @@ export function Imports() {
   });
   const isUnderWay = gone.data?.some((of) => of.state === "running") ?? false;
   useEffect(() => {
-    // Answers change when all is gone: until then the list has them, and afterwards it must not.
+    // Answers only change once the removal has finished, so refresh the list at that point.
     return isUnderWay ? () => void client.invalidateQueries({ queryKey: ["imports"] }) : undefined;
   }, [isUnderWay, client]);
   const trial = useMutation({ mutationFn: takeBack });

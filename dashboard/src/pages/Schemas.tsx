@@ -7,7 +7,7 @@ import { CopyLine, Failed, Skeleton } from "../panels/states";
 import { useView } from "../search/useView";
 
 const POLL_MS = 5_000;
-/** What becomes of an event that differs. */
+/** What happens to an event that does not match its schema. */
 const MODES = {
   observe: "counts",
   warn: "counts, and the sender is told",

@@ -4,7 +4,7 @@ import { change, UNKNOWN } from "../lib/format";
 interface DeltaProps {
   now: number | null | undefined;
   before: number | null | undefined;
-  /** What `before` is of; nothing is shown without a comparison. */
+  /** The name of the compared period; nothing is shown without a comparison. */
   comparedWith: string | null;
   /** A share changes by points, a count by percent. */
   isShare?: boolean;

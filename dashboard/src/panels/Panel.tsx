@@ -1,5 +1,5 @@
-// The frame of every panel: title, figure, honesty. What is missing, stale or estimated is said
-// here once, so that no chart can forget it.
+// The frame of every panel: title, figure and data quality. Missing, stale or estimated data is
+// reported here, so that no chart can omit it.
 import { conditionOf, type MetricQuery } from "@tallymesh/react";
 import { Link, useMatches } from "@tanstack/react-router";
 import { Clock3, FilterX } from "lucide-react";
@@ -16,16 +16,18 @@ interface PanelProps {
   hint?: string;
   figure?: ReactNode;
   actions?: ReactNode;
-  /** Every answer that something is shown of; the receipt under the panel is of them all. */
+  /** All answers that the panel uses; the receipt under the panel covers them all. */
   answers?: Result[];
-  /** What it asks, where it has no answers that say so. */
+  /** What the panel queries, if there are no answers to take that from. */
   asks?: string | undefined;
-  /** Set when what is shown without an answer of its own is older than it should be. */
+  /** Set when content that has no answer of its own is stale. */
   staleSinceMs?: number | null;
-  /** Filters of the page that do not hold here. */
+  /** Page filters that do not apply to this panel. */
   withoutFilters?: string[];
   tz: string;
-  /** What its title leads to, where no answer says it; empty is the list of all. */
+  /**
+   * The metric that the title links to, if no answer names one; empty links to the list of metrics.
+   */
   metric?: string;
   children: ReactNode;
 }
@@ -45,7 +47,7 @@ export function Panel(props: PanelProps) {
     children,
   } = props;
   const heading = useId();
-  // A changed question is under way; what is shown answers the last one.
+  // A changed query is loading; the panel still shows the previous answer.
   const isBusy = answers.some((a) => a.isPlaceholderData);
   return (
     <section
@@ -82,8 +84,8 @@ export function Panel(props: PanelProps) {
 }
 
 /**
- * What a question is about: of every event those of one name, of a formula the first that it names;
- * nothing for all of them.
+ * Returns the metric that a query is about: the event name that it filters on, or a formula's first
+ * metric; empty for all events.
  */
 export function metricIn({ metric, formula, filters = [] }: MetricQuery): string {
   if (formula) {
@@ -100,7 +102,7 @@ export function metricIn({ metric, formula, filters = [] }: MetricQuery): string
 
 /** Leads to what the metric means, whose it is and who else uses it. */
 function Title({ text, metric }: { text: string; metric: string | undefined }) {
-  // Whoever was sent a link to a dashboard sees no other page.
+  // Visitors with a shared link cannot open other pages.
   const isShared = useMatches({
     select: (matches) => matches.some((match) => match.staticData.isBare),
   });
@@ -119,8 +121,8 @@ function Title({ text, metric }: { text: string; metric: string | undefined }) {
 }
 
 /**
- * One line, in the same place under every panel. What is wrong is also told to those who do not see
- * it, when it begins.
+ * The data quality line under every panel. Problems are also announced to screen readers as they
+ * begin.
  */
 function Honesty(props: {
   title: string;
@@ -130,7 +132,7 @@ function Honesty(props: {
   tz: string;
 }) {
   const { title, answers, staleSinceMs, withoutFilters, tz } = props;
-  // Of a part of it there is nothing to promise.
+  // Show no receipt until all answers have loaded.
   const isLoading = answers.some(({ data, isError }) => !data && !isError);
   const told = (isLoading ? [] : answers).flatMap(({ asked, data }) =>
     data ? [{ asked, receipt: data.receipt }] : [],

@@ -22,13 +22,13 @@ interface PanelBodyProps {
   children: ReactNode;
 }
 
-/** Beside a figure of the last time that every shard answered. */
+/** Marks a figure that dates from the last time every shard answered. */
 export const Held = ({ state }: { state: Together["state"] }) =>
   state === "held" ? <span className="text-xs text-warn">last complete figure</span> : null;
 
 const LATELY = { range: "24h", from: undefined, to: undefined };
 
-/** A metric is there with its first event. */
+/** A metric does not exist until its first event arrives. */
 const isUnknown = (error: unknown) =>
   error instanceof Problem && error.body.code === "unknown_metric";
 

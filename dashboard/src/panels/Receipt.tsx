@@ -7,7 +7,7 @@ import { clock } from "../lib/format";
 import { isPartial, line, sentences, type Told } from "./receiptText";
 
 interface ReceiptProps {
-  /** Every answer that the panel shows something of. */
+  /** All answers that the panel uses. */
   told: Told[];
   staleSinceMs: number | null;
   isLive: boolean;

@@ -1,5 +1,5 @@
-// Answers over time as columns. Answers of two questions are brought together by time, not by
-// place: one may be a step ahead of the other.
+// Turns time series answers into columns. Two answers are aligned by time, not by index: one may be
+// a step ahead of the other.
 import type { Answer } from "@tallymesh/react";
 
 type Column = (number | null)[];
@@ -21,15 +21,15 @@ export function columnAt(
   return times.map((time) => known.get(time) ?? null);
 }
 
-/** Null when nothing at all is known: the sum of no figures is not nought. */
+/** Sums a column. Returns null rather than zero if no value is known. */
 export function sum(column: Column): number | null {
   const known = column.filter((value) => value !== null);
   return known.length ? known.reduce((total, value) => total + value, 0) : null;
 }
 
 /**
- * Sums of what is known of the steps around each, in a time that does not grow with their number: a
- * week has ten thousand minutes.
+ * Returns a moving sum of the known values, whose cost does not grow with `width`: a week has ten
+ * thousand minutes.
  */
 function around(column: Column, width: number): (i: number) => number | null {
   const half = Math.floor(width / 2);
@@ -46,7 +46,7 @@ function around(column: Column, width: number): (i: number) => number | null {
 }
 
 /**
- * Shares over the steps around each, `width` of them: few events a step make a share that jumps.
+ * Smooths shares over a moving window of `width` steps: with few events per step, a share is noisy.
  */
 export function smoothed(parts: Column, wholes: Column, width: number): Column {
   const [part, whole] = [around(parts, width), around(wholes, width)];
@@ -54,7 +54,7 @@ export function smoothed(parts: Column, wholes: Column, width: number): Column {
   return wholes.map((own, i) => (own === null ? null : share(part(i), whole(i))));
 }
 
-/** Null where there is nothing to divide by, or one of both is not known. */
+/** Divides two values; null if there is nothing to divide by or either is unknown. */
 export function share(
   part: number | null | undefined,
   whole: number | null | undefined,
@@ -65,15 +65,15 @@ export function share(
 export const MINUTE_MS = 60_000;
 
 /**
- * Where the last minute ends that is over, epoch milliseconds; an answer of now ends with the one
- * that runs.
+ * Returns the end of the last complete minute, in epoch milliseconds; an answer up to now ends with
+ * the minute in progress.
  */
 export function wholeMinutesTo(answer: Answer | undefined): number | null {
   const to = Date.parse(answer?.receipt.to ?? "");
   return Number.isNaN(to) ? null : to - MINUTE_MS;
 }
 
-/** What people are counted by: their ids, unless most sessions have none. */
+/** Returns how to count people: by user id, unless most sessions have none. */
 export function unitOf(answer: Answer | undefined): "users" | "sessions" {
   const total = (unit: string) =>
     (answer?.data ?? []).reduce((all, row) => all + (row.values[unit] ?? 0), 0);

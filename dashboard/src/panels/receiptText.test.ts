@@ -48,7 +48,7 @@ describe("the line under a panel", () => {
 });
 
 describe("what is behind it", () => {
-  // Times of another year are told with it.
+  // Times in another year are shown with the year.
   beforeEach(() => void vi.useFakeTimers({ now: Date.parse("2026-01-02T12:00:00Z") }));
   afterEach(() => void vi.useRealTimers());
 

@@ -1,4 +1,4 @@
-// What a receipt says, in words: a line for under every panel, and the sentences behind it.
+// Describes a receipt in words: a summary line under each panel, and the details behind it.
 import type { MetricQuery, Receipt } from "@tallymesh/react";
 import { filterInWords } from "../lib/filterText";
 import { count, moment, number, percent, plusMinus } from "../lib/format";
@@ -8,7 +8,7 @@ export interface Told {
   receipt: Receipt;
 }
 
-/** The one of several answers that fewest shards gave. */
+/** Returns the shard counts of the answer to which the fewest shards contributed. */
 const leastOf = (told: Told[]): Receipt["shards"] =>
   told.map((t) => t.receipt.shards).reduce((a, b) => (b.answered < a.answered ? b : a));
 
@@ -31,12 +31,12 @@ const millis = (ms: number) =>
 
 export const isPartial = (told: Told[]): boolean => told.some((t) => !t.receipt.complete);
 
-/** An answer that was kept for longer than this says so, in milliseconds. */
+/** The receipt mentions it if an answer was cached for longer than this, in milliseconds. */
 const OLD_MS = 5_000;
 
 /**
- * `complete · 16 of 16 shards · exact · 3 ms`, of all answers of a panel together: the worst of
- * them counts.
+ * Summarises all answers of a panel by the worst of them:
+ * `complete · 16 of 16 shards · exact · 3 ms`.
  */
 export function line(told: Told[]): string {
   const { asked, answered } = leastOf(told);
@@ -45,7 +45,7 @@ export function line(told: Told[]): string {
   const kept = keptOf(told);
   if (kept < 1) rounded.push(`${percent(kept)} sampled`);
   if (other > 0) rounded.push(`${percent(other)} in __other__`);
-  // What is missing is not exact, however well the rest is known.
+  // A partial answer is never exact, however precise the available part is.
   if (rounded.length === 0 && !isPartial(told)) rounded.push("exact");
   const parts = [
     isPartial(told) ? "partial" : "complete",

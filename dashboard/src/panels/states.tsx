@@ -34,10 +34,7 @@ function Message({
   );
 }
 
-/**
- * A command that works as it stands against this very node, for whoever has its key in the
- * environment.
- */
+/** Returns a command that works unchanged against this node, given a key in the environment. */
 export function curlFor(event: string): string {
   const page = /page|screen|visit/i.test(event) ? { page: "/home" } : {};
   const body = JSON.stringify([{ event, user_id: "u1", session_id: "s1", source: "web", ...page }]);
@@ -55,7 +52,7 @@ export function NoEventsYet({ event }: { event: string }) {
   );
 }
 
-/** There are events, at other times. */
+/** Shown when there are events, but none in this range. */
 export function NothingThen({ onLater }: { onLater?: (() => void) | undefined }) {
   return (
     <Message icon={<CalendarX2 size={22} />} title="Nothing in this time">
@@ -72,13 +69,13 @@ export function NothingThen({ onLater }: { onLater?: (() => void) | undefined })
   );
 }
 
-/** Whether nothing was ever counted of what was asked. */
+/** Whether nothing has ever been counted for these queries. */
 export const isBlank = (answers: readonly (Answer | undefined)[]): boolean =>
   answers.every((answer) => !answer?.receipt.watermark);
 
 /**
- * The page is filtered by what this panel's metric does not count by: leaving the filter out
- * unasked would show another number under the same name.
+ * Shown when the page is filtered by a dimension that this panel's metric lacks. Silently dropping
+ * the filter would show a different number under the same name.
  */
 export function ForeignFilter(props: { filter: string; onDrop: () => void; onRemove: () => void }) {
   const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised";
@@ -102,7 +99,9 @@ export function ForeignFilter(props: { filter: string; onDrop: () => void; onRem
   );
 }
 
-/** For what is divided: parts of different shards would give a number that is none. */
+/**
+ * Shown instead of a ratio: dividing values from different shards would give a meaningless number.
+ */
 export function ShardsMissing() {
   return (
     <Message icon={<Unplug size={22} />} title="Shards are missing">
@@ -128,7 +127,8 @@ export function NothingMatches({ onClear }: { onClear: () => void }) {
 }
 
 /**
- * A message that ends with a command, as the two; the command leads to where this page came from.
+ * Splits a message into its text and trailing command, and points the command at this page's
+ * origin.
  */
 export function withCommand(
   said: string | null,

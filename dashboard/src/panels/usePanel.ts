@@ -1,11 +1,11 @@
-// What a panel asks: its own question within the page's range, zone, comparison and filters.
+// Combines a panel's own query with the page's range, zone, comparison and filters.
 import { dimensionOf, type MetricQuery, Problem } from "@tallymesh/react";
 import { useState } from "react";
 import type { Result } from "../api/answers/useAnswer";
 import { useView } from "../search/useView";
 import { comparedWith, endsNow, timeOf } from "../search/view";
 
-/** `ownCompare` is what a panel is compared with while the page says nothing of it. */
+/** `ownCompare` is the panel's default comparison, used unless the page sets one. */
 export function usePanel(ownCompare?: string) {
   const { view, tz, set, addFilter, removeFilter } = useView();
   const [dropped, setDropped] = useState<string[]>([]);
@@ -42,7 +42,7 @@ export function usePanel(ownCompare?: string) {
 }
 export type PanelView = ReturnType<typeof usePanel>;
 
-/** The filter that a metric cannot be asked with, when that is why there is no answer. */
+/** Returns the filter that the metric does not support, if that is why the query failed. */
 export function foreignFilter(
   results: readonly Pick<Result, "error" | "data">[],
   filters: readonly string[],

@@ -10,10 +10,10 @@ export function useView() {
   const navigate = useNavigate();
   const set = useCallback(
     (change: Partial<{ [K in keyof View]: View[K] | undefined }>) => {
-      // A step that was chosen for a day is none for a month.
+      // Reset the step: one chosen for a day does not suit a month.
       const step = "range" in change || "from" in change ? { step: undefined } : {};
       const search = (old: View) => ({ ...old, ...step, ...change }) as View;
-      // The key of a link that was passed on stays in it, and what was clicked stays where it is.
+      // Keep the hash, which holds a shared link's key, and the scroll position.
       return navigate({ to: ".", search, hash: true, resetScroll: false });
     },
     [navigate],
@@ -22,7 +22,7 @@ export function useView() {
   const addFilter = useCallback(
     (filter: string) => {
       const filters = view.filter ?? [];
-      // Whoever has a link to a dashboard may ask what it asks.
+      // A shared link only allows the dashboard's own queries.
       if (isShown()) return;
       if (!filters.includes(filter)) set({ filter: [...filters, filter] });
     },
@@ -38,10 +38,7 @@ export function useView() {
   return { view, tz, set, addFilter, removeFilter };
 }
 
-/**
- * Whether the page shows what was counted over the view's range; else only the time zone means
- * something there.
- */
+/** Whether the page shows counts over the view's range; otherwise only the time zone applies. */
 export const useHasRange = (): boolean =>
   useMatches({ select: (matches) => !matches.some((match) => match.staticData.isOfNow) });
 

@@ -1,13 +1,12 @@
-// What every page shows is in its address: range, zone, comparison and filters. Reading never
-// fails: a bad part is as if it were not there.
+// Every page keeps its view in the URL: range, zone, comparison and filters. Parsing never fails:
+// invalid parts are ignored.
 import { z } from "zod";
 import { isZone, midnight, momentOf, wallClock } from "../lib/zone";
 
 export const RANGES = ["1h", "6h", "24h", "7d"] as const;
 
 /**
- * A text of digits alone, which an address has as a number where somebody else than this page wrote
- * it.
+ * Accepts a text. One of digits only is parsed as a number in URLs that this page did not write.
  */
 export const writtenSchema = (max: number) =>
   z
@@ -26,9 +25,9 @@ export const viewSchema = z.object({
   from: z.iso.datetime({ offset: true }).optional().catch(undefined),
   to: z.iso.datetime({ offset: true }).optional().catch(undefined),
   tz: z.string().refine(isZone).optional().catch(undefined),
-  /** The day that weeks begin with, where that is no Monday. */
+  /** The first day of the week, if it is not Monday. */
   week: z.enum(["sunday", "saturday"]).optional().catch(undefined),
-  /** One of those below, or the date on which the earlier range begins. */
+  /** One of the comparisons below, or the start date of the earlier range. */
   compare: z
     .string()
     .regex(/^(previous|day|week|month|year|\d{4}-\d{2}-\d{2})$/)
@@ -38,10 +37,10 @@ export const viewSchema = z.object({
 });
 export type View = z.infer<typeof viewSchema>;
 
-/** What holds on every page; all else in an address is one page's own. */
+/** Extracts the parameters shared by all pages; the rest of a URL belongs to one page. */
 export const heldOf = (search: object): View => viewSchema.parse(search);
 
-/** A dashboard's address also says that it is being changed, and what a new one begins with. */
+/** A dashboard's URL also says whether it is being edited, and what a new one starts from. */
 export const boardSchema = viewSchema.extend({
   edit: z.literal(true).optional().catch(undefined),
   template: z.string().max(20).optional().catch(undefined),
@@ -63,7 +62,7 @@ export function timeOf(
 }
 
 const UNIT_MS: Record<string, number> = { m: 60_000, h: 3_600_000, d: 86_400_000 };
-/** The longest that there are, so that nothing is made too long for them. */
+/** The maximum length of each calendar unit in days, so that a range is never underestimated. */
 const CALENDAR_DAYS: Record<string, number> = {
   day: 1,
   week: 7,
@@ -72,7 +71,7 @@ const CALENDAR_DAYS: Record<string, number> = {
   year: 366,
 };
 
-/** Ranges of the calendar, as the node knows them: they move on by themselves. */
+/** The calendar ranges that the node supports; they advance automatically. */
 export const CALENDAR = {
   today: "Today",
   yesterday: "Yesterday",
@@ -84,7 +83,7 @@ export const CALENDAR = {
   last_7_full_days: "Last 7 full days",
 } as const;
 
-/** Whether it ends with this moment; ranges of the calendar end at midnight. */
+/** Whether the range ends now; calendar ranges end at midnight. */
 export function endsNow(view: View): boolean {
   const time = timeOf(view);
   return "range" in time && /^\d/.test(time.range);
@@ -109,7 +108,10 @@ export function rangeMs(view: View): number {
 const WEEK_BEGINS = { monday: 1, sunday: 0, saturday: 6 };
 const MONTHS: Record<string, number> = { month: 1, quarter: 3, year: 12 };
 
-/** From when to when that is, as the node has it: for PromQL, which knows no names of ranges. */
+/**
+ * Resolves a range to its start and end, as the node does. PromQL needs this, as it has no named
+ * ranges.
+ */
 export function spanOf(
   view: View,
   tz: string,
@@ -122,7 +124,9 @@ export function spanOf(
   if (!day && !which) return { fromMs: nowMs - rangeMs(view), toMs: nowMs };
   const [year = 0, month = 1] = wallClock(nowMs, tz).split("-").map(Number);
   const weekday = new Date(`${wallClock(nowMs, tz)}Z`).getUTCDay();
-  /** Where the day, week, month, … begins that was so many before this one. */
+  /**
+   * Returns the start of the day, week, month, … that lies `ago` periods before the current one.
+   */
   const begin = (ago: number): number => {
     if (unit === "day") return midnight(nowMs, tz, -ago);
     if (unit === "week") {
@@ -146,7 +150,7 @@ export function spanOf(
 /** The step that gives a readable number of points. */
 export function stepFor(view: View): "1m" | "5m" | "15m" | "1h" | "1d" {
   const hours = rangeMs(view) / 3_600_000;
-  // Who asks for a month of the calendar thinks of its days.
+  // People who pick a calendar month expect daily steps.
   const hourlyDaysMax = view.from || endsNow(view) ? 45 : 14;
   if (hours <= 3) return "1m";
   if (hours <= 12) return "5m";
@@ -166,7 +170,9 @@ export function fineStepFor(view: View): ReturnType<typeof stepFor> {
   return rangeMs(view) <= FINE_DAYS_MAX * 86_400_000 ? "1m" : stepFor(view);
 }
 
-/** Rows of an answer step by step: asked for in so many words, as the node's default is fewer. */
+/**
+ * Returns the number of rows in a time series, to pass as the limit: the node's default is lower.
+ */
 export function rowsFor(view: View, step: string): number {
   return Math.ceil(rangeMs(view) / (STEP_MS[step] ?? 60_000)) + 2;
 }
@@ -189,7 +195,7 @@ export const COMPARISONS = {
   year: "year before",
 } as const;
 
-/** What earlier values are of: `month before`, `time from 2025-11-28`. */
+/** Names the compared period: `month before`, `time from 2025-11-28`. */
 export const comparedWith = (compare: string | undefined): string | null =>
   compare ? ((COMPARISONS as Record<string, string>)[compare] ?? `time from ${compare}`) : null;
 
@@ -207,14 +213,14 @@ const DAY_MS_MIN = 20 * 3_600_000;
 const MONTH_MS_MIN = 27 * 86_400_000;
 
 /**
- * A click on a step shows that step, a day from midnight to midnight; short ones with what is
- * around them.
+ * Returns the range to zoom to when a step is clicked: that step (a day from midnight to midnight),
+ * widened if it is short.
  */
 export function zoomOf(startMs: number, stepMs: number, tz: string): { from: string; to: string } {
   const spread = Math.max(0, Math.ceil((ZOOM_MIN_MS - stepMs) / 2 / 60_000)) * 60_000;
   const iso = (ms: number) => new Date(ms).toISOString();
   if (stepMs >= MONTH_MS_MIN) {
-    // Months differ: `stepMs` may be of another one.
+    // Months vary in length, and `stepMs` may be that of another month.
     const next = midnight(startMs, tz, 31);
     return {
       from: iso(startMs),

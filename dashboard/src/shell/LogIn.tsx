@@ -1,4 +1,4 @@
-// In the place of every page while the node wants a key.
+// Replaces every page while the node requires a key.
 import { KeyRound } from "lucide-react";
 import { useState } from "react";
 import { authorization, key, logIn } from "../api/client/session";

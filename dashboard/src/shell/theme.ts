@@ -1,6 +1,6 @@
 import { useSyncExternalStore } from "react";
 
-/** `public/assets/theme.js` tells of the system's changes by the same name. */
+/** `public/assets/theme.js` reports system theme changes under the same event name. */
 const CHANGED = "themechange";
 const current = () => (document.documentElement.dataset.theme === "light" ? "light" : "dark");
 
@@ -8,8 +8,8 @@ export function toggleTheme(): void {
   const next = current() === "dark" ? "light" : "dark";
   document.documentElement.dataset.theme = next;
   const ofSystem = window.matchMedia("(prefers-color-scheme: light)").matches ? "light" : "dark";
-  // Whoever goes back to the system's theme follows it again. A browser that keeps nothing still
-  // gets the theme for this page.
+  // Switching back to the system's theme resumes following it. Without storage, the theme still
+  // applies to this page.
   try {
     if (next === ofSystem) localStorage.removeItem("theme");
     else localStorage.setItem("theme", next);

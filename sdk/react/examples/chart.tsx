@@ -1,4 +1,4 @@
-// Sign-ups by hour, moving by themselves.
+// A live chart of sign-ups per hour.
 import { Reader, TallymeshProvider, useLive } from "@tallymesh/react";
 import { StrictMode, useState } from "react";
 import { createRoot } from "react-dom/client";

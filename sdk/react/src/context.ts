@@ -12,7 +12,7 @@ import {
 /** Without a provider the node that the page came from is asked. */
 const ReaderContext = createContext(new Reader());
 
-/** Says which node the components below ask. Make the reader once, outside of components. */
+/** Sets the node that the components below query. Create the reader once, outside of components. */
 export function TallymeshProvider({ reader, children }: { reader: Reader; children?: ReactNode }) {
   return createElement(ReaderContext.Provider, { value: reader }, children);
 }
@@ -20,8 +20,8 @@ export function TallymeshProvider({ reader, children }: { reader: Reader; childr
 export const useReader = (): Reader => useContext(ReaderContext);
 
 /**
- * Answers are kept with the reader that asked; on a server, where many people's pages are made,
- * only for one page.
+ * Answers are cached per reader. On a server, which renders pages for many people, they are cached
+ * for one page only.
  */
 const kept = new WeakMap<Reader, QueryClient>();
 function keptBy(reader: Reader): QueryClient {
@@ -39,7 +39,7 @@ export function useQueries(reader: Reader): QueryClient {
 
 const never = () => false;
 
-/** Whether the answer to that question comes by itself; without one, whether any does. */
+/** Whether the answer to this query is updated live; without a query, whether any answer is. */
 export function useIsLive(question?: Question): boolean {
   const { feed } = useReader();
   const path = question && pathOf(question);

@@ -13,12 +13,12 @@ import { keepPreviousData, type UseQueryResult, useQuery } from "@tanstack/react
 import { useEffect, useMemo } from "react";
 import { useIsLive, useQueries, useReader } from "./context.js";
 
-/** Begins the keys of all answers in a `QueryClient`. */
+/** The prefix of all answers' keys in a `QueryClient`. */
 export const ANSWERS = "tallymesh";
 
 /**
- * After a failure that may pass, the question is asked again: so many times at once, with pauses up
- * to the longest, then every so often.
+ * After a transient failure, a query is retried `RETRIES_MAX` times, with pauses of up to
+ * `PAUSE_MAX_MS`, and then every `RECOVERY_MS`.
  */
 const RETRIES_MAX = 2;
 const PAUSE_MAX_MS = 30_000;
@@ -34,45 +34,45 @@ const pauseAfter = (failures: number, error: Error): number => {
 
 export interface LiveOptions {
   enabled?: boolean | undefined;
-  /** `false` for questions that change by themselves: each change has the stream opened anew. */
+  /** Use `false` for queries that keep changing: each change reopens the stream. */
   isPushed?: boolean | undefined;
   /**
-   * How often to ask while nothing pushes, in milliseconds. Not at all, unless this is given: that
-   * is for pages behind something that does not let streams through.
+   * How often to poll while no updates are pushed, in milliseconds. Off by default; meant for pages
+   * behind a proxy that blocks streams.
    */
   pollMs?: number | undefined;
 }
 
 export type Live<Q extends Question = Question> = UseQueryResult<Answer> & {
   asked: Q;
-  /** None while there is no answer. */
+  /** Empty until there is an answer. */
   rows: readonly Row[];
   /** How complete, how fresh and how exact the numbers are. */
   receipt: Receipt | undefined;
   /** Whether the answer is kept up to date. */
   isLive: boolean;
-  /** As of when the answer is known to hold, epoch milliseconds. */
+  /** When the answer was last known to be current, in epoch milliseconds. */
   freshAtMs: number;
 };
 
 const NO_ROWS: readonly Row[] = [];
 
-/** Questions remembered; a page has a few at a time. */
+/** Maximum number of queries remembered; a page has only a few at a time. */
 const COARSER_MAX = 200;
 
 /**
- * Those that were refused because no windows are kept that give their step: the node chooses
- * another.
+ * Queries that were rejected because no stored windows fit their step; for these the node chooses
+ * another step.
  */
 const coarser = new Set<string>();
 
 const withAuto = (query: MetricQuery): MetricQuery => ({ ...query, step: "auto" });
 
-/** The question as it is to be asked, by what is known of it. */
+/** Returns the query to send, taking earlier rejections into account. */
 const asAnswerable = (question: Question): Question =>
   "metric" in question && coarser.has(pathOf(question)) ? withAuto(question) : question;
 
-/** The question to ask after this refusal; null when another step would not help. */
+/** Returns the query to try after this error; null if another step would not help. */
 function coarserAfter(error: unknown, question: Question): Question | null {
   const isOfStep =
     error instanceof Problem &&
@@ -96,14 +96,16 @@ export function useMetrics<Q extends Question>(
   return useLive(question, { ...options, isPushed: false });
 }
 
-/** The same, kept up to date by the node. All questions of a page share one connection. */
+/**
+ * Like `useMetrics`, but kept up to date by the node. All queries of a page share one connection.
+ */
 export function useLive<Q extends Question>(question: Q, options: LiveOptions = {}): Live<Q> {
   const { enabled: isEnabled = true, isPushed = true, pollMs } = options;
   const reader = useReader();
   const client = useQueries(reader);
   const asked = pathOf(question);
   const key = useMemo(() => [ANSWERS, reader.id, asked], [reader, asked]);
-  // As the node answers it, and tells on its stream.
+  // The query in the form that the node answers and streams.
   const answerable = asAnswerable(question);
   const told = pathOf(answerable);
   const isLive = useIsLive(answerable);
@@ -111,8 +113,8 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
     {
       queryKey: key,
       queryFn: async ({ signal }) => {
-        // The first picture may be of a minute ago. What replaces one has to be newer: the node's
-        // kept answer can be older than what the stream has told since.
+        // The first answer may be a minute old. Later ones must be fresh: the node's cached answer
+        // can be older than what the stream has delivered since.
         const isOld = client.getQueryData(key) === undefined;
         try {
           return await reader.ask(asAnswerable(question), { signal, isOld });
@@ -124,7 +126,7 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
       },
       enabled: isEnabled,
       placeholderData: keepPreviousData,
-      // The node may well be on this machine: it answers also where the browser sees no network.
+      // The node may be on this machine, and so reachable even when the browser is offline.
       networkMode: "always",
       retry: (failures, error) => !isRefusal(error) && failures < RETRIES_MAX,
       retryDelay: pauseAfter,
@@ -135,8 +137,8 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
     },
     client,
   );
-  // Only what the node has answered once goes on the stream: one bad question would have it refused
-  // for all.
+  // Only stream queries that the node has answered once: one bad query would get the whole stream
+  // rejected.
   const isAnswered = isEnabled && result.data !== undefined && !result.isPlaceholderData;
   const isPushable =
     isAnswered && isPushed && !("limit" in question && (question.limit ?? 0) > LIVE_ROWS_MAX);
@@ -144,8 +146,8 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
     if (!isPushable) return;
     return reader.feed.watch(told, (answer) => client.setQueryData(key, answer));
   }, [reader, client, key, told, isPushable]);
-  // A stream that breaks off is most often a node that is gone: ask at once, so that the page says
-  // so. One that ends because nobody looks asks nothing.
+  // A broken stream usually means that the node is down: refetch at once, so that the page shows
+  // it. A stream that was closed because the tab is hidden causes no refetch.
   useEffect(() => {
     if (!isLive) return;
     return () => {

@@ -1,4 +1,4 @@
-// Numbers in React components. The dashboard that every node serves is built on these.
+// React bindings for querying metrics. The dashboard that every node serves is built on them.
 export * from "@tallymesh/client/read";
 export { TallymeshProvider, useIsLive } from "./context.js";
 export { ANSWERS, type Live, type LiveOptions, useLive, useMetrics } from "./hooks.js";

@@ -1,4 +1,5 @@
-// In a page: who visits, which pages, and what becomes of events when the page goes.
+// The browser client: tracks visitors and page views, and handles pending events when the page
+// closes.
 import { type AnyEvents, type Client, client, type EventMap, type Options } from "./client.js";
 import { outbox, randomId } from "./outbox.js";
 
@@ -6,7 +7,7 @@ export type * from "./client.js";
 export type { Ack } from "./outbox.js";
 
 const PREFIX = "tallymesh.";
-/** Browsers take 64 KiB at most from a page that goes. */
+/** Browsers send at most 64 KiB from a page that is closing. */
 const BATCH_BYTES = 50_000;
 /** A tenth of what browsers let a site store. */
 const QUEUE_CHARS = 500_000;
@@ -14,15 +15,13 @@ const QUEUE_CHARS = 500_000;
 const SESSION_MS = 30 * 60_000;
 const SESSION_STEP_MS = 10_000;
 
-/**
- * What the browser keeps for this site; a page's own memory where it keeps nothing, or has no room.
- */
+/** The site's local storage, falling back to memory if that is unavailable or full. */
 function storage(isAllowed: boolean) {
   const memory: Record<string, string> = {};
   let disk: Partial<Storage> = {};
   try {
-    // The name alone throws where storage is blocked, and is null in apps that show pages without
-    // it.
+    // Merely accessing `localStorage` throws if storage is blocked, and it is null in web views
+    // without storage.
     if (isAllowed) disk = localStorage ?? disk;
   } catch {}
   return {
@@ -46,7 +45,7 @@ function storage(isAllowed: boolean) {
   };
 }
 
-/** `mobile`, `tablet` or `desktop`. Tablets of Apple say that they are a Mac. */
+/** Returns `mobile`, `tablet` or `desktop`. Apple's tablets identify themselves as Macs. */
 function device({ userAgent = "", maxTouchPoints = 0 }: Partial<Navigator> = {}): string {
   if (/Mobi/.test(userAgent) && !/iPad/.test(userAgent)) return "mobile";
   return /iPad|Android/.test(userAgent) || (/Mac/.test(userAgent) && maxTouchPoints > 1)
@@ -65,15 +64,15 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
       set: (name, value) => kept.set(`q.${name}`, value),
       remove: (name) => kept.remove(`q.${name}`),
     },
-    // Plain text and a key in the address: with headers of its own a request has to be asked for
-    // first, and a page that goes cannot wait.
+    // Use plain text and put the key in the URL: custom headers need a preflight request, which a
+    // closing page cannot wait for.
     url: `${(options.url ?? "").replace(/\/$/, "")}/v1/events${key}`,
     batchBytes: BATCH_BYTES,
     queueChars: QUEUE_CHARS,
     onAnswer: options.onAnswer,
     onLost: options.onLost,
   });
-  /** What is kept under that name, or made now. */
+  /** Returns the value stored under this name, creating it if necessary. */
   const known = (name: string) => {
     if (!kept.get(name)) kept.set(name, randomId());
     return kept.get(name);
@@ -83,7 +82,7 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
     const now = Date.now();
     const idleMs = Math.abs(now - Number(last));
     const same = id && idleMs < SESSION_MS ? id : randomId();
-    // Not for each of many events.
+    // Avoid writing to storage for every event.
     if (same !== id || idleMs > SESSION_STEP_MS) kept.set("session", `${same} ${now}`);
     return same;
   };
@@ -105,8 +104,8 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
 
   let seen = "";
   /**
-   * Counts the page that is looked at, once until there is another. One that loads in the
-   * background is not looked at.
+   * Counts a view of the current page, once until the page changes. A page that loads in the
+   * background does not count as viewed.
    */
   const look = () => {
     const { pathname, search, hash, hostname } = location;
@@ -132,7 +131,7 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
     addEventListener("popstate", look);
   }
   addEventListener("pageshow", (event) => {
-    // Back from the browser's memory: nothing is loaded, and it is a visit all the same.
+    // Restored from the back/forward cache: nothing is loaded, but it still counts as a view.
     if (event.persisted) seen = "";
     look();
   });

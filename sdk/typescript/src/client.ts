@@ -11,7 +11,7 @@ export interface Fields {
   session_id?: string | undefined;
   /** When it happened, if not now. */
   timestamp?: Date | number | string | undefined;
-  /** The same id counts once. One is made where there is none. */
+  /** Events with the same id count once. An id is generated if none is given. */
   event_id?: string | undefined;
   source?: string | undefined;
   device_type?: string | undefined;
@@ -20,7 +20,7 @@ export interface Fields {
   weight?: number | undefined;
 }
 
-/** Any name, any properties: what a client knows that was given no map of events. */
+/** Any name with any properties: the default for a client without an event map. */
 export type AnyEvents = Record<string, Record<string, unknown>>;
 /** Events by name, each with its properties; works for interfaces, too. */
 export type EventMap<E> = { [N in keyof E]: object };
@@ -40,13 +40,13 @@ export interface Options {
   /** In browsers: whether to count page views. */
   pages?: boolean | undefined;
   /**
-   * In browsers: `false` keeps nothing in the browser. Each page is a visitor of its own then, and
-   * what was not sent when it closes is lost.
+   * In browsers: `false` stores nothing in the browser. Each page then counts as a new visitor, and
+   * events still unsent when it closes are lost.
    */
   storage?: boolean | undefined;
-  /** Hears what became of each batch. */
+  /** Called with the result of each batch. */
   onAnswer?: ((answer: Ack) => void) | undefined;
-  /** Hears of events that are given up, and why; else the console does. */
+  /** Called when events are dropped, with the reason. By default this is logged to the console. */
   onLost?: ((events: number, why: string) => void) | undefined;
 }
 
@@ -54,26 +54,26 @@ export interface Client<E extends EventMap<E> = AnyEvents> {
   /** Never throws, and never waits. */
   track<N extends keyof E & string>(event: N, ...details: Details<E[N]>): void;
   /**
-   * Who causes the events from now on; `null` after a log-out, which also begins a new visitor.
-   * With `properties`, what is known of them, by which metrics can count; one that is `null` is
-   * taken away, and others stay as they are.
+   * Sets the user for all later events; pass `null` after a logout, which also starts a new
+   * visitor. `properties` describes the user, and metrics can count by them. A `null` property is
+   * removed, and those not mentioned stay unchanged.
    */
   identify(user: string | number | null, properties?: Record<string, unknown>): void;
   /**
-   * Sends what waits. `true` when all of it is counted, `false` when the time was over first (10 s,
-   * unless it is given in milliseconds).
+   * Sends all pending events. Resolves to `true` once all are counted, or `false` after `withinMs`
+   * milliseconds (10 s by default).
    */
   flush(withinMs?: number): Promise<boolean>;
 }
 
 /**
- * Whoever passes on an id that there is not says nothing: the event keeps its own, by which it
- * counts once.
+ * Drops undefined fields, so that an undefined id does not overwrite the event's own id, which
+ * ensures that it counts once.
  */
 const said = (fields: Fields | undefined) =>
   Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
 
-/** `common` is what every event has at that moment. */
+/** Creates a client. `common` returns the fields that every event gets at that moment. */
 export function client<E extends EventMap<E>>(
   box: Outbox,
   common: () => object,

@@ -7,14 +7,14 @@ export type * from "./client.js";
 export type { Ack } from "./outbox.js";
 
 const URL_DEFAULT = "http://127.0.0.1:7070";
-/** Within what proxies let through unless they are told otherwise. */
+/** Stays within the default body size limits of proxies. */
 const BATCH_BYTES = 500_000;
-/** What waits in memory while no node answers. */
+/** Maximum size of the in-memory queue while no node answers. */
 const QUEUE_CHARS = 64_000_000;
-/** Longest that a process which has nothing else to do is kept for its last events. */
+/** Maximum time that an otherwise finished process is kept alive to send its last events. */
 const EXIT_MS = 10_000;
 
-/** Those that have events waiting, so that a client that is forgotten holds no memory. */
+/** Only outboxes with pending events are listed, so that an abandoned client holds no memory. */
 const open = new Set<Outbox>();
 let isWatching = false;
 
@@ -24,7 +24,8 @@ function watchTheEnd(): void {
   isWatching = true;
   const waiting = () => [...open].reduce((events, box) => events + box.waiting(), 0);
   const flush = async () => {
-    // Whoever waits for the network keeps the process; that ends here, whatever is left.
+    // Pending requests keep the process alive. Flush only once, so that it exits even if events
+    // remain.
     process.off("beforeExit", flush);
     await Promise.all([...open].map((box) => box.flush(EXIT_MS)));
     if (waiting() === 0) process.on("beforeExit", flush);
@@ -39,7 +40,7 @@ function watchTheEnd(): void {
   });
 }
 
-/** `fetch` says only that it failed; what it failed of is below. */
+/** `fetch` only reports that it failed; the reason is in the error's cause. */
 const reason = (why: unknown): string =>
   why instanceof Error ? String(why.cause ?? why.message) : String(why);
 

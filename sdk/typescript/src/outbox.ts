@@ -1,34 +1,34 @@
-// Events on their way: gathered for a moment, sent in batches, kept until a node says that they are
-// counted.
+// The queue of outgoing events. They are collected briefly, sent in batches, and kept until a node
+// confirms that they are counted.
 //
 // Every event has an id, and a node counts an id once. So whenever an answer is missing, the batch
 // is sent again: by this page, by another tab, or at the next visit. Nothing here has to be
-// exclusive; what tabs claim from each other only spares requests.
+// exclusive; tabs claim batches only to save requests.
 
-/** Events are gathered for so long. */
+/** How long events are collected before they are sent. */
 const GATHER_MS = 1_000;
-/** Longest wait for an answer. */
+/** Maximum time to wait for an answer. */
 const ANSWER_MS = 20_000;
 /**
- * Nobody else sends a batch for so long after somebody began to; not as long after a page that
- * went, which hears no answer.
+ * How long a tab's claim on a batch keeps others from sending it. The claim of a closing page is
+ * shorter, since that page never gets the answer.
  */
 const CLAIM_MS = 25_000;
 const LAST_CLAIM_MS = 3_000;
-/** The pause after a failure begins with the least and doubles up to the most. */
+/** The pause after a failure starts at the minimum and doubles up to the maximum. */
 const PAUSE_MIN_MS = 1_000;
 const PAUSE_MAX_MS = 60_000;
-/** Longest pause that a server may ask for. */
+/** Maximum pause that a server may request. */
 const ASKED_PAUSE_MAX_MS = 3_600_000;
 /**
- * Nodes remember ids for a day. What may have arrived before that is not sent again: it would count
- * twice.
+ * Nodes remember ids for a day. A batch that may have arrived longer ago is not sent again, as it
+ * would count twice.
  */
 const REMEMBERED_MS = 23 * 3_600_000;
-/** What never left this machine waits for so long. */
+/** How long a batch that never left this machine is kept. */
 const KEPT_MS = 7 * 86_400_000;
 const FLUSH_MS = 10_000;
-/** `flush` looks again after so long at what another tab is sending. */
+/** How often `flush` checks on batches that another tab is sending. */
 const LOOK_MS = 50;
 const PROFILES = "/v1/profiles";
 
@@ -55,25 +55,26 @@ export interface Sending {
   headers?: Record<string, string>;
   /** A batch ends before this many bytes, unless it is one event. */
   batchBytes: number;
-  /** What may wait, in characters; beyond it the oldest go. */
+  /** Maximum size of the queue, in characters; beyond it the oldest batches are dropped. */
   queueChars: number;
   onAnswer?: ((answer: Ack) => void) | undefined;
   onLost?: ((events: number, why: string) => void) | undefined;
-  /** Hears why a batch has to be sent again, the first time in a row. */
+  /** Called with the reason why a batch must be resent, on the first of consecutive failures. */
   onTrouble?: (why: unknown) => void;
 }
 
 export interface Outbox {
   /**
-   * What is said of a user goes by itself, before the events that come after it: they count by it.
+   * Queues an event. User properties (`isOfUser`) are sent separately and before later events,
+   * which are counted by them.
    */
   add(event: object, isOfUser?: boolean): void;
   flush(withinMs?: number): Promise<boolean>;
   /** The page may never run again: everything is sent at once, in a way that outlives it. */
   leave(): void;
-  /** Sends what may be sent; after a pause of the browser's own no timer has done so. */
+  /** Sends whatever is due; needed after the browser has suspended the page's timers. */
   look(): void;
-  /** The same, whatever pause there is. */
+  /** Like `look`, but ignores any pause after a failure. */
   resume(): void;
   /** How many events are not known to be counted. */
   waiting(): number;
@@ -94,7 +95,7 @@ export function outbox({
   onTrouble,
 }: Sending): Outbox {
   const me = randomId();
-  /** When the last batch was made; each has a time of its own. */
+  /** When the last batch was created; each batch gets a unique time. */
   let made = 0;
   let lines: string[] = [];
   let bytes = 0;
@@ -104,11 +105,11 @@ export function outbox({
   /** The batch whose answer is awaited. */
   let current = "";
   let pause = 0;
-  /** The batch that was refused last, perhaps for what is in it. */
+  /** The batch that was rejected last, possibly because of its contents. */
   let failed = "";
   /** Until when nothing is sent, by the monotonic clock. */
   let quietUntil = 0;
-  /** When the page was last said to go, by the same clock. */
+  /** When the page last reported that it was closing, by the same clock. */
   let leftAt = Number.NEGATIVE_INFINITY;
 
   /** A timer that does not keep a Node process alive. */
@@ -127,8 +128,8 @@ export function outbox({
   };
 
   /**
-   * A batch is kept as `first-sent claimed-until address` and its events, a line each. By their
-   * names the oldest is first.
+   * A batch is stored as `first-sent claimed-until address` followed by its events, one per line.
+   * Sorting by key puts the oldest first.
    */
   const put = (events: string[], to = url) => {
     made = Math.max(made + 1, Date.now());
@@ -150,7 +151,7 @@ export function outbox({
 
   const isFree = (key: string) => {
     const claimedFor = Number(place.get(key)?.split(" ", 2)[1]) - Date.now();
-    // A claim that lasts longer was made by another clock.
+    // A claim longer than `CLAIM_MS` was made with a different clock, and is ignored.
     return !(claimedFor > 0 && claimedFor <= CLAIM_MS);
   };
 
@@ -168,7 +169,7 @@ export function outbox({
       return;
     }
     const body = value.slice(head + 1);
-    // Nothing arrives from a machine without a network.
+    // While offline nothing can arrive, so the batch does not count as sent.
     const sent = +first || (globalThis.navigator?.onLine === false ? 0 : now);
     const claim = (until: number) => place.set(key, `${sent} ${until} ${address}\n${body}`);
     claim(now + (isLeaving ? LAST_CLAIM_MS : CLAIM_MS));
@@ -177,7 +178,7 @@ export function outbox({
     let why: unknown;
     try {
       if (isLeaving && !("keepalive" in Request.prototype)) {
-        // Nobody hears what becomes of it, so it is sent again later.
+        // A beacon gets no response, so the batch is sent again later.
         navigator.sendBeacon(target, body);
         return;
       }
@@ -189,19 +190,19 @@ export function outbox({
         signal: AbortSignal.timeout?.(ANSWER_MS) ?? null,
       });
       const answer = await response.json().catch(() => ({}));
-      // Whatever has no count is not from a node, but from something in between: a log-in page, a
-      // proxy.
+      // A response without a count comes not from a node but from an intermediary, such as a login
+      // page or a proxy.
       if (answer.count >= 0) {
         place.remove(key);
-        // As long as one waits that is refused, it is tried ever less often.
+        // Keep backing off while a rejected batch is still waiting.
         if (!place.get(failed)) pause = 0;
         if (answer.rejected?.[0]) console.warn("tallymesh: rejected", answer.rejected);
         if (!isOfUser) onAnswer?.(answer);
         return;
       }
       if ((response.status === 400 && answer.code) || response.status === 413) {
-        // One event must not take the others with it. A 400 that is not from a node is about the
-        // request, most often about cookies.
+        // One bad event must not take the others with it. A 400 that is not from a node is about
+        // the request, usually its cookies.
         const events = body.split("\n");
         const half = events.length >> 1;
         if (half) {
@@ -211,12 +212,12 @@ export function outbox({
         } else drop(key, answer.detail ?? `status ${response.status}`);
         return;
       }
-      // Events do not wait until it is taken, which the key or an old node may not do. It goes
-      // again when the claim is over.
+      // Events do not wait for user properties, which the key may not allow or an old node may not
+      // accept. Those are sent again when the claim expires.
       if (isOfUser) return;
       asked = answer.retry_after_ms || Number(response.headers.get("retry-after")) * 1_000 || 0;
       why = answer.detail ?? `status ${response.status}`;
-      // A server that is gone or busy says nothing of this one batch.
+      // A server that is down or busy implies nothing about this particular batch.
       if (response.status >= 400 && response.status < 500 && !asked) failed = key;
     } catch (error) {
       // It may have arrived.
@@ -225,7 +226,7 @@ export function outbox({
     if (!pause) onTrouble?.(why);
     if (place.get(key)) claim(0);
     pause = Math.min(2 * pause || PAUSE_MIN_MS, PAUSE_MAX_MS);
-    // Not all at the same moment.
+    // Add jitter, so that clients do not all retry at the same moment.
     const wait = Math.max(Math.min(asked, ASKED_PAUSE_MAX_MS), pause) * (1 + Math.random() / 2);
     quietUntil = performance.now() + wait;
   };
@@ -235,18 +236,18 @@ export function outbox({
     let left = quietUntil - performance.now();
     while (left <= 0) {
       const keys = place.keys().sort();
-      // What something in between refuses for ever holds up no other: they have their turn before
-      // it comes again.
+      // A batch that an intermediary keeps rejecting must not block the others: they go first
+      // before it is retried.
       current = keys.find((key) => key > failed && isFree(key)) ?? keys.find(isFree) ?? "";
       if (!current) break;
       await send(current);
       left = quietUntil - performance.now();
     }
     current = "";
-    // The others belong to tabs that may be gone.
+    // The remaining batches are claimed by tabs that may have closed.
     if (place.keys()[0]) again = later(drain, left > 0 ? left : LAST_CLAIM_MS);
   };
-  /** Each call is followed by a whole look at what waits. */
+  /** Each call queues a full pass over the waiting batches. */
   const drain = () => {
     running = running.then(run).catch(console.warn);
     return running;
@@ -282,7 +283,8 @@ export function outbox({
           bytes += size;
         }
         gathering ??= later(go, GATHER_MS);
-        // Others hear later than this client that the page goes, and have something to say of it.
+        // Other listeners may learn after this client that the page is closing, and track more
+        // events.
         if (performance.now() - leftAt < GATHER_MS) sendAll();
       } catch (error) {
         lost(1, String(error));
@@ -290,7 +292,7 @@ export function outbox({
     },
     async flush(withinMs = FLUSH_MS) {
       const until = performance.now() + withinMs;
-      // At first whatever pause there is; then as the server wishes.
+      // The first attempt ignores any pause; later ones respect it.
       for (let look = resume; ; look = drain) {
         let timer: ReturnType<typeof setTimeout> | undefined;
         const wait = (ms: number) =>

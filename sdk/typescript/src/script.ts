@@ -1,4 +1,5 @@
-// `<script src=".../sdk/tallymesh.js">`: the client as `window.tallymesh`, with what the tag says.
+// `<script src=".../sdk/tallymesh.js">`: exposes the client as `window.tallymesh`, configured by
+// the tag's attributes.
 import { tallymesh } from "./browser.js";
 import type { Client } from "./client.js";
 
@@ -15,7 +16,7 @@ if (!waiting || Array.isArray(waiting)) {
   const tag = document.currentScript as HTMLScriptElement | null;
   const { url, key, source, pages, storage } = tag?.dataset ?? {};
   const tally = tallymesh({
-    // Where the script came from, also behind a path of the site's own.
+    // Defaults to where the script came from, which may be a path on the site itself.
     url: url ?? tag?.src.replace(/(\/sdk)?\/[^/]*$/, ""),
     key,
     source,

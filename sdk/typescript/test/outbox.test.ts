@@ -6,7 +6,8 @@ class Node {
   readonly counted = new Set<string>();
   readonly requests: { url: string; ids: string[]; keepalive: boolean }[] = [];
   /**
-   * What becomes of the next requests; then all is well. `lost`: counted, and nobody hears of it.
+   * The outcomes of the next requests; later ones succeed. `lost`: counted, but the response is
+   * lost.
    */
   fates: (number | "gone" | "lost" | "page" | Response)[] = [];
 
@@ -55,7 +56,7 @@ const open = (place: Place, more: Partial<Sending> = {}): Outbox =>
     onLost: (events, why) => lost.push([events, why]),
     ...more,
   });
-/** A tab: closed, it hears no answer and does nothing more. */
+/** A browser tab. Once closed, it receives no responses and does nothing more. */
 function tab(place: Place): Outbox & { close(): void } {
   let isOpen = true;
   const box = open({
@@ -242,7 +243,7 @@ describe("a page that goes", () => {
     await vi.advanceTimersByTimeAsync(1_000);
     box.add(event(1));
     box.leave();
-    // Browsers tell twice that a page goes.
+    // Browsers signal twice that a page is closing.
     box.leave();
     expect(node.requests.map((r) => [r.ids[0], r.keepalive])).toEqual([
       ["e0", false],

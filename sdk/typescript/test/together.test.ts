@@ -4,7 +4,7 @@ import { asQuery, Together } from "../src/read/together.js";
 
 const problem = { title: "no", status: 404, code: "unknown_metric" };
 
-/** A node that answers in pieces, and keeps what it was asked. */
+/** A node that answers in chunks and records its requests. */
 function node(pieces: string[], type = "application/x-ndjson") {
   const asked: unknown[] = [];
   const together = new Together(async ({ body }) => {

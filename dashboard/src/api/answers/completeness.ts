@@ -1,5 +1,5 @@
-// Figures that are divided by each other, or subtracted, have to be of the same shards. An answer
-// tells how many gave it and not which, so only whole ones fit.
+// Figures that are divided or subtracted must come from the same shards. An answer reports how many
+// shards contributed but not which, so only complete answers can be combined.
 import { ANSWERS, type Answer, queryString } from "@tallymesh/react";
 import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";
@@ -12,21 +12,21 @@ export const isWhole = (answer: Answer | undefined): boolean =>
 type Part = Pick<Result, "asked" | "data" | "isPlaceholderData">;
 
 export interface Together {
-  /** What was asked. */
+  /** Identifies the queries that these answers belong to. */
   asked: string;
   answers: (Answer | undefined)[];
   /**
-   * `held`: the last ones that were whole, while shards are missing; `partial`: there are none, and
-   * these must not be divided.
+   * `held`: shards are missing, so these are the last complete answers; `partial`: there are no
+   * complete answers, and these must not be divided.
    */
   state: "whole" | "held" | "partial";
 }
 
-/** The answers to show together, given the `last` that were whole. */
+/** Returns the answers to show together, given the `last` complete set. */
 export function together(parts: readonly Part[], last: Together | null): Together {
   const asked = parts.map((part) => queryString(part.asked)).join("\n");
   const answers = parts.map((part) => part.data);
-  // A changed question is answered one by one: until all are there, the picture is the old one.
+  // After a query changes, answers arrive one by one: keep the old chart until all have arrived.
   const isChanging = parts.some((part) => part.isPlaceholderData);
   if (!isChanging && answers.every(isWhole)) return { asked, answers, state: "whole" };
   if (last && (isChanging || last.asked === asked))

@@ -2,8 +2,8 @@ const SAMPLES_MAX = 60;
 const SAMPLE_AGE_MAX_MS = 60_000;
 
 /**
- * How long answers took lately: while everything is pushed few are asked for, and a slow start must
- * not count for ever.
+ * Recent response times. Few requests are made while updates are pushed, and a slow start must not
+ * count for ever.
  */
 export class Latencies {
   #samples: { ms: number; atMs: number }[] = [];
@@ -19,7 +19,7 @@ export class Latencies {
 
 export const latencies = new Latencies();
 
-/** Every answered query says here how long it took, in milliseconds. */
+/** Records how long an answered query took, in milliseconds. */
 export const noteLatency = (ms: number) => latencies.note(ms, performance.now());
 
 export function p95(samples: readonly number[]): number | null {

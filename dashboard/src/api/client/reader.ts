@@ -2,7 +2,7 @@ import { Reader } from "@tallymesh/react";
 import { noteLatency } from "./latency";
 import { key, wantKey } from "./session";
 
-/** Asks the node that this page came from, with the key that the tab has logged in with. */
+/** Queries the node that served this page, using the key that the tab logged in with. */
 export const reader = new Reader({
   onAnswer: noteLatency,
   sessionKey: key,

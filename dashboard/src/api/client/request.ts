@@ -13,17 +13,17 @@ export async function request<T>(
     ...init,
     headers: { ...authorization(), ...given },
   });
-  // A node that is not well says how it is with a status of 503.
+  // An unhealthy node reports its health with status 503.
   if (!response.ok && !healthSchema.safeParse(body).success) {
     const problem = problemOf(response, body);
-    // Whoever only tries a key shows the reason itself.
+    // A caller that passes its own key to test it shows the error itself.
     if (response.status === 401 && !given?.authorization) wantKey(problem.message);
     throw problem;
   }
   return schema.parse(body);
 }
 
-/** A node that takes longer than this to say how it is counts as gone, in milliseconds. */
+/** A node whose health check takes longer than this counts as down, in milliseconds. */
 const HEALTH_TIMEOUT_MS = 3_000;
 
 export const health = (signal: AbortSignal) =>

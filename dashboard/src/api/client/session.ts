@@ -1,17 +1,19 @@
-// The key that this tab has logged in with. It is in the tab's own session storage: in no address,
-// no cookie, and gone with the tab.
+// The key that this tab logged in with. It is kept in the tab's session storage, never in a URL or
+// cookie, and disappears with the tab.
 const NAME = "key";
-/** Where a dashboard is shown to those who have its link, and nothing else. */
+/** The path of shared links, which show a dashboard and nothing else. */
 const SHOWN = "/show";
 export const isShown = (): boolean => globalThis.location?.pathname === SHOWN;
-/** Such a link has its key behind the `#`, which no browser sends or writes into a log. */
+/**
+ * A shared link has its key after the `#`, a part that browsers never send, so it is not logged.
+ */
 const shownWith = isShown()
   ? new URLSearchParams(globalThis.location.hash.slice(1)).get("key")
   : null;
-/** Somebody with such a link, who sees that dashboard and nothing else. */
+/** Whether the visitor came through a shared link, and so sees only that dashboard. */
 export const isGuest = (): boolean => shownWith !== null && isShown();
 const listeners = new Set<() => void>();
-/** Why the node wants another key than it was given; null as long as it does not. */
+/** Why the node rejected the current key; null if it has not. */
 let wanted: string | null = null;
 
 const tell = () => {
@@ -25,7 +27,7 @@ export const subscribe = (listener: () => void): (() => void) => {
 
 export const wantedKey = (): string | null => wanted;
 
-/** The first key, in a browser that keeps nothing: until the page goes. */
+/** Keeps the first key until the page closes, for browsers without storage. */
 let held: string | null = null;
 
 export function key(): string | null {
@@ -33,7 +35,7 @@ export function key(): string | null {
   try {
     return sessionStorage.getItem(NAME) ?? held;
   } catch {
-    // Whoever needs a key cannot stay logged in there.
+    // Without storage, a login does not outlast the page.
     return held;
   }
 }
@@ -43,23 +45,21 @@ export function authorization(of = key()): Record<string, string> {
 }
 
 /**
- * How a command line for people begins. Whoever had to log in needs a key there too; it is not
- * written into a text that gets passed on.
+ * Returns the start of a curl command to show to users. Users who had to log in need a key there
+ * too, but the key itself is left out because the text may be shared.
  */
 export function curl(): string {
   return key() ? 'curl -H "Authorization: Bearer $TALLYMESH_KEY"' : "curl";
 }
 
-/** The node has said no to whoever asks, with this reason. */
+/** Records that the node denied access, and why. */
 export function wantKey(reason: string): void {
   if (wanted === reason) return;
   wanted = reason;
   tell();
 }
 
-/**
- * From the first key on the node lets nobody in without one: a tab that had none has this one then.
- */
+/** Once the first key exists, the node requires one, so a tab without a key adopts the new key. */
 export function goOnWith(made: string): void {
   if (key()) return;
   held = made;
@@ -68,7 +68,7 @@ export function goOnWith(made: string): void {
   } catch {}
 }
 
-/** Everything is asked anew: what is on the page may be another tenant's. */
+/** Switches keys and fetches everything again: the data on the page may be another tenant's. */
 export function logIn(as: string | null): void {
   if (as) sessionStorage.setItem(NAME, as);
   else sessionStorage.removeItem(NAME);

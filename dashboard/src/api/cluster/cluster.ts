@@ -17,7 +17,7 @@ export const clusterSchema = z.object({
       name: z.string(),
       version: z.string().nullable(),
       alive: z.boolean(),
-      /** How long that has been so. */
+      /** How long this has been the case. */
       since_ms: z.number().nullable(),
       ready: z.boolean(),
       led_shards: z.number(),
@@ -70,9 +70,9 @@ export const clusterSchema = z.object({
       trouble: z.string().nullable(),
     })
     .nullish(),
-  /** The newest whole backup; older nodes do not say. */
+  /** The latest complete backup; older nodes omit this. */
   last_backup: z.object({ made: z.string(), place: z.string(), bytes: z.number() }).nullish(),
-  /** Events of a name that several shards count; older nodes do not say. */
+  /** Event names whose counting is spread over several shards; older nodes omit this. */
   hot_events: z
     .array(z.object({ event: z.string(), shards: z.number(), from: z.string().nullable() }))
     .optional(),

@@ -33,8 +33,8 @@ export async function gauges(signal?: AbortSignal): Promise<Gauges> {
 }
 
 /**
- * How much a counter rose per second between two readings; null before there are two, and over a
- * restart.
+ * Returns a counter's increase per second between two readings; null until there are two, or if the
+ * node restarted between them.
  */
 export function rate(before: Gauges | null, now: Gauges | null, name: string): number | null {
   const [a, b] = [before?.values.get(name), now?.values.get(name)];

@@ -34,7 +34,7 @@ export const eventsSchema = z.object({
 export type EventsPage = z.infer<typeof eventsSchema>;
 export type EventRecord = EventsPage["data"][number];
 
-/** `asked` is a query string without a page. */
+/** Fetches a page of events. `asked` is the query string without the paging parameters. */
 export const events = (asked: string, cursor: string | null, signal?: AbortSignal) =>
   request(
     `/v1/events?${asked}${cursor ? `&cursor=${encodeURIComponent(cursor)}` : ""}`,
@@ -43,8 +43,8 @@ export const events = (asked: string, cursor: string | null, signal?: AbortSigna
   );
 
 /**
- * Each with a name of its own, as they need no id: while new ones come above it, one that is open
- * stays open.
+ * Gives each event a unique, stable key, since events need not have an id. An expanded event then
+ * stays expanded as new ones arrive above it.
  */
 export function named(shown: EventRecord[]): [string, EventRecord][] {
   const known = new Map<string, number>();
@@ -56,17 +56,17 @@ export function named(shown: EventRecord[]): [string, EventRecord][] {
   });
 }
 
-/** Events that are looked at for the properties that there are. */
+/** How many events are sampled to discover properties. */
 const LOOKED_AT = 100;
 
 /** Properties, by name. */
 export interface Said {
   names: string[];
-  /** Those of them that are numbers. */
+  /** The properties that are numeric. */
   numbers: string[];
 }
 
-/** What the last events of a metric say in their properties. */
+/** Returns the properties found in a metric's latest events. */
 export async function saidBy(metric: string, signal?: AbortSignal): Promise<Said> {
   const page = await events(
     new URLSearchParams({ metric, limit: String(LOOKED_AT) }).toString(),

@@ -1,4 +1,4 @@
-// Imports, and events that are taken back.
+// Imports, and undoing them.
 import { z } from "zod";
 import { request } from "../client/request";
 
@@ -26,7 +26,7 @@ const deletionSchema = z.object({
 export type Deletion = z.infer<typeof deletionSchema>;
 const deletionsSchema = z.object({ data: z.array(deletionSchema) });
 
-/** Labels that events of the last 30 days came with, and how many there are of each. */
+/** Fetches the import labels of the last 30 days, with the number of events for each. */
 export const imports = async (signal?: AbortSignal) => {
   const question =
     "metric=*&range=30d&agg=events&group_by=import_label&filter=!import_label:&limit=100";
@@ -40,7 +40,7 @@ export type Import = Awaited<ReturnType<typeof imports>>[number];
 export const deletions = (signal?: AbortSignal) =>
   request("/v1/events/deletions", deletionsSchema, signal ? { signal } : {});
 
-/** With `isTrial` it only says what would go. */
+/** Removes the events with a label. With `isTrial`, only reports what would be removed. */
 export const takeBack = ({ label, isTrial }: { label: string; isTrial: boolean }) =>
   request("/v1/events/delete", deletionSchema, {
     method: "POST",

@@ -1,4 +1,4 @@
-// What events are to look like, and how they differ from it.
+// Event schemas, and how events deviate from them.
 import { z } from "zod";
 import { request } from "../client/request";
 

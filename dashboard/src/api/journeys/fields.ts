@@ -1,4 +1,4 @@
-// What events say, to filter them by and to tell people apart.
+// Event fields that can be used for filtering and for grouping people.
 import { queryOptions } from "@tanstack/react-query";
 import { propertiesOf } from "../events/events";
 

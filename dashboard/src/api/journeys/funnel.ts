@@ -1,4 +1,4 @@
-// Funnels, and why somebody went no further.
+// Funnels, and why people dropped out.
 import { useQuery } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
 import { z } from "zod";
@@ -63,21 +63,21 @@ export const explainedSchema = z.object({
 export type Explained = z.infer<typeof explainedSchema>;
 
 const POLL_MS = 5_000;
-/** A node is not to be busy with one page: it works on it for so small a part of the time. */
+/** Limits the load from one page: the node spends at most 1/N of its time on it. */
 const SHARE_OF_TIME = 20;
 /**
- * One that takes longer is left alone until its time comes, whatever happens meanwhile, in
+ * A funnel that takes longer than this is only refreshed on schedule, not on new events, in
  * milliseconds.
  */
 export const HEAVY_MS = 1_000;
 
-/** An answer knows its question, because it is still shown while the next one is on its way. */
+/** The answer carries its query, because it is still shown while the next one is loading. */
 const ask = async (asked: string, signal: AbortSignal) => ({
   ...(await request(`/v1/funnel?${asked}&cache=on`, funnelSchema, { signal })),
   asked,
 });
 
-/** A funnel, asked anew as events come: the more it takes, the less often. */
+/** Fetches a funnel and refreshes it as events arrive: the slower the query, the less often. */
 export function useFunnel(asked: string | null) {
   return useQuery({
     queryKey: ["funnel", asked],
@@ -90,13 +90,15 @@ export function useFunnel(asked: string | null) {
   });
 }
 
-/** An estimate looks at one person in so many. */
+/** An estimate samples one in this many people. */
 export const SAMPLE = 32;
-/** Fewer people than this tell too little: neither an estimate nor a change is worth believing. */
+/** With fewer people than this, neither an estimate nor a change is reliable. */
 export const PEOPLE_MIN = 30;
 const ESTIMATE_AFTER_MS = 300;
 
-/** An estimate of a funnel whose first exact answer is slow to come; nothing once that is there. */
+/**
+ * Estimates a funnel whose first exact answer is slow; returns nothing once that answer arrives.
+ */
 export function useEstimate(asked: string | null, isAnswered: boolean) {
   const awaited = isAnswered ? null : asked;
   const [late, setLate] = useState<string | null>(null);

@@ -5,7 +5,7 @@ import { request } from "../client/request";
 import { REFETCH_MS, receiptSchema } from "./receipt";
 
 export const pathsSchema = z.object({
-  /** Step by step; a name that is null is the end. */
+  /** One column per step; a null name marks the end of a path. */
   columns: z.array(z.array(z.object({ name: z.string().nullable(), people: z.number() }))),
   links: z.array(
     z.object({

@@ -8,7 +8,7 @@ export const receiptSchema = z.object({
   shards: z.object({ asked: z.number(), answered: z.number() }),
   kept_since: z.string().nullable(),
   events: z.number(),
-  /** Older nodes do not say. */
+  /** Older nodes omit this. */
   nameless_events: z.number().default(0),
   linked: z.number(),
   flagged_people: z.number(),
@@ -19,7 +19,6 @@ export const receiptSchema = z.object({
 export type JourneyReceipt = z.infer<typeof receiptSchema>;
 
 /**
- * Answers about people read many events: none is asked for again by itself more often than this, in
- * milliseconds.
+ * Minimum time between automatic refreshes, in milliseconds: queries about people read many events.
  */
 export const REFETCH_MS = 60_000;

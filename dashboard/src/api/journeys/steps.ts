@@ -1,6 +1,6 @@
-// The steps of a funnel, as they are written in a question.
+// The steps of a funnel, as they are written in a query.
 
-/** How a name or a filter stands in `steps`. */
+/** Escapes a name or a filter for use in `steps`. */
 const escaped = (text: string) => text.replace(/[\\,|{}"]/g, "\\$&");
 
 /** One event as a step, with the filters that it has to pass. */
@@ -11,7 +11,7 @@ export const stepOf = (event: string, filters: readonly string[] = []): string =
 /** An escaped character, or filters in their braces. */
 const MARKED = /\\(.)|\{((?:\\.|[^\\}])*)\}?/gs;
 
-/** The event that a step is, without its filters. */
+/** Returns a step's event name, without its filters. */
 export const eventIn = (step: string): string => step.replace(MARKED, "$1");
 
 /** The filters of a step, as `stepOf` takes them. */
@@ -21,12 +21,12 @@ export const filtersIn = (step: string): string[] =>
     .map((filter) => filter.replaceAll("\\}", "}"));
 
 /**
- * Whether a step is one event, written as `stepOf` writes it: only then it can be taken apart and
- * put together again.
+ * Whether a step is a single event in the form that `stepOf` writes. Only then can it be parsed and
+ * rebuilt.
  */
 export const isPlain = (step: string): boolean => step === stepOf(eventIn(step), filtersIn(step));
 
-/** The steps of a funnel as it is written: commas within filters part nothing. */
+/** Splits a funnel into its steps. Commas inside filters are not separators. */
 export function stepsIn(text: string): string[] {
   const steps = [""];
   let isInside = false;

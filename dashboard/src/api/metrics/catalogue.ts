@@ -8,7 +8,7 @@ const catalogueSchema = z.object({
       meaning: z.string(),
       owner: z.string(),
       unit: z.string(),
-      /** Of a metric that somebody defined. */
+      /** The events counted, for a user-defined metric. */
       events: z.array(z.string()),
       filter: z.array(z.string()),
       used_by: z.array(
@@ -24,7 +24,7 @@ const wordsSchema = z.object({
   unit: z.string().default(""),
 });
 export type Words = z.infer<typeof wordsSchema>;
-/** In place of what was said before. */
+/** Replaces the description of a metric. */
 export const describeMetric = (name: string, words: Words) =>
   request(`/v1/catalogue/${encodeURIComponent(name)}`, wordsSchema, {
     method: "PUT",

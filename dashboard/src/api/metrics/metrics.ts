@@ -1,4 +1,4 @@
-// The metrics that there are, with what each can be asked by.
+// The available metrics and their dimensions.
 import { z } from "zod";
 import { request } from "../client/request";
 
@@ -10,7 +10,10 @@ export const catalogueSchema = z.object({
       description: z.string().nullish(),
       dimensions: z.array(z.string()),
       events: z.array(z.string()).optional(),
-      /** Made because a dashboard shows it all the time; nobody has to ask for it by its name. */
+      /**
+       * Created automatically because a dashboard keeps showing it; there is no need to query it by
+       * name.
+       */
       automatic: z.boolean().optional(),
       cardinality: z.number().nullish(),
     }),
@@ -19,7 +22,7 @@ export const catalogueSchema = z.object({
 export type Catalogue = z.infer<typeof catalogueSchema>;
 export type Metric = Catalogue["metrics"][number];
 
-/** What people defined, and every event. */
+/** Fetches all metrics: the user-defined ones, and one for each event. */
 export const allMetrics = async (signal?: AbortSignal) => {
   const { metrics } = await request("/v1/metrics", catalogueSchema, signal ? { signal } : {});
   return { metrics: metrics.filter(({ automatic }) => !automatic) };

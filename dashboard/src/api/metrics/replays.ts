@@ -1,4 +1,4 @@
-// Windows that are made anew from raw events, and questions that are kept as metrics.
+// Rebuilding windows from raw events, and saving queries as metrics.
 import { z } from "zod";
 import { request } from "../client/request";
 
@@ -19,7 +19,7 @@ const keptSchema = z.object({ definition: z.object({ name: z.string() }), replay
 
 export const replays = (signal?: AbortSignal) =>
   request("/v1/replays", replaysSchema, signal ? { signal } : {});
-/** `query` is that of `/v1/query`. The node names the metric if nobody does. */
+/** Saves a `/v1/query` query as a metric. If no name is given, the node chooses one. */
 export const keepQuery = ({ query, name }: { query: string; name: string }) =>
   request(`/v1/query/keep?${query}${name ? `&as=${encodeURIComponent(name)}` : ""}`, keptSchema, {
     method: "POST",

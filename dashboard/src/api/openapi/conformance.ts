@@ -43,7 +43,7 @@ export type AllRead = [
   Reads<Keys, Described["Keys"]>,
   Reads<KeyMade, Described["KeyMade"]>,
   Reads<Listed, Described["Dashboards"]>,
-  // What is in a dashboard may be of a newer node: it is checked as it comes.
+  // A dashboard's contents may come from a newer node, so they are only checked at run time.
   Reads<Omit<Held, "dashboard">, Omit<Described["DashboardVersion"], "dashboard">>,
   Reads<Annotations, Described["Annotations"]>,
   Reads<WhoAmI, Described["WhoAmI"]>,

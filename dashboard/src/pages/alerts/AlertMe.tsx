@@ -5,11 +5,11 @@ import { useView } from "../../search/useView";
 import { viewSchema } from "../../search/view";
 import { type Asked, askedOf } from "./panelQuestion";
 
-/** Leads to a new alert about what is shown. */
+/** A link that creates an alert for the query shown. */
 export function AlertMe({ question, title }: { question: Asked; title: string }) {
   const { metric, agg, formula, promql, funnel, window, name, per, filters, limit, isLow } =
     question;
-  // Whoever was only shown a dashboard has no other page.
+  // Visitors with a shared link cannot open other pages.
   const isBare = useMatches({
     select: (matches) => matches.some((match) => match.staticData.isBare),
   });
@@ -44,7 +44,7 @@ export function AlertMe({ question, title }: { question: Asked; title: string })
   );
 }
 
-/** The same of a panel, as it is filtered now. */
+/** A link that creates an alert for a panel, with its current filters. */
 export function AlertOf({ panel }: { panel: BoardPanel }) {
   const { view } = useView();
   const question = askedOf(panel, view.filter ?? []);

@@ -30,7 +30,7 @@ import { Trial } from "./trial/Trial";
 
 const POLL_MS = 10_000;
 const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
-/** How long nobody wants to hear of it. */
+/** The durations for which an alert can be silenced. */
 const SILENCES = {
   "1h": "for an hour",
   "4h": "for 4 hours",
@@ -45,7 +45,7 @@ const STATES = {
   silenced: { text: "Firing, and silenced", color: "text-warn" },
   unknown: { text: "Cannot be judged", color: "text-warn" },
 } as const;
-/** There is too little past yet; all else that keeps an alert from being judged is a fault. */
+/** Marks an alert without enough history yet; any other reason for not evaluating it is a fault. */
 const YOUNG = "it cannot be judged yet: ";
 /** `Needs a day of history` */
 const youngOf = ({ troubles }: Alert): string | undefined =>
@@ -61,8 +61,8 @@ export function Alerts() {
   const [draft, setDraft] = useState<Draft | null>(() => draftFrom(search));
   const isBrought = draftFrom(search) !== null;
   useEffect(() => {
-    // It is in the form now. In the address it would go along to other pages, which ask for
-    // metrics, too.
+    // The form now holds the query. Left in the URL, it would carry over to other pages that also
+    // take a metric.
     if (isBrought)
       void navigate({
         to: "/alerts",
@@ -102,7 +102,7 @@ export function Alerts() {
   const list = rules.data.data;
   const metrics = (names.data?.metrics ?? []).map((metric) => metric.name);
   const done = () => setDraft(null);
-  /** Rules about what this product has come first. */
+  /** Templates that fit this product's events come first. */
   const fitting = (ready.data?.data ?? []).flatMap((template) =>
     template.rules.filter(
       ({ name, rule }) =>
@@ -218,7 +218,9 @@ function inFull({ labels, until, weekly, why }: Silence, tz: string): string {
   return parts.join("");
 }
 
-/** Nobody is told of anything, as after a restore: whoever relies on alerts has to know. */
+/**
+ * Warns that all alerts are silenced, as after a restore: anyone relying on alerts needs to know.
+ */
 function AllSilenced({ by, tz }: { by: Silence[]; tz: string }) {
   const client = useQueryClient();
   const end = useMutation({
@@ -250,7 +252,7 @@ interface LineProps {
   of: Alert;
   tz: string;
   isOpen: boolean;
-  /** The incident that somebody came for. */
+  /** The incident that the user followed a link to. */
   wanted: string | null;
   silenced: Silence | undefined;
   onEdit: () => void;
@@ -374,20 +376,20 @@ function Line({ of: alert, tz, isOpen, wanted, silenced, onEdit }: LineProps) {
 interface IncidentsProps {
   list: Incident[];
   rules: Alert[];
-  /** The one that somebody came for. */
+  /** The incident that the user followed a link to. */
   wanted: string | null;
   tz: string;
 }
 
 function Incidents({ list, rules, wanted, tz }: IncidentsProps) {
-  // One that lasts is told of above, too.
+  // An ongoing incident is also shown above.
   const isThere = list.some(({ id, to }) => id === wanted && to !== null);
   useEffect(() => {
     if (isThere && wanted) document.getElementById(wanted)?.scrollIntoView({ block: "center" });
   }, [isThere, wanted]);
   const ruleOf = (name: string) =>
     rules.find((alert) => alert.name === name && !alert.rule.fleet)?.rule;
-  // That there was none says nothing of what nobody has judged.
+  // An absence of incidents means nothing for alerts that have not been evaluated yet.
   const waiting = rules
     .filter((alert) => youngOf(alert))
     .map(({ name, judged_from: from }) => (

@@ -1,28 +1,28 @@
-// What a panel shows, as a rule asks it.
+// Converts a panel into the query of an alert rule.
 import type { BoardPanel, Asked as Question } from "../../api/dashboards";
 import { filtersOf, listOf } from "../boards/questions";
 import { nameInFormula } from "../explore/question";
 
-/** What somebody wants to hear of. */
+/** The query to alert on. */
 export interface Asked {
   metric?: string | undefined;
   agg?: string | undefined;
-  /** Another metric that it is a share of. */
+  /** The denominator metric, for a share. */
   per?: string | undefined;
   formula?: string | undefined;
   promql?: string | undefined;
-  /** Steps that people go through, and how much time they have. */
+  /** The steps of a funnel, and the time allowed to complete them. */
   funnel?: string | undefined;
   window?: string | undefined;
   /** What its value is called. */
   name?: string | undefined;
   filters?: string[];
-  /** Where it begins to be wrong, and whether less than that is. */
+  /** The threshold, and whether values below it are the bad ones. */
   limit?: number | undefined;
   isLow?: boolean;
 }
 
-/** All that narrows a question: filters of the page, and of itself alone. */
+/** Returns all filters of a query: the page's and its own. */
 export const narrowedBy = ({
   filter = [],
   only = [],
@@ -37,7 +37,7 @@ interface Figure {
   filters: string[];
 }
 
-/** All events of one name are that metric. */
+/** A query for all events, filtered to one name, becomes a query for that metric. */
 function figureOf(asked: Question): Figure {
   const filters = filtersOf(asked);
   const agg = listOf(asked.agg)[0] ?? "count";
@@ -51,7 +51,7 @@ function figureOf(asked: Question): Figure {
   };
 }
 
-/** As a formula has it: `sum(purchase{country_code:DE}, properties.amount)`. */
+/** Writes a figure in formula syntax: `sum(purchase{country_code:DE}, properties.amount)`. */
 function written({ metric, agg, filters }: Figure): string {
   const name = metric === "*" ? metric : nameInFormula(metric);
   const only = filters.map((filter) => filter.replace(/[},]/g, "\\$&")).join(",");
@@ -62,12 +62,12 @@ function written({ metric, agg, filters }: Figure): string {
 }
 
 /**
- * None of a text, which has no numbers. `shown` are the filters of the page. Groups are for the
- * chart: one alert is about all of them, unless somebody says otherwise.
+ * Returns a panel's alert query, or null for a text panel. `shown` holds the page's filters.
+ * Grouping is dropped: by default one alert covers all groups.
  */
 export function askedOf(panel: BoardPanel, shown: string[]): Asked | null {
   const asked = figuresOf(panel, shown);
-  // In percent the line is drawn at a hundred times the value, which is what an alert compares.
+  // With unit `%`, the threshold is drawn at 100 times the raw value that an alert compares.
   const scale = panel.query?.formula && panel.query.unit === "%" ? 100 : 1;
   const limit = panel.threshold === undefined ? {} : { limit: panel.threshold / scale };
   return asked && { ...asked, ...limit, ...(panel.good === "up" ? { isLow: true } : {}) };

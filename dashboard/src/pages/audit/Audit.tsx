@@ -14,7 +14,7 @@ import { Failed, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
 import { headline, LAYERS, readOf, sumsOf, type Verdict, verdictOf } from "./auditText";
 
-/** While one runs, and while none does. */
+/** Polling intervals while an audit is running, and while none is. */
 const POLL_RUNNING_MS = 1_000;
 const POLL_MS = 10_000;
 

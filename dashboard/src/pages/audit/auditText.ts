@@ -1,4 +1,4 @@
-// What an audit found, in words for somebody who does not take a green tick for an answer.
+// Describes an audit's findings for readers who want more than a green tick.
 import type { Audit, AuditedLayer } from "../../api/cluster/audit";
 import { count, number } from "../../lib/format";
 
@@ -50,14 +50,17 @@ export const LAYERS: Record<
 
 export type Verdict = "agrees" | "differs" | "unknown" | "empty";
 
-/** Neither what was not compared agrees, nor what is not there. */
+/**
+ * Returns a layer's verdict. A layer that is empty or not fully compared does not count as
+ * agreeing.
+ */
 export function verdictOf(layer: AuditedLayer, audit: Pick<Audit, "differences">): Verdict {
   if (audit.differences.some((difference) => difference.layer === layer.layer)) return "differs";
   if (layer.unknown > 0) return "unknown";
   return layer.items > 0 ? "agrees" : "empty";
 }
 
-/** The figures that have to be equal, and what they are of; empty where there is none. */
+/** Returns the figures that must be equal, and what they count; empty if there are none. */
 export function sumsOf(layer: AuditedLayer): { sums: string; of: string } {
   if (layer.events === null) return { sums: "", of: "" };
   if (layer.expected === null) return { sums: count(layer.events, "event"), of: "" };
@@ -78,7 +81,7 @@ export function sumsOf(layer: AuditedLayer): { sums: string; of: string } {
   };
 }
 
-/** How much was looked at. */
+/** Describes how much data was checked. */
 export function readOf(layer: AuditedLayer): string {
   const [one, many] = LAYERS[layer.layer].read;
   const size = layer.bytes >= 1e6 ? `, ${number(Math.round(layer.bytes / 1e6))} MB` : "";

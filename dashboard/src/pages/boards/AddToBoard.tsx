@@ -9,7 +9,7 @@ import { addressOf, useDashboards } from "./BoardPage";
 import { added } from "./layout";
 import { titleOf } from "./questions";
 
-/** A question of the page Explore as a panel. */
+/** Converts a query from the Explore page into a panel. */
 export function panelOf(question: Question, id: string): BoardPanel {
   const { metric = "*", agg, formula, name, unit, running, group, step, picture, top } = question;
   const filter = filtersOf(question);

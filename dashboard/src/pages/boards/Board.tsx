@@ -1,4 +1,4 @@
-// Panels on their grid. Whoever edits them brings what stands in their corners.
+// Lays out panels on the grid. The editor supplies the controls in their corners.
 import {
   type ComponentType,
   type CSSProperties,
@@ -19,7 +19,7 @@ import { Ranked } from "./panels/Ranked";
 import { ShareOverTime } from "./panels/ShareOverTime";
 import { listOf, titleOf } from "./questions";
 
-// Not on a first visit.
+// Loaded on demand, to keep it out of the initial load.
 const PromQl = lazy(() => import("./panels/PromQl"));
 const TextPanel = lazy(() => import("./panels/TextPanel"));
 const Figure = lazy(() => import("./panels/Figure"));
@@ -30,7 +30,7 @@ interface BoardProps {
   dashboard: Dashboard;
   /** In the head of each panel. */
   Actions?: ComponentType<{ panel: BoardPanel }>;
-  /** Over the panel, as what it is taken by. */
+  /** Renders the drag handles over a panel. */
   handlesOf?: (panel: BoardPanel) => ReactNode;
   grid?: Ref<HTMLDivElement>;
 }
@@ -65,7 +65,7 @@ interface PanelProps {
   Actions?: ComponentType<{ panel: BoardPanel }> | undefined;
 }
 
-/** Whether both show the same, wherever they lie: a panel that is moved need not be drawn anew. */
+/** Whether two panels show the same content, ignoring position: moving a panel needs no redraw. */
 function isSame(a: PanelProps, b: PanelProps): boolean {
   const content = ({ panel: { x: _x, y: _y, w: _w, h: _h, ...rest } }: PanelProps) =>
     JSON.stringify(rest);

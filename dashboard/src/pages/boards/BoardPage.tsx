@@ -20,11 +20,11 @@ import { Variables } from "./Variables";
 const Editor = lazy(() => import("./edit/Editor"));
 const Share = lazy(() => import("./Share"));
 
-/** Which one `/` shows. */
+/** The name of the dashboard that `/` shows. */
 export const OVERVIEW = "overview";
 export const addressOf = (name: string): string =>
   name === OVERVIEW ? "/" : `/dashboards/${name}`;
-/** What others change is here within this, in milliseconds. */
+/** How often to poll for other people's changes, in milliseconds. */
 const POLL_MS = 30_000;
 
 export const useDashboards = () =>
@@ -34,7 +34,7 @@ export const useDashboards = () =>
     refetchInterval: POLL_MS,
   });
 
-/** As it was saved, and whether it was; undefined while that is not known. */
+/** Fetches the saved dashboard, and whether there is one; undefined until that is known. */
 export function useBoard(name: string) {
   const client = useQueryClient();
   const list = useDashboards();
@@ -201,7 +201,7 @@ const Corner = ({ panel }: { panel: BoardPanel }) => (
   </>
 );
 
-/** Leads to the question behind a panel, to ask it otherwise. */
+/** A link that opens a panel's query on the Explore page. */
 export function Explore({ panel: { query, of, title, id } }: { panel: BoardPanel }) {
   const { view } = useView();
   if (!query) return null;
@@ -213,9 +213,9 @@ export function Explore({ panel: { query, of, title, id } }: { panel: BoardPanel
     ? { formula: asked.formula, name: asked.name, unit: asked.unit }
     : plain;
   const search = {
-    // Not what was asked there before.
+    // Keep only the shared view, not an earlier Explore query.
     ...heldOf(view),
-    // What the panel says itself comes before what the page says.
+    // The panel's own settings take precedence over the page's.
     ...(asked.range ? { range: asked.range, from: undefined, to: undefined } : {}),
     ...(asked.compare && !view.compare ? { compare: asked.compare } : {}),
     ...(asked.running
@@ -240,7 +240,7 @@ export function Explore({ panel: { query, of, title, id } }: { panel: BoardPanel
 }
 
 /**
- * The first of the dashboards. Until somebody has saved one of his own, it is made of what arrives.
+ * The default dashboard. Until somebody saves their own, it is generated from the incoming events.
  */
 export const Overview = () => <BoardPage name={OVERVIEW} />;
 

@@ -154,7 +154,7 @@ export function Dashboards() {
   );
 }
 
-/** Its earlier versions go, too: twice, to be sure. */
+/** Asks for confirmation, because the dashboard's earlier versions are removed too. */
 function Remove({ isBusy, onRemove }: { isBusy: boolean; onRemove: () => void }) {
   const [isSure, setSure] = useState(false);
   return (

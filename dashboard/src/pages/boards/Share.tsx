@@ -13,9 +13,9 @@ import { heldOf } from "../../search/view";
 
 interface ShareProps {
   name: string;
-  /** What can be chosen above the panels: a link may have no other filters. */
+  /** The variables above the panels: a link allows no other filters. */
   variables: Dashboard["variables"];
-  /** What is to be saved first; null where it is. */
+  /** The dashboard to save first; null if it is already saved. */
   unsaved: Dashboard | null;
   onClose: () => void;
 }
@@ -29,7 +29,7 @@ const ENDS = {
 } as const;
 const KEY = (name: string) => `dashboard:${name}`;
 
-/** A link that shows this dashboard, and nothing else, until it ends. */
+/** Creates a link that shows only this dashboard, until the link expires. */
 export default function Share({ name, variables = [], unsaved, onClose }: ShareProps) {
   const { tz, view } = useView();
   const client = useQueryClient();
@@ -44,7 +44,8 @@ export default function Share({ name, variables = [], unsaved, onClose }: ShareP
   const create = useMutation({
     mutationFn: async () => {
       if (unsaved) {
-        // Known at once: the page behind this dialog goes on showing it.
+        // Update the cache at once, so that the page behind this dialog keeps showing the
+        // dashboard.
         client.setQueryData(["dashboard", name], await saveDashboard(name, 0, unsaved));
         await client.invalidateQueries({ queryKey: ["dashboards"] });
       }

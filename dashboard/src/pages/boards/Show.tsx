@@ -1,5 +1,5 @@
-// A dashboard for whoever has its link: on a wall, in another page, without a login. Several take
-// turns.
+// Shows a shared dashboard without a login, for example on a wall display or embedded in a page.
+// Several dashboards are shown in rotation.
 import { Problem } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { Link, useSearch } from "@tanstack/react-router";
@@ -19,7 +19,7 @@ import { useBeginning } from "./useBeginning";
 import { Variables } from "./Variables";
 
 const POLL_MS = 60_000;
-/** Shorter than this nobody reads, in seconds. */
+/** Minimum time per dashboard, in seconds: any less is too short to read. */
 const TURN_S_MIN = 5;
 
 export function Show() {
@@ -31,7 +31,7 @@ export function Show() {
   const [turn, setTurn] = useState(0);
   useEffect(() => {
     if (!every) return;
-    // Each turn asks the node, which is for nobody while the page is hidden.
+    // Each switch queries the node, which is wasted while the page is hidden.
     const next = () => {
       if (!document.hidden) setTurn((old) => old + 1);
     };
@@ -53,7 +53,7 @@ export function Show() {
   const { arrivals } = useArrivals(isUnsaved);
   const made = useProposal(arrivals);
   const shown = held.data?.dashboard ?? made;
-  // Of several in turn none chooses for the next.
+  // In a rotation, one dashboard's defaults must not carry over to the next.
   useBeginning(names.length === 1 ? shown : undefined);
   if (held.error && !shown && !isUnsaved) {
     return <Failed error={held.error} onRetry={() => void held.refetch()} />;

@@ -5,12 +5,12 @@ import { shownName } from "../../lib/format";
 import { useView } from "../../search/useView";
 import { widestOf } from "./questions";
 
-/** Values to choose from; others are found on the page Explore. */
+/** Maximum number of values offered; the rest can be found on the Explore page. */
 const VALUES_MAX = 100;
 
 /**
- * Choices of one value each. What is chosen is a filter of the page: it is in the address, and
- * holds on every other page, too.
+ * A dashboard's variables, each with one selected value. A selection is a page filter: it is in the
+ * URL and applies on other pages, too.
  */
 export function Variables({ of: { variables, panels } }: { of: Dashboard }) {
   const among = isGuest() ? widestOf(panels) : { metric: "*" };

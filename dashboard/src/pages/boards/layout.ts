@@ -1,8 +1,8 @@
-// Where panels lie: twelve columns, and rows of which four are half a screen. None covers another,
-// and none hangs in the air.
+// Panel layout: twelve columns, with four rows to half a screen. Panels never overlap or leave a
+// gap above them.
 
 export const COLUMNS = 12;
-/** Least width and height of a panel that can be read. */
+/** The minimum width and height at which a panel is readable. */
 export const WIDTH_MIN = 2;
 export const HEIGHT_MIN = 2;
 export const HEIGHT_MAX = 16;
@@ -15,15 +15,15 @@ export interface Place {
   h: number;
 }
 
-/** Each as high as it fits, in reading order; the others give way to the one that was `moved`. */
+/** Moves each panel as far up as it fits, in reading order; the `moved` panel takes priority. */
 export function arranged<T extends Place>(panels: readonly T[], moved?: string): T[] {
   const rank = (panel: T) => panel.y - (panel.id === moved ? 0.5 : 0);
   const placed: T[] = [];
   for (const panel of [...panels].sort((a, b) => rank(a) - rank(b) || a.x - b.x)) {
     const w = Math.min(Math.max(panel.w, 1), COLUMNS);
     const free = { ...panel, w, x: Math.min(Math.max(panel.x, 0), COLUMNS - w), y: 0 };
-    // What lies over it comes first: the lowest row that is free below all that it would slide
-    // through.
+    // The panels above are already placed: take the first row below all that share a column with
+    // this one.
     const above = placed.filter((other) => other.x < free.x + free.w && free.x < other.x + other.w);
     free.y = Math.max(0, ...above.map((other) => other.y + other.h));
     placed.push(free);
@@ -33,17 +33,14 @@ export function arranged<T extends Place>(panels: readonly T[], moved?: string):
 
 const within = (value: number, min: number, max: number) => Math.min(Math.max(value, min), max);
 
-/** How much of `a` lies on `b`. */
+/** Returns how much of `a` overlaps `b`. */
 function covered(a: Place, b: Place): number {
   const width = Math.min(a.x + a.w, b.x + b.w) - Math.max(a.x, b.x);
   const height = Math.min(a.y + a.h, b.y + b.h) - Math.max(a.y, b.y);
   return width > 0 && height > 0 ? (width * height) / (a.w * a.h) : 0;
 }
 
-/**
- * The same panels with one of them elsewhere. One as wide that it is put on takes the place that it
- * leaves.
- */
+/** Moves one panel. If it lands on a panel of the same width, the two swap places. */
 export function movedTo<T extends Place>(
   panels: readonly T[],
   id: string,
@@ -64,7 +61,10 @@ export function movedTo<T extends Place>(
   return arranged(panels.map(place), id);
 }
 
-/** One step by the keyboard: past the next panel that way, or by a column where there is none. */
+/**
+ * Moves a panel by keyboard: past the next panel in that direction, or by one column if there is
+ * none.
+ */
 export function stepped<T extends Place>(
   panels: readonly T[],
   id: string,
@@ -97,7 +97,7 @@ export function stepped<T extends Place>(
   return movedTo(panels, id, own.x, dy > 0 && next.w !== own.w ? next.y + next.h : next.y);
 }
 
-/** The same panels with one of them larger or smaller. */
+/** Resizes one panel. */
 export function resizedTo<T extends Place>(
   panels: readonly T[],
   id: string,
@@ -115,7 +115,7 @@ export function resizedTo<T extends Place>(
   );
 }
 
-/** Beside the last one where there is room, else below all others. */
+/** Adds a panel beside the last one if there is room, or else below all others. */
 export function added<T extends Place>(panels: readonly T[], panel: T): T[] {
   const placed = arranged(panels);
   const last = placed.at(-1);

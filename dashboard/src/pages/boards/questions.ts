@@ -1,22 +1,22 @@
-// What a panel asks: its own question, as a file has it, within the range, zone, comparison and
-// filters of the page.
+// Builds a panel's query: the stored one, combined with the page's range, zone, comparison and
+// filters.
 import { conditionOf, dimensionOf, type MetricQuery } from "@tallymesh/react";
 import type { Asked, BoardPanel } from "../../api/dashboards";
 import { filterInWords } from "../../lib/filterText";
 import { nameInFormula, nameOfValue } from "../explore/question";
 import { spoken } from "./proposal/eventRoles";
 
-/** A list, or the same as a comma list, in which `\,` is a comma. */
+/** Accepts an array or a comma-separated string, in which `\,` is a literal comma. */
 export const listOf = (value: string | string[] | undefined): string[] =>
   Array.isArray(value)
     ? value
     : (value?.match(/(?:\\.|[^\\,])+/gs) ?? []).map((item) => item.trim().replace(/\\(.)/gs, "$1"));
 
-/** One filter may stand by itself; a comma in it is a part of it. */
+/** Returns a query's filters. A plain string is a single filter, even if it contains commas. */
 export const filtersOf = ({ filter }: Asked): string[] =>
   typeof filter === "string" ? [filter] : (filter ?? []);
 
-/** As they are asked for: `sum(properties.amount)`. */
+/** Returns the aggregates as written in the query, such as `sum(properties.amount)`. */
 export const wantedBy = ({ agg }: Asked): string[] => (agg?.length ? listOf(agg) : ["count"]);
 
 /** What the values of an answer are called. */
@@ -39,8 +39,8 @@ export function queryOf(asked: Asked): MetricQuery {
 }
 
 /**
- * The question whose groups are the values of a choice above the panels: that of the panel which
- * counts most. Whoever has a link may ask no other.
+ * Returns the query whose groups supply a variable's values: that of the broadest panel. A shared
+ * link allows no other query.
  */
 export function widestOf(panels: readonly BoardPanel[]): MetricQuery {
   const all = panels
@@ -51,7 +51,7 @@ export function widestOf(panels: readonly BoardPanel[]): MetricQuery {
   return question;
 }
 
-/** A question to all events that are of one name, as one to that name. */
+/** Rewrites a query for all events, filtered to one name, as a query for that name. */
 export function namedBy(asked: Asked): Asked {
   const filters = filtersOf(asked);
   const names = filters.filter((filter) => dimensionOf(filter) === "event");
@@ -69,7 +69,7 @@ export function namedBy(asked: Asked): Asked {
   return { ...asked, metric: name, filter: filters.filter((filter) => filter !== names[0]) };
 }
 
-/** One of these divided by the other, as a formula has it; null where it cannot say all of them. */
+/** Writes one query divided by the other as a formula; null if a formula cannot express them. */
 export function shareOf(asked: Asked, of: Asked): string | null {
   const terms = [asked, of].map((one) => {
     const { metric, filter } = namedBy(one);
@@ -115,7 +115,7 @@ export function inWords(asked: Asked): string {
   return `${unit}${what}${others.length ? ` where ${others.map(filterInWords).join(" and ")}` : ""}`;
 }
 
-/** What a panel is called that nobody has named. */
+/** Returns a panel's title, generating one if it has none. */
 export function titleOf(panel: BoardPanel): string {
   if (panel.title) return panel.title;
   if (panel.kind === "promql") return panel.promql ?? "PromQL";

@@ -5,10 +5,7 @@ import type { Dashboard } from "../../api/dashboards";
 import { useView } from "../../search/useView";
 import type { View } from "../../search/view";
 
-/**
- * What a dashboard begins with where the address says nothing of it: a range, and values of its
- * variables.
- */
+/** Returns a dashboard's default range and variable values, for those that the URL does not set. */
 export function beginningOf(
   view: View,
   { range, variables = [] }: Pick<Dashboard, "range" | "variables">,
@@ -22,7 +19,7 @@ export function beginningOf(
   };
 }
 
-/** Once for each dashboard: whoever then chooses all has all. */
+/** Applies a dashboard's defaults only once, so that the user can then choose all values. */
 export function useBeginning(shown: Dashboard | undefined): void {
   const { view } = useView();
   const navigate = useNavigate();

@@ -14,7 +14,7 @@ const COLUMNS = [
   { name: "Cancel", isNameless: true },
 ];
 
-/** What is being asked now, on every node, the oldest first. */
+/** Lists the queries running on all nodes, the oldest first. */
 export function RunningQueries({ tz }: { tz: string }) {
   const client = useQueryClient();
   const list = useQuery({

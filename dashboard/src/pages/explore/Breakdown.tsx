@@ -15,24 +15,24 @@ export function Breakdown({
   onPick,
 }: {
   rows: Row[];
-  /** Bars that are drawn; the table and the CSV have all groups. */
+  /** How many bars are drawn; the table and the CSV have all groups. */
   top: number;
   /**
-   * What the groups without a bar come to: null while that is not known, none where groups do not
-   * add up.
+   * The total of the groups without a bar: null while unknown, undefined if groups are not
+   * additive.
    */
   rest: number | null | undefined;
   /**
-   * What all groups come to, of which each has its share; null where they do not add up, or that is
-   * not known.
+   * The total of all groups, on which shares are based; null if it is unknown or they are not
+   * additive.
    */
   total: number | null;
   aggregate: string;
-  /** What the values are in. */
+  /** The unit of the values. */
   unit: string | undefined;
-  /** There are groups that `rows` has not. */
+  /** Whether some groups are missing from `rows`. */
   isCut: boolean;
-  /** Says what the bars are, for those who cannot see them. */
+  /** Describes the bars for screen readers. */
   summary: string;
   onPick: (group: Row["group"]) => void;
 }) {

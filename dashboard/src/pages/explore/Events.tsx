@@ -10,8 +10,8 @@ import { eventsQuery, metricOf, type Question } from "./question";
 type Change = { events?: true | undefined; search?: string | undefined; user?: string | undefined };
 
 /**
- * The events behind what the page shows, the newest first, each with all that it said; or what one
- * person did.
+ * Lists the events behind the page, the newest first and with all their fields; or one person's
+ * events.
  */
 export function Events({
   question,
@@ -122,7 +122,7 @@ export function Events({
 
 const LONGER = "30d";
 
-/** Whoever looks for somebody may have the wrong name for them, or the wrong time. */
+/** Shown when a person has no events: the id or the time range may be wrong. */
 function NobodyHere({ user, question }: { user: string; question: Question }) {
   const { set } = useView();
   return (
@@ -208,7 +208,7 @@ export function aboutPerson(shown: EventRecord[]): string {
   );
 }
 
-/** Its value and properties in one line. */
+/** Formats an event's value and properties as one line. */
 function inShort({ value, properties, properties_omitted }: EventRecord): string {
   const said = Object.entries({ ...(value === undefined ? {} : { value }), ...properties });
   const text = said

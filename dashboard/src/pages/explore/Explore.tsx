@@ -85,8 +85,8 @@ export function Explore() {
   const known = metrics.data?.metrics ?? [];
   const name = metricOf(question);
   const metric = known.find((m) => m.name === name);
-  // Whatever events say can be asked for, without a definition; where they are not kept there is
-  // nothing to offer.
+  // Any event property can be queried without being defined. If raw events are not kept, there are
+  // none to offer.
   const said = useQuery({
     queryKey: ["said", name],
     queryFn: ({ signal }) => saidBy(name, signal),
@@ -112,8 +112,7 @@ export function Explore() {
   });
   const rounded = (overTime ? total : ranked).data?.receipt;
   const aggregate = aggregatesOf(question)[0] ?? "count";
-  // Answers to two questions, while one of them is still the old one, leave nothing that means
-  // something.
+  // Do not combine the two answers while one of them still belongs to the previous query.
   const isChanging = ranked.isPlaceholderData || whole.isPlaceholderData;
   const restAfter = (rows: Row[]) =>
     isChanging ? null : isSum(question) ? restOf(rows, ranked.data, whole.data, aggregate) : null;
@@ -186,7 +185,7 @@ export function Explore() {
         onPick={(time, series) => {
           const group = groupOf(series.key);
           if (group) pick(group);
-          // A step that was chosen for all of it would be the only one.
+          // Reset the step: one chosen for the whole range would fill the zoomed range by itself.
           else set({ ...zoomOf(time, stepMs, tz), step: undefined, events: true });
         }}
         pickSeries={(series) => {
@@ -352,14 +351,11 @@ function Actions({
 }: {
   alertMe: ReactNode;
   query: string;
-  /** The same with every group. */
+  /** The same query, but with every group. */
   whole: string;
   /** Each group over the whole range, where the chart has steps. */
   totals: string | null;
-  /**
-   * What is drawn as a table, where the node has no question for it: the top groups and what is
-   * left.
-   */
+  /** Builds a table of what is drawn, if no query returns it: the top groups and the remainder. */
   makeSheet: (() => string) | null;
   drawn: React.RefObject<HTMLDivElement | null>;
   name: string;

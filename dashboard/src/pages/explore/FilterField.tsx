@@ -1,5 +1,4 @@
-// Adds a condition to the page: a dimension, how its values are to be, and values that there are,
-// found as one types.
+// Adds a filter to the page: a dimension, an operator, and values that are suggested as one types.
 import { type Condition, filterOf, type Likeness, type Row } from "@tallymesh/react";
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { Command } from "cmdk";
@@ -28,7 +27,7 @@ const HOW: { label: string; how: Likeness; isNot?: true; isBare?: true }[] = [
 const OFFERED_MAX = 12;
 
 interface FilterFieldProps {
-  /** What is asked for: values are those of its events. */
+  /** The metric whose events supply the suggested values. */
   metric: string;
   dimensions: { value: string }[];
   view: View;
@@ -90,7 +89,7 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
   const caseId = useId();
   const { how, isNot, isBare } = HOW[at] ?? { how: "is" as const };
   const typed = useDeferredValue(text.trim());
-  // Pieces of values are found whatever their case: who types does not know it yet.
+  // Match substrings case-insensitively: the user does not know the right case yet.
   const narrowed: Condition = { dimension, how: "contains", anyCase: true, values: [typed] };
   const offered = useQuery({
     queryKey: ["values", metric, dimension, typed, view, tz],
@@ -113,7 +112,7 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
   });
   const rows = isBare || how === "matches" ? [] : (offered.data?.data ?? []);
   const nameOf = (row: Row) => Object.values(row.group ?? {})[0] ?? null;
-  // Who types `de` means `DE` where that is what there is.
+  // Typing `de` means `DE` if that is the value that exists.
   const isOffered =
     how === "is" && rows.some((row) => nameOf(row)?.toLowerCase() === text.trim().toLowerCase());
   const add = (value: string | null) => {
@@ -181,7 +180,7 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
             ) : null}
             {rows.map((row) => {
               const value = nameOf(row);
-              // Nothing contains no value.
+              // A missing value can only be matched with "is".
               if (value === null && how !== "is") return null;
               return (
                 <Command.Item

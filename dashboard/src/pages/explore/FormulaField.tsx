@@ -1,4 +1,4 @@
-// A figure made of others, written as on paper; names of metrics are offered as one types.
+// The input field for a formula; metric names are suggested as one types.
 import { type FormEvent, useId, useRef, useState } from "react";
 import { nameInFormula, type Question } from "./question";
 
@@ -6,9 +6,7 @@ import { nameInFormula, type Question } from "./question";
 const OFFERED_MAX = 8;
 const UNITS = ["", "%", "€", "$", "ms", "s"];
 
-/**
- * The name that is being typed: what stands before the cursor without a sign, and where it begins.
- */
+/** Returns the partly typed name before the cursor, and where it begins. */
 export function wordBefore(text: string, cursor: number): { start: number; word: string } {
   const word = /(?:"[^"]*|[\p{L}_][\p{L}\p{N}_.]*)$/u.exec(text.slice(0, cursor))?.[0] ?? "";
   return { start: cursor - word.length, word: word.replace(/^"/, "") };
@@ -115,7 +113,7 @@ export function FormulaField({
               tabIndex={-1}
               aria-selected={i === active}
               className={`cursor-pointer truncate rounded-md px-2 py-1.5 ${i === active ? "bg-raised" : "hover:bg-raised"}`}
-              // Before the field loses the focus.
+              // Mouse down fires before the field loses focus.
               onMouseDown={(e) => {
                 e.preventDefault();
                 take(name);

@@ -26,15 +26,15 @@ export function GroupTable(props: {
   rows: Row[];
   dimensions: string[];
   values: string[];
-  /** What the first value is in. */
+  /** The unit of the first value. */
   unit: string | undefined;
-  /** Says what it has, for those who go from table to table. */
+  /** Describes the table for screen reader users who move from table to table. */
   summary: string;
-  /** What earlier values are of; none without a comparison. */
+  /** The name of the compared period; null without a comparison. */
   comparedWith: string | null;
-  /** There are groups that `rows` has not. */
+  /** Whether some groups are missing from `rows`. */
   isCut: boolean;
-  /** What those come to together, where that can be said. */
+  /** The total of the missing groups, if it can be computed. */
   rest: number | null;
   onPick: (group: Row["group"]) => void;
 }) {

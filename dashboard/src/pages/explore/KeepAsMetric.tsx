@@ -11,14 +11,14 @@ const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabl
 
 interface KeepAsMetricProps {
   answers: Result[];
-  /** The question as `/v1/query` takes it. */
+  /** The query in the form that `/v1/query` takes. */
   query: string;
   onKept: (metric: string) => void;
 }
 
 /**
- * What had to be read out of events can be counted from now on, and for the past as far as events
- * go back.
+ * Offers to save a query that had to read raw events as a metric, counted from now on and as far
+ * back as events are kept.
  */
 export function KeepAsMetric({ answers, query, onKept }: KeepAsMetricProps) {
   const [isOpen, setOpen] = useState(false);

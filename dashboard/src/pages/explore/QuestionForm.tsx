@@ -1,5 +1,5 @@
-// What is asked: metric or formula, what of it, by what, in which picture. Each choice is a part of
-// the address.
+// The query form: metric or formula, aggregates, grouping and chart type. Each choice is stored in
+// the URL.
 import { Sigma, X } from "lucide-react";
 import type { Said } from "../../api/events/events";
 import type { Metric } from "../../api/metrics/metrics";

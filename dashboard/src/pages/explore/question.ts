@@ -1,5 +1,5 @@
-// What the explore page asks, in the address beside the view: metric, aggregates, step, grouping,
-// picture.
+// The Explore page's query, stored in the URL beside the view: metric, aggregates, step, grouping
+// and chart type.
 import { type Answer, LIVE_ROWS_MAX, type MetricQuery, type Row } from "@tallymesh/react";
 import { z } from "zod";
 import { isWhole } from "../../api/answers/completeness";
@@ -25,7 +25,7 @@ export const AGGREGATES = [
 ] as const;
 export const PICTURES = ["line", "bar", "breakdown", "table"] as const;
 export const STEPS = ["auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"] as const;
-/** What each step is about beside itself. */
+/** Options for running totals and moving averages. */
 export const RUNNING = [
   { value: undefined, label: "Each step alone" },
   { value: "total", label: "Running total" },
@@ -33,17 +33,17 @@ export const RUNNING = [
   { value: 7, label: "Average of 7" },
   { value: 30, label: "Average of 30" },
 ] as const;
-/** Of those, what groups add up to; for the others there is no "other". */
+/** The aggregates that add up across groups; the rest have no "other" group. */
 const ADDITIVE = new Set(["count", "events", "sum"]);
 /**
- * One of them, alone or of something that events say: `unique(properties.account)`,
+ * Matches an aggregate, alone or applied to an event field: `unique(properties.account)`,
  * `avg(properties.load_ms)`.
  */
 const AGGREGATE =
   /^(count|events|sessions|people|unique\(.{1,400}\)|(sum|avg|min|max|last|users|p\d{1,2}(\.\d{1,2})?)(\(.{1,400}\))?)$/;
-/** What is asked of a number that events say. */
+/** The aggregates offered for numeric properties. */
 const OF_NUMBERS = ["sum", "avg", "p95", "max"];
-/** What else can be asked for, by what events say in their properties. */
+/** Returns the additional aggregates that the events' properties allow. */
 export const aggregatesBy = ({ names, numbers }: Said): { value: string; hint: string }[] => [
   ...numbers.flatMap((name) =>
     OF_NUMBERS.map((aggregate) => ({
@@ -56,12 +56,12 @@ export const aggregatesBy = ({ names, numbers }: Said): { value: string; hint: s
     hint: `How many different ones there are`,
   })),
 ];
-/** As an answer names it: `unique(properties.account)` is `unique` there. */
+/** Returns an aggregate's name in an answer: `unique(properties.account)` becomes `unique`. */
 export const nameOfValue = (aggregate: string): string => aggregate.replace(/\(.*$/s, "");
 export const addsUp = (aggregate: string): boolean => ADDITIVE.has(aggregate);
-/** Groups drawn on their own; the rest is "other". */
+/** Choices for how many groups are drawn separately; the rest become "other". */
 export const TOPS = [5, 10, 20] as const;
-/** Names that mean fields of events; no property is asked for by them alone. */
+/** Names reserved for event fields; a property with such a name needs the `properties.` prefix. */
 const FIELDS = new Set([
   "event",
   "event_name",
@@ -72,7 +72,7 @@ const FIELDS = new Set([
   "session_id",
   "anonymous_id",
 ]);
-/** Rows of an answer at most. */
+/** Maximum number of rows in an answer. */
 const ROWS_MAX = 100_000;
 /** A breakdown or table shows this many groups; what is downloaded has them all. */
 const GROUPS_MAX = 1_000;
@@ -80,7 +80,7 @@ const GROUPS_MAX = 1_000;
 export const questionSchema = viewSchema.extend({
   metric: z.string().max(400).optional().catch(undefined),
   agg: z.array(z.string().regex(AGGREGATE)).min(1).max(6).optional().catch(undefined),
-  /** In place of a metric, with the name and the unit of its value. */
+  /** Used instead of a metric, with the name and unit of its value. */
   formula: z.string().max(1_000).optional().catch(undefined),
   name: z.string().max(100).optional().catch(undefined),
   unit: z.string().max(20).optional().catch(undefined),
@@ -90,7 +90,7 @@ export const questionSchema = viewSchema.extend({
     .optional()
     .catch(undefined),
   group: z.array(z.string().max(400)).max(4).optional().catch(undefined),
-  /** Filters of this question alone; those of the page hold on others, too. */
+  /** Filters for this query only; the page's filters apply on other pages, too. */
   only: z.array(z.string().max(2_000)).max(20).optional().catch(undefined),
   picture: z.enum(PICTURES).optional().catch(undefined),
   top: z
@@ -99,13 +99,13 @@ export const questionSchema = viewSchema.extend({
     .catch(undefined),
   /** Whether the events themselves are shown, too. */
   events: z.literal(true).optional().catch(undefined),
-  /** Of those, only some: with a text in them, or of one person. */
+  /** Narrows those events to the ones containing a text, or to one person. */
   search: z.string().max(200).optional().catch(undefined),
   user: writtenSchema(200),
 });
 export type Question = z.infer<typeof questionSchema>;
 
-/** A name as a formula has it. */
+/** Writes a name in formula syntax. */
 export const nameInFormula = (name: string): string =>
   /^[\p{L}_][\p{L}\p{N}_.]*$/u.test(name) ? name : `"${name.replace(/[\\"]/g, "\\$&")}"`;
 
@@ -113,18 +113,19 @@ export const filtersOf = (q: Question): string[] => [
   ...new Set([...(q.only ?? []), ...(q.filter ?? [])]),
 ];
 export const metricOf = (q: Question) => q.metric ?? "*";
-/** What is asked for, as an answer names it. */
+/** Returns the names that the requested values have in an answer. */
 export const aggregatesOf = (q: Question) =>
   q.formula === undefined ? (q.agg ?? ["count"]).map(nameOfValue) : [q.name || "value"];
 /**
- * What a table has: beside a formula, which may be 100 % of very little, also what it is made of.
+ * Returns a table's value columns. A formula's inputs are included, since it may be 100 % of very
+ * little.
  */
 export function valuesOf(q: Question, rows: Row[]): string[] {
   const asked = aggregatesOf(q);
   if (q.formula === undefined) return asked;
   return [...asked, ...Object.keys(rows[0]?.values ?? {}).filter((name) => !asked.includes(name))];
 }
-/** Of these, nought is nothing; a queue or a sum of 0 is a figure like any other. */
+/** For these aggregates, zero means no data; a queue length or a sum of 0 is a real value. */
 const COUNTS = new Set(["count", "events", "users", "sessions", "unique"]);
 /** Whether there was nothing at all. */
 export const isEmpty = (q: Question, rows: Row[]) =>
@@ -150,7 +151,7 @@ export function stepOf(q: Question): string {
   return !q.step || q.step === "auto" ? stepFor(q) : q.step;
 }
 
-/** A metric with what is asked of it, or a formula. */
+/** Returns the metric and its aggregates, or the formula. */
 function figures(q: Question): Pick<MetricQuery, "metric" | "agg" | "formula" | "name" | "unit"> {
   if (q.formula === undefined) return { metric: metricOf(q), agg: q.agg ?? ["count"] };
   return {
@@ -181,43 +182,43 @@ export function groupsQuery(q: Question, tz: string, limit = GROUPS_MAX): Metric
   };
 }
 
-/** What is downloaded of a breakdown or table. */
+/** The query for downloading a breakdown or table. */
 export const allGroupsQuery = (q: Question, tz: string): MetricQuery =>
   groupsQuery(q, tz, ROWS_MAX);
 
-/** What is downloaded of a chart by groups: each of them, step by step. */
+/** The query for downloading a grouped chart: every group, step by step. */
 export const allSeriesQuery = (q: Question, tz: string): MetricQuery => ({
   ...byStep(q, tz),
   limit: ROWS_MAX,
 });
 
 /**
- * Few sizes, so that a range that moves on stays the same question; above what is pushed only when
- * it must be.
+ * Uses only two limits, so that the query stays the same as the range moves. The limit for live
+ * updates is exceeded only when necessary.
  */
 const limitOf = (rows: number) => (rows <= LIVE_ROWS_MAX ? LIVE_ROWS_MAX : ROWS_MAX);
 
-/** What all groups come to together, over the whole range. */
+/** The query for the total of all groups over the whole range. */
 export const wholeQuery = (q: Question, tz: string): MetricQuery => base(q, tz);
 
-/** What every event may say beside its properties. */
+/** The fields that any event may have besides its properties. */
 const OF_EVENTS = ["source", "device_type", "country_code"];
 
-/** What a metric can be grouped by: its dimensions, and what its events say in properties. */
+/** Returns what a metric can be grouped by: its dimensions and its events' properties. */
 export function dimensionsOf(own: string[] = OF_EVENTS, said: string[] = []) {
   const counted = [...new Set(["event", ...own])];
   const names = new Set(counted.map((name) => name.replace(/^properties\./, "")));
-  // A name that means a field of every event is that field, unless it says that it is a property.
+  // A property that shares its name with an event field needs the `properties.` prefix.
   const asked = (name: string) => (FIELDS.has(name) ? `properties.${name}` : name);
   const others = said.filter((name) => !names.has(name) && !OF_EVENTS.includes(name)).map(asked);
-  // A metric that does not count by country can be asked so all the same, as long as its events are
-  // there.
+  // A metric without a country dimension can still be grouped by country while its raw events are
+  // kept.
   const fields = said.length ? OF_EVENTS.filter((name) => !names.has(name)) : [];
   const read = [...fields, ...others].map((value) => ({ value, hint: "from the events" }));
   return [...counted.map((value) => ({ value })), ...read];
 }
 
-/** The events behind all that, as a query string; of one person whatever they did. */
+/** Returns the query string for the underlying events; for one person, all their events. */
 export function eventsQuery(q: Question, tz: string): string {
   const of = q.user
     ? [["user", q.user]]
@@ -260,7 +261,7 @@ export function seriesQuery(q: Question, tz: string): MetricQuery {
   return { ...byStep(q, tz), top, limit: limitOf(rowsFor(q, stepOf(q)) * (top + 1)) };
 }
 
-/** The empty text is a value like any other, and has to be seen. */
+/** The empty string is a value like any other, and needs a visible label. */
 const EMPTY = "(empty text)";
 
 export const groupKey = (group: Row["group"]) => JSON.stringify(Object.entries(group ?? {}).sort());
@@ -349,8 +350,8 @@ export function groupSeries(
 }
 
 /**
- * What the groups that are `shown` of an answer leave of the whole; null where groups do not add
- * up, or shards are missing from either.
+ * Returns the total minus the `shown` groups; null if groups are not additive, or if either answer
+ * lacks shards.
  */
 export function restOf(
   shown: Row[],

@@ -10,8 +10,8 @@ interface ComparedProps {
 }
 
 /**
- * How a funnel has changed. Only people whose time is over count: the others would make the present
- * look bad.
+ * Shows how a funnel has changed. Only people whose time window has ended count: the others would
+ * make the present look bad.
  */
 export function Compared({ now, before, comparedWith, good }: ComparedProps) {
   if (!now || !before || comparedWith === null) return null;

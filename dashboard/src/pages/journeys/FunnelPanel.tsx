@@ -1,5 +1,5 @@
-// A share of people who begin something and end it, on a dashboard: followed person by person,
-// where other shares are one number divided by another.
+// A dashboard panel for the share of people who begin something and finish it. It follows each
+// person, whereas other shares just divide one number by another.
 import { useEffect } from "react";
 import { useTogether } from "../../api/answers/completeness";
 import { useAnswer } from "../../api/answers/useAnswer";
@@ -22,14 +22,14 @@ import { inWords, queryOf, titleOf } from "../boards/questions";
 import { Compared } from "./Compared";
 import { covered, earlierQuery, funnelQuery } from "./question";
 
-/** Hour by hour or day by day who began, and who of them got to the end. */
+/** Shows, per hour or day, how many people began and how many of them finished. */
 export default function FunnelPanel(props: Shown & { of: Asked }) {
   const { panel: shown, asked, of, actions } = props;
   const panel = usePanel(asked.compare);
   const step = asked.step ?? (rangeMs(panel.view) > 8 * 86_400_000 ? "1d" : "1h");
   const ask = (question: Asked) =>
     panel.inView({ ...queryOf(question), step, fill: "zero", limit: rowsFor(panel.view, step) });
-  // How many events there are is pushed: when that changes, people have moved on.
+  // Event counts are pushed; a change in them means that the funnel has changed.
   const counts = [useAnswer(ask(asked)), useAnswer(ask(of))] as const;
   const shownTogether = useTogether(...counts);
   const steps = [of, asked].map((question) => stepOf(eventOf(question)));
@@ -51,8 +51,8 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
   useEffect(() => {
     if (seen && isLight && !isGuest()) void refetch({ cancelRefetch: false });
   }, [seen, isLight, refetch]);
-  // Where events are not kept, or are too many to follow people, both numbers are divided as
-  // elsewhere. So it is told there, too, that shards are missing.
+  // If raw events are not kept, or are too many to follow people, fall back to dividing the two
+  // counts. The fallback also reports missing shards.
   const isPartial = shownTogether.state === "partial" && counts.every(({ data }) => data);
   if (isGuest() || isPartial || (funnel.isError && !funnel.data))
     return <ShareOverTime {...props} />;

@@ -59,7 +59,7 @@ export function Journeys() {
   const names = (metrics.data?.metrics ?? [])
     .map((metric) => metric.name)
     .filter((name) => name !== "*");
-  // Elsewhere `by` tells groups apart, of paths it makes the steps: one is no choice for the other.
+  // `by` defines the steps for paths but the groups elsewhere, so it does not carry over.
   const open = (show: Journey["show"]) =>
     set((show === "paths") === (journey.show === "paths") ? { show } : { show, by: undefined });
   return (
@@ -105,18 +105,18 @@ export function Journeys() {
 interface FunnelProps {
   journey: Journey;
   names: string[];
-  /** Whether that is all there are. */
+  /** Whether the list of names is complete. */
   isKnown: boolean;
   tz: string;
   set: (change: Partial<{ [K in keyof Journey]: Journey[K] | undefined }>) => Promise<void>;
 }
 
-/** How far people come, step by step: built by picking events from those that there are. */
+/** Shows how far people get through a funnel, whose steps are picked from existing events. */
 function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   const steps = journey.steps?.length
     ? journey.steps
     : proposedSteps(names).map((name) => stepOf(name));
-  // Whatever one of the steps says tells people apart, also what they say only later.
+  // People can be grouped by a property of any step, not only the first.
   const said = useQueries({
     queries: [...new Set(steps.map(eventIn))].map(propertiesQuery),
     combine: (all) => all.map(({ data }) => data ?? []),
@@ -127,7 +127,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   const funnel = useFunnel(asked);
   const estimate = useEstimate(asked, funnel.isFetched);
   const byGroup = useFunnel(asked && journey.by ? funnelQuery(steps, journey, tz, isLater) : null);
-  // What came before says nothing of another property.
+  // Hide a previous answer that was grouped by another property.
   const groups = byGroup.data?.data.every(
     ({ group, rest }) =>
       !byGroup.isPlaceholderData || rest || (group && journey.by && journey.by in group),
@@ -144,7 +144,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
   const answer = estimate ?? funnel.data;
   const whole = answer?.data[0];
   const isExact = funnel.data !== undefined && !funnel.isPlaceholderData;
-  // The answer to the last question stands in until there is one to this.
+  // The previous answer is shown until the current one arrives.
   const isOld = !isExact && !estimate;
   const before = journey.compare && isExact ? earlier.data?.data[0] : undefined;
   const receipt = answer && covered(answer.receipt, tz);
@@ -211,7 +211,8 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
         hint={`How many people did ${isAny ? "these, in any order" : "one after the other"}; each counts once`}
         tz={tz}
         actions={
-          // An alert knows neither another order nor exclusions: it would watch another funnel.
+          // Alerts support neither another order nor exclusions, and would watch a different
+          // funnel.
           asked && !journey.order && !excluded.length ? (
             <AlertMe
               title={title}
@@ -219,7 +220,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
                 funnel: steps.join(","),
                 window: journey.window ?? WINDOW_DEFAULT,
                 filters: journey.filter ?? [],
-                // A fifth less than now is worth hearing of.
+                // Suggest a threshold 20% below the current value.
                 ...(isExact && whole?.conversion_settled
                   ? { limit: Number((0.8 * whole.conversion_settled).toPrecision(2)) }
                   : {}),
@@ -322,8 +323,8 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
 }
 
 /**
- * What people can be told apart by: fields of every event, and what each step says, with the step
- * that says it first.
+ * Returns the fields that people can be grouped by: the common event fields, and each step's
+ * properties with the first step that has them.
  */
 function fieldsOf(events: readonly string[], said: readonly string[][]) {
   const fields = new Map<string, string | undefined>(DIMENSIONS.map((name) => [name, undefined]));

@@ -8,7 +8,7 @@ import { Failed, Skeleton } from "../../panels/states";
 import type { State } from "./question";
 
 interface PeopleProps {
-  /** The funnel that they are of. */
+  /** The query of the funnel that the people belong to. */
   asked: string;
   at: number;
   state: State;

@@ -11,7 +11,7 @@ import { STEPS_MAX } from "./question";
 
 interface StepPickerProps {
   steps: string[];
-  /** Events that there are. */
+  /** The names of existing events. */
   names: string[];
   onChange: (steps: string[]) => void;
 }

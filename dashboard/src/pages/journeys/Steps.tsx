@@ -5,10 +5,10 @@ import { isAnyOrder, rowNames } from "./wording";
 
 interface StepsProps {
   group: FunnelGroup;
-  /** The question that it answers. */
+  /** The query that the result belongs to. */
   asked: string;
   isEstimate: boolean;
-  /** The same of an earlier time, and what that time is called. */
+  /** The result for an earlier period, and the name of that period. */
   before?: FunnelGroup | undefined;
   comparedWith: string | null;
   picked?: { at: number; state: State } | undefined;
@@ -21,7 +21,7 @@ const MISSING: [Exclude<State, "reached">, string][] = [
   ["excluded", "did something in between"],
 ];
 
-/** Steps one below the other, each as long as it has people; who is missing stands between them. */
+/** Shows steps as stacked bars sized by their number of people, with the drop-outs between them. */
 export function Steps({
   group,
   asked,

@@ -23,7 +23,7 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
   const whole = useSessions(sessionsQuery(undefined, journey, tz));
   const groups = useSessions(sessionsQuery(by, journey, tz));
   const all = whole.data?.data[0];
-  // What came before says nothing of another property.
+  // Hide a previous answer that was grouped by another property.
   const rows = groups.data?.data.every(
     ({ group, rest }) => !groups.isPlaceholderData || rest || (group && by in group),
   )

@@ -3,7 +3,7 @@ import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { pairsOf } from "../boards/proposal/eventRoles";
 import { aggregatesOf, filtersOf } from "../boards/questions";
 
-/** Whether a question is how many events of one name there were. */
+/** Whether a query simply counts the events with one name. */
 const isOfEvent = (asked: Asked) =>
   !asked.formula &&
   !asked.range &&

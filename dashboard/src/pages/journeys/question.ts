@@ -1,4 +1,4 @@
-// What the page asks, as its address has it.
+// The Journeys page's query, as stored in the URL.
 import { z } from "zod";
 import type { JourneyReceipt } from "../../api/journeys/receipt";
 import { stepOf } from "../../api/journeys/steps";
@@ -19,11 +19,11 @@ export const journeySchema = viewSchema.extend({
   /** Events that may not come between the steps. */
   exclude: z.array(z.string().max(200)).max(EXCLUDED_MAX).optional().catch(undefined),
   by: z.string().max(200).optional().catch(undefined),
-  /** Whose people are listed: those who ended on the way to this step. */
+  /** Lists the people who dropped out just before this step. */
   at: z.number().int().min(1).max(STEPS_MAX).optional().catch(undefined),
   state: z.enum(STATES).optional().catch(undefined),
   show: z.enum(["visits", "retention", "paths"]).optional().catch(undefined),
-  /** What people begin with, for whoever asks who comes back or what they do next. */
+  /** The starting event, for retention and paths. */
   start: z.string().max(200).optional().catch(undefined),
   /** The event that counts as coming back; without it, any does. */
   return: z.string().max(200).optional().catch(undefined),
@@ -32,12 +32,12 @@ export const journeySchema = viewSchema.extend({
 export type Journey = z.infer<typeof journeySchema>;
 
 /**
- * Of most things that are begun on a page an hour tells who gave up; with days, everybody of today
- * still has time.
+ * For most things begun on a page, an hour shows who gave up; with a window of days, all of today's
+ * people would still be in progress.
  */
 export const WINDOW_DEFAULT = "1h";
 
-/** What most would ask first of such events: who comes, begins and ends something. */
+/** Proposes a likely first funnel from these events: visit, begin something, finish it. */
 export function proposedSteps(names: readonly string[]): string[] {
   const [pair] = pairsOf(names);
   const page = pageOf(names);
@@ -58,8 +58,8 @@ export const excludedIn = (journey: Journey): string[] =>
   journey.order === "any" ? [] : (journey.exclude ?? []);
 
 /**
- * The question without its time, for whoever asks for another one. `isLater`: what tells groups
- * apart is said by a later step than the first.
+ * Returns the funnel query without its time range, so that callers can choose another. `isLater`:
+ * the grouping property comes from a step after the first.
  */
 export function funnelQuery(
   steps: readonly string[],
@@ -88,7 +88,7 @@ export function retentionQuery(start: string, journey: Journey, tz: string): str
   return params.toString();
 }
 
-/** Visits, in all or by what their first event says. */
+/** Returns the query for visits, in total or grouped by a field of their first event. */
 export function sessionsQuery(by: string | undefined, journey: Journey, tz: string): string {
   const params = new URLSearchParams(by ? { group_by: by.replaceAll(",", "\\,") } : {});
   put(params, journey, tz);
@@ -102,7 +102,7 @@ export function pathsQuery(journey: Journey, tz: string): string {
   return params.toString();
 }
 
-/** A moment of the time that is compared with; panels may also say `28d`, `52w` and `3mo`. */
+/** Shifts a time back into the compared period; panels may also use `28d`, `52w` and `3mo`. */
 function earlier(ms: number, compare: string, from: number, to: number): number {
   const time = new Date(ms);
   const [, count = "1", unit = compare] = /^(\d+)(d|w|mo)$/.exec(compare) ?? [];
@@ -118,11 +118,11 @@ function earlier(ms: number, compare: string, from: number, to: number): number 
     w: 7 * day,
   };
   const shift = shifts[unit] ?? from - Date.parse(compare);
-  // A date that there is not is none to compare with.
+  // An invalid date falls back to the preceding period.
   return ms - (Number.isNaN(shift) ? to - from : shift);
 }
 
-/** The same question of an earlier time. */
+/** Returns the same query for an earlier period. */
 export function earlierQuery(asked: string, compare: string, receipt: JourneyReceipt): string {
   const [from, to] = [Date.parse(receipt.from), Date.parse(receipt.to)];
   const params = new URLSearchParams(asked);
@@ -132,7 +132,7 @@ export function earlierQuery(asked: string, compare: string, receipt: JourneyRec
   return params.toString();
 }
 
-/** What an answer covers, in a line; what is wrong with it is said first. */
+/** Describes in one line what an answer covers, with any problems first. */
 export function covered(receipt: JourneyReceipt, tz: string): { text: string; isBad: boolean } {
   const { shards, kept_since: since, sampled, flagged_people: flagged } = receipt;
   const wrong = [

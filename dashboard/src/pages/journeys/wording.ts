@@ -14,8 +14,8 @@ export const isAnyOrder = (asked: string): boolean =>
   new URLSearchParams(asked).get("order") === "any";
 
 /**
- * The rows of the answer to a question. In any order, row n has those who did n of the steps,
- * whichever they were.
+ * Returns the row labels for a funnel query. If steps may be in any order, row n holds the people
+ * who did any n of them.
  */
 export function rowNames(asked: string): string[] {
   const steps = stepsIn(new URLSearchParams(asked).get("steps") ?? "");
@@ -25,6 +25,6 @@ export function rowNames(asked: string): string[] {
   );
 }
 
-/** Whether so few are done with a funnel that a change may well be chance. */
+/** Whether so few people have finished a funnel that a change may be due to chance. */
 export const hasFew = ({ steps }: FunnelGroup): boolean =>
   steps.reduce((people, step) => people - step.open, steps[0]?.people ?? 0) < PEOPLE_MIN;

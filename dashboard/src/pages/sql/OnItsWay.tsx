@@ -1,7 +1,7 @@
 import { LoaderCircle } from "lucide-react";
 import { Panel } from "../../panels/Panel";
 
-/** SQL is being made ready. Nobody has to do anything: the page goes on by itself. */
+/** Shown while SQL is starting up. No action is needed: the page continues automatically. */
 export function OnItsWay({ why, isAsked, tz }: { why: string; isAsked: boolean; tz: string }) {
   return (
     <Panel title="SQL is on its way" tz={tz}>

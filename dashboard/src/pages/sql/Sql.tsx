@@ -22,7 +22,7 @@ import { SavedQueries } from "./saved/SavedQueries";
 const Editor = lazy(() => import("./edit/Editor"));
 const SaveDialog = lazy(() => import("./saved/SaveDialog"));
 
-/** How often it is asked whether SQL is there by now, in milliseconds. */
+/** How often to check whether SQL is ready, in milliseconds. */
 const WAIT_MS = 3_000;
 const waits = (query: { state: { error: unknown } }) =>
   isOnItsWay(query.state.error) ? WAIT_MS : false;
@@ -44,7 +44,7 @@ export function Sql() {
   }, []);
   const written = useRef(text);
   written.current = text;
-  // Back and forth in the browser's history.
+  // Follow the browser's back and forward navigation.
   useEffect(() => {
     if (q !== undefined && q !== written.current) load(q);
     setSaid(values ?? {});
@@ -65,7 +65,7 @@ export function Sql() {
     queryFn: ({ signal }) => askSql(asked.text, asked.values, signal),
     enabled: asked.text.trim() !== "",
     retry: false,
-    // Somebody runs it again, or nobody does.
+    // A statement is only rerun on request.
     staleTime: Number.POSITIVE_INFINITY,
     refetchOnWindowFocus: false,
     refetchInterval: waits,

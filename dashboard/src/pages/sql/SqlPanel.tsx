@@ -11,13 +11,12 @@ import { titleOf } from "../boards/questions";
 import { missing, parametersOf, valuesOf } from "./edit/parameters";
 import { Result } from "./result/Result";
 
-/** SQL reads more than other panels do, in milliseconds. */
+/** The polling interval in milliseconds, which is long because SQL reads more than other panels. */
 const POLL_MS = 60_000;
 const WAIT_MS = 5_000;
 
 /**
- * The answer of a statement on a dashboard. `$from` and `$to` in it are the time that the page
- * shows.
+ * Shows the result of a SQL statement on a dashboard. `$from` and `$to` are the page's time range.
  */
 export default function SqlPanel({
   panel: shown,

@@ -1,10 +1,8 @@
-// What the page asks, as its address has it: whoever gets the link sees the same.
+// The SQL page's query, as stored in the URL, so that a link shows the same result.
 import { z } from "zod";
 import { viewSchema } from "../../search/view";
 
-/**
- * Longer texts do not fit into an address, which is asked for again when somebody opens the link.
- */
+/** Longer statements do not fit into a URL, which is sent to the server when the link is opened. */
 export const TEXT_CHARS_MAX = 20_000;
 
 export const sqlSearchSchema = viewSchema.extend({

@@ -17,7 +17,7 @@ export const openPalette = () => window.dispatchEvent(new Event(OPEN_EVENT));
 
 export function Commands() {
   const [open, setOpen] = useState<Open>(null);
-  // What is typed while a dialog is on its way is meant for it, and leads nowhere else.
+  // Keys typed while a dialog is opening are meant for it, and must not trigger shortcuts.
   const isOpening = useRef(false);
   isOpening.current = open !== null;
   const { set } = useView();
@@ -32,7 +32,7 @@ export function Commands() {
           break;
         case "range":
           if (hasRange) void set({ range: action.range, from: undefined, to: undefined });
-          // A page without a range cannot show one: the overview does.
+          // This page has no range, so go to the overview.
           else {
             const search = (old: object) => ({
               ...heldOf(old),
@@ -67,7 +67,7 @@ export function Commands() {
         event.metaKey ||
         event.ctrlKey ||
         event.altKey ||
-        // An editor is in a tree of its own, of which the window sees the outside.
+        // The editor is in a shadow tree, so the event's target would only be its host.
         isTyping(event.composedPath()[0] ?? null) ||
         isOpening.current ||
         document.querySelector("dialog[open]")

@@ -26,8 +26,7 @@ const METRIC = "metric ";
 const PERSON = "person ";
 
 /**
- * Metrics that are called so come before commands that speak of it, and people last: each word may
- * be an id.
+ * Ranks matching metrics before matching commands, and people last, since any word could be an id.
  */
 function fit(value: string, wanted: string, keywords: string[] = []): number {
   if (value.startsWith(PERSON)) return 0.01;

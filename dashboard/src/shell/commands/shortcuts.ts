@@ -59,7 +59,7 @@ export const SHORTCUTS: Shortcut[] = [
   { keys: ["?"], label: "Show the keyboard shortcuts", action: { do: "help" } },
 ];
 
-/** Keys of one shortcut follow each other within this, in milliseconds. */
+/** Maximum time between the keys of one shortcut, in milliseconds. */
 const SEQUENCE_MS = 1_000;
 
 /** Reads keys one by one; gives the action that they complete. */

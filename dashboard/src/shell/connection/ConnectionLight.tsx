@@ -30,7 +30,7 @@ export function ConnectionLight() {
         : `; asked every ${POLL_MS / 1_000} s`;
   return (
     <Tooltip.Provider delayDuration={150}>
-      {/* Beside the button: what is within one is read as its name only, and changes of it are not told. */}
+      {/* Outside the button: content inside is read only as its name, with no live updates. */}
       <span role="status" className="sr-only">
         {word}
       </span>

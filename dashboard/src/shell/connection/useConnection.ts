@@ -17,7 +17,7 @@ export interface Connection {
   /** The state in a word. */
   word: string;
   reason: string;
-  /** Whether changes come by themselves. */
+  /** Whether updates are being pushed. */
   isPushed: boolean;
   node: string | null;
   /** When the node last answered, epoch milliseconds. */

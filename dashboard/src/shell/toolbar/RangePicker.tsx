@@ -9,8 +9,7 @@ import { CALENDAR, RANGES, rangeMs, rangeName } from "../../search/view";
 const iso = (ms: number) => new Date(ms).toISOString();
 
 /**
- * Those of the calendar move on by themselves; what is still to come of them is not there yet, and
- * the page says so.
+ * Calendar ranges advance automatically; their future part has no data yet, and the page says so.
  */
 const PRESETS = [
   ...Object.entries(CALENDAR),

@@ -8,7 +8,7 @@ const ZonePicker = lazy(() => import("./ZonePicker"));
 const field = "rounded-md border border-line bg-surface px-2.5 py-1.5";
 
 const SINCE = "since";
-/** This day a year ago, to begin with. */
+/** The default date: one year ago today. */
 const lastYear = (tz: string) =>
   wallClock(Date.now() - 365 * 86_400_000, tz).slice(0, "2026-01-31".length);
 

@@ -10,7 +10,10 @@ export interface Covered {
 /** How far an answer can be trusted. */
 export interface Receipt extends Covered {
   complete: boolean;
-  /** What was read is not quite what was asked: no finer windows are kept there. */
+  /**
+   * The range read differs slightly from the one requested, because no finer windows are kept
+   * there.
+   */
   rounded?: boolean | undefined;
   /** The earlier range of a comparison. */
   compared?: Covered | undefined;
@@ -29,17 +32,17 @@ export interface Receipt extends Covered {
   took_ms: number;
 }
 
-/** By the name of the aggregate; null where there is no value. */
+/** Values by aggregate name; null if there is no value. */
 export type Values = Record<string, number | null>;
 
 export interface Row {
   /** Start of the step. */
   time?: string | undefined;
   group?: Record<string, string | null> | undefined;
-  /** All groups together that `top` does not tell apart. */
+  /** Marks the row that combines all groups outside the `top` ones. */
   rest?: boolean | undefined;
   values: Values;
-  /** What the values are for, where that is not what was asked. */
+  /** The range that the values cover, if it differs from the one requested. */
   covers?: Covered | undefined;
   /** The same row of the compared period, at its own time. */
   compare?: { time?: string | undefined; values: Values } | null | undefined;
@@ -99,8 +102,8 @@ export const isAnswer = (body: unknown): body is Answer =>
   isReceipt(body.receipt);
 
 /**
- * A ready-made query may have the figure of this moment beside its rows; it becomes the row without
- * a time.
+ * Validates an answer. A named query may return a current value besides its rows; this becomes a
+ * row without a time.
  */
 export function answerOf(body: unknown): Answer {
   if (!isAnswer(body)) throw new Error("this is no answer of a node");

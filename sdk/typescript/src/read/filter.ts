@@ -1,4 +1,4 @@
-// Filters as the interface spells them: `country_code:DE|AT`, `!path^=/docs`, `path*=(?i)price`.
+// Filters in the API's syntax: `country_code:DE|AT`, `!path^=/docs`, `path*=(?i)price`.
 
 export type Likeness = "is" | "contains" | "begins" | "ends" | "matches";
 
@@ -13,18 +13,18 @@ const SIGNS: Record<Likeness, string> = {
 export interface Condition {
   dimension: string;
   how: Likeness;
-  /** Holds where it is none of the values. */
+  /** Negates the condition: it holds if none of the values match. */
   isNot?: boolean | undefined;
-  /** Upper and lower case are the same. */
+  /** Ignores case. */
   anyCase?: boolean | undefined;
-  /** Any of them; `null` is where there is none. */
+  /** Any one of these may match; `null` matches a missing value. */
   values: (string | null)[];
 }
 
 const escaped = (text: string) => text.replace(/[\\|:,]/g, (c) => `\\${c}`);
 const plain = (text: string) => text.replace(/\\(.)/gs, "$1");
 
-/** A value as a filter has it; none is nothing, and the empty text is two quotation marks. */
+/** Encodes a value for a filter: null as nothing, and the empty string as two quotation marks. */
 function valueFor(value: string | null): string {
   if (value === null) return "";
   if (value === "") return '""';
@@ -54,7 +54,7 @@ function textOf(raw: string): string | null {
   return raw === '""' ? "" : plain(raw);
 }
 
-/** What stands between the strokes that have no backslash before them. */
+/** Splits a text at unescaped `|` characters. */
 function parts(text: string): string[] {
   const found = [""];
   for (const piece of text.match(/\\.|[^\\]/gs) ?? []) {
@@ -64,7 +64,7 @@ function parts(text: string): string[] {
   return found;
 }
 
-/** What a filter says; what is none is a dimension alone. */
+/** Parses a filter. Text that is not a filter is treated as a bare dimension. */
 export function conditionOf(filter: string): Condition {
   const found = /^(!?)((?:\\.|[^\\:])*?)(:|[*^$~]=)(\(\?i\))?(.*)$/s.exec(filter);
   if (!found) return { dimension: filter, how: "is", values: [null] };

@@ -1,4 +1,4 @@
-// Numbers out: questions, answers with their receipts, and answers that come by themselves.
+// The read API: queries, answers with their receipts, and live updates.
 export type * from "./answer.js";
 export * from "./filter.js";
 export { LIVE_ROWS_MAX, LiveFeed } from "./live.js";

@@ -1,5 +1,5 @@
-// Answers that come by themselves: one stream a reader carries every question of the page, because
-// browsers allow few connections to one host.
+// Live answers. One stream per reader carries all of a page's queries, because browsers allow only
+// a few connections per host.
 import { type Answer, isAnswer, isReceipt, isRow, type Receipt, type Row } from "./answer.js";
 import { parsed } from "./request.js";
 
@@ -18,22 +18,19 @@ const isDelta = (message: Message): message is Message & Delta =>
   (message.receipt === undefined || isReceipt(message.receipt));
 
 /**
- * Questions come and go in bursts, as a page is built up: the stream is opened again when they have
- * settled, in milliseconds.
+ * Queries come and go in bursts while a page renders, so the stream is only reopened after this
+ * delay, in milliseconds.
  */
 const SETTLE_MS = 100;
-/**
- * The node pushes answers of up to so many rows; questions that allow for more have to be asked
- * again.
- */
+/** Maximum number of rows in a pushed answer; queries with a higher limit must be polled. */
 export const LIVE_ROWS_MAX = 20_000;
-/** Questions of one stream, as the node has it; those beyond it have to be asked again. */
+/** The node's maximum number of queries per stream; any more must be polled. */
 const CARRIED_MAX = 64;
-/** A refused stream is tried again after this long, doubling up to the most. */
+/** A rejected stream is retried after this delay, which doubles up to the maximum. */
 const RETRY_MIN_MS = 5_000;
 const RETRY_MAX_MS = 60_000;
 
-/** The ready-made query that is no series. */
+/** The named query that is not a time series. */
 const RANKED = "named/top_features";
 
 const rowKey = (row: { time?: string | null | undefined; group?: Row["group"] | null }): string =>
@@ -43,8 +40,8 @@ const rowKey = (row: { time?: string | null | undefined; group?: Row["group"] | 
   ]);
 
 /**
- * What `order` of the question asks for: `-value` and `value` by the first aggregate, else by time.
- * Unknown values come last.
+ * Returns the comparator for the query's `order`: `-value` and `value` sort by the first aggregate,
+ * anything else by time. Unknown values come last.
  */
 function comparator(path: string): (a: Row, b: Row) => number {
   const asked = new URLSearchParams(
@@ -89,12 +86,12 @@ export interface Stream {
 const CLOSED = 2;
 
 /**
- * A question as the stream takes it. Shards that are missing are better than no answer; its receipt
- * says so.
+ * Encodes a query as a stream parameter. A partial answer is better than none; its receipt reports
+ * the missing shards.
  */
 function parameterOf(path: string): [string, string] {
-  // These answers have all of their rows unless a limit is named, which may be more than are
-  // pushed: one such question would have the stream refused for all.
+  // Without an explicit limit these queries return all rows, possibly more than can be pushed. One
+  // such query would get the whole stream rejected.
   const isUnlimited = /[?&](formula|top)=/.test(path) && !/[?&]limit=/.test(path);
   const text = `${path}${isUnlimited ? `&limit=${LIVE_ROWS_MAX}` : ""}&partial=allow`;
   return path.startsWith("named/")
@@ -102,10 +99,7 @@ function parameterOf(path: string): [string, string] {
     : ["query", text.slice("query?".length)];
 }
 
-/**
- * One stream for all questions watched; the last word on whether an answer is being kept up to
- * date.
- */
+/** One stream for all watched queries, and the authority on whether an answer is live. */
 export class LiveFeed {
   readonly #open: (path: string) => Stream;
   readonly #watchers = new Map<string, Set<(answer: Answer) => void>>();
@@ -113,28 +107,28 @@ export class LiveFeed {
   readonly #live = new Set<string>();
   readonly #listeners = new Set<() => void>();
   #stream: Stream | null = null;
-  /** What the open stream carries, by its index. */
+  /** The queries on the open stream, by index. */
   #carried: string[] = [];
   #timer: ReturnType<typeof setTimeout> | undefined;
   #retryMs = RETRY_MIN_MS;
   #isPaused = false;
   #heardMs = 0;
-  /** Until when answers were kept up to date that are not any more. */
+  /** When each answer that is no longer live stopped being updated. */
   readonly #endedMs = new Map<string, number>();
 
-  /** `open` is given what follows `/v1/`. */
+  /** `open` receives the part of the path after `/v1/`. */
   constructor(open: (path: string) => Stream) {
     this.#open = open;
   }
 
   /**
-   * `onAnswer` gets every new answer to the question of that path until the returned function is
+   * Calls `onAnswer` with every new answer to the query at `path`, until the returned function is
    * called.
    */
   watch(path: string, onAnswer: (answer: Answer) => void): () => void {
     if (this.#watchers.size === 0) this.#look(true);
     const watchers = this.#watchers.get(path) ?? new Set();
-    // One that is there twice is called twice, and each goes by itself.
+    // Wrap the callback, so that one registered twice is called twice and removed separately.
     const tell = (answer: Answer) => onAnswer(answer);
     this.#watchers.set(path, watchers.add(tell));
     this.#settle();
@@ -150,8 +144,8 @@ export class LiveFeed {
   }
 
   /**
-   * A tab that nobody looks at holds no connection. Nothing of a feed that nobody needs any more
-   * stays behind in the page.
+   * A hidden tab holds no connection, and a feed that is no longer needed leaves nothing behind in
+   * the page.
    */
   #look(isWatched: boolean): void {
     const page = globalThis.document;
@@ -162,19 +156,19 @@ export class LiveFeed {
 
   readonly #onVisibility = () => this.setPaused(globalThis.document?.visibilityState === "hidden");
 
-  /** Whether the answer to that question is kept up to date; without one, whether any is. */
+  /** Whether the answer to this query is live; without a path, whether any answer is. */
   isLive(path?: string): boolean {
     return path === undefined ? this.#live.size > 0 : this.#live.has(path);
   }
 
-  /** The answer to that question as it is now, where it is kept up to date. */
+  /** Returns the current answer to this query, if it is live. */
   current(path: string): Answer | undefined {
     return this.#live.has(path) ? this.#answers.get(path) : undefined;
   }
 
   /**
-   * Until when the answer to that question was kept up to date, as far as is known, epoch
-   * milliseconds; 0: never.
+   * Returns when the answer to this query was last known to be live, in epoch milliseconds; 0 if
+   * never.
    */
   freshMs(path: string): number {
     return this.#live.has(path) ? this.#heardMs : (this.#endedMs.get(path) ?? 0);
@@ -260,7 +254,7 @@ export class LiveFeed {
     this.#tell();
   }
 
-  /** The message, and the question that it is about. */
+  /** Returns the message and the query that it is about. */
   #read(event: MessageEvent): [Message | null, string | undefined] {
     const message = parsed(event.data) as Message | null;
     return [message, this.#carried[message?.query ?? -1]];
@@ -287,15 +281,15 @@ export class LiveFeed {
   }
 
   /**
-   * No newer answer to that question for now: asking for it says why. Its next event makes it live
-   * again.
+   * The node has no newer answer to this query for now; a direct request reveals why. The query's
+   * next event makes it live again.
    */
   #held(event: MessageEvent): void {
     const [, path] = this.#read(event);
     if (path !== undefined && this.#end(path)) this.#tell();
   }
 
-  /** Whether it was live until now. */
+  /** Marks a query as no longer live, and returns whether it was. */
   #end(path: string): boolean {
     if (!this.#live.delete(path)) return false;
     if (this.#watchers.has(path)) this.#endedMs.set(path, this.#heardMs);
@@ -313,7 +307,7 @@ export class LiveFeed {
     this.#tell();
   }
 
-  /** Refused, or not understood: a fresh stream later. */
+  /** The stream was rejected or not understood: open a new one later. */
   #giveUp(): void {
     this.#drop();
     this.#settle(this.#retryMs);

@@ -1,25 +1,25 @@
-// One question as the interface spells it. Its path is its identity: cache key, live subscription,
-// and the curl that a person copies.
+// A query in the API's terms. Its path is its identity: the cache key, the live subscription, and
+// the curl command that users copy.
 
 export interface MetricQuery {
-  /** Nothing, where there is a `formula`. */
+  /** Empty if there is a `formula`. */
   metric: string;
   agg?: string[];
-  /** A figure made of others: `signup_completed / signup_started`. */
+  /** A value computed from other metrics: `signup_completed / signup_started`. */
   formula?: string;
-  /** What its value is called in rows: `value`, unless said. */
+  /** The name of the formula's value in rows; `value` by default. */
   name?: string;
-  /** What it is in; `%` gives a hundred times the value. */
+  /** The formula's unit; `%` multiplies the value by 100. */
   unit?: string;
   /** `24h`, `today`, `last_month`, or both `from` and `to` (RFC 3339, half-open). */
   range?: string;
   from?: string;
   to?: string;
   step?: string;
-  /** `total`: each step with all before it; a number: the average of so many steps. */
+  /** `total` gives a running total; a number gives a moving average over that many steps. */
   running?: string;
   groupBy?: string[];
-  /** Groups told apart, the largest over the whole range; all others are one. */
+  /** How many groups to keep, the largest over the whole range; the rest are combined into one. */
   top?: number;
   /**
    * `dim:value`, `dim:a|b`, `!dim:value`, `dim:` (none), `dim*=part`; all must hold. `filterOf`
@@ -29,7 +29,7 @@ export interface MetricQuery {
   order?: string;
   limit?: number;
   tz?: string;
-  /** The day that weeks begin with: `monday`, unless said. */
+  /** The first day of the week; `monday` by default. */
   weekStart?: string;
   compare?: string;
   fill?: "none" | "zero" | "null";
@@ -47,7 +47,7 @@ export interface NamedQuery {
 
 export type Question = MetricQuery | NamedQuery;
 
-/** The question as an address below `/v1/`. */
+/** Returns the query's path below `/v1/`. */
 export const pathOf = (question: Question): string =>
   "named" in question
     ? `named/${encodeURIComponent(question.named)}?${new URLSearchParams([...timeOf(question), ...zoneOf(question)])}`
@@ -70,7 +70,7 @@ const zoneOf = ({ tz, weekStart }: Question): Pairs => [
   ...(weekStart && weekStart !== "monday" ? ([["week_start", weekStart]] as Pairs) : []),
 ];
 
-/** In a fixed order, so that equal questions are equal strings. */
+/** Encodes the parameters in a fixed order, so that equal queries give equal strings. */
 export function queryString(query: MetricQuery): string {
   const pairs: Pairs = [query.formula ? ["formula", query.formula] : ["metric", query.metric]];
   if (query.formula && query.name) pairs.push(["name", query.name]);

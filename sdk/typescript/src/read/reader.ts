@@ -6,43 +6,42 @@ import { KeyedStream } from "./stream.js";
 import { asQuery, Together } from "./together.js";
 
 export interface ReaderOptions {
-  /** Any node, or what stands before one; without it where the page came from. */
+  /** The URL of any node, or of a proxy in front of one; by default the page's origin. */
   url?: string | undefined;
   /**
-   * A key that may ask these questions. In a page anybody can see it: take one that can do nothing
+   * A key that allows these queries. Anybody can see it in a page, so use one that allows nothing
    * else.
    */
   key?: string | undefined;
   /**
-   * The key of whoever uses the page, at each moment: it goes in a header, and so into no address
-   * and no log. For pages that a node serves itself.
+   * Returns the current user's key. It is sent in a header, so it appears in no URL or log. For
+   * pages that a node serves itself.
    */
   sessionKey?: (() => string | null) | undefined;
   /**
-   * Questions that are asked at once go in one request. For pages with many of them, that come from
-   * the node itself: others would have to be allowed first.
+   * Batches simultaneous queries into one request. For pages with many queries that the node serves
+   * itself: other origins would have to be allowed first.
    */
   isTogether?: boolean | undefined;
-  /** Hears how long each answer took, in milliseconds. */
+  /** Called with the time that each answer took, in milliseconds. */
   onAnswer?: ((tookMs: number) => void) | undefined;
-  /** Hears why the node did not answer a question. */
+  /** Called with the reason when the node does not answer a query. */
   onProblem?: ((problem: Problem) => void) | undefined;
 }
 
-/** The pause before a question that failed is asked again doubles from the least up to the most. */
+/** The pause before retrying a failed query doubles from the minimum up to the maximum. */
 const AGAIN_MIN_MS = 2_000;
 const AGAIN_MAX_MS = 60_000;
 
-/**
- * Whether the same question may be answered later. A metric that is not known yet is there with its
- * first event.
- */
+/** Whether the same query may succeed later. An unknown metric appears with its first event. */
 export const mayBeAnsweredLater = (error: unknown): boolean =>
   !(error instanceof Problem) || error.body.status >= 500 || [404, 429].includes(error.body.status);
 
 const authorization = (key: string) => ({ authorization: `Bearer ${key}` });
 
-/** Asks a node, and hears from it. It holds nothing open until something is watched. */
+/**
+ * Queries a node and receives live updates. It keeps no connection open until something is watched.
+ */
 export class Reader {
   static #made = 0;
   /** Tells readers apart, without saying where or with which key they ask. */
@@ -90,8 +89,8 @@ export class Reader {
   }
 
   /**
-   * `isOld`: an answer that the node keeps will do, as old as its receipt says. Shards that do not
-   * answer are left out; the receipt says so, too.
+   * Runs a query. With `isOld`, a cached answer is acceptable, and the receipt gives its age.
+   * Shards that do not answer are left out, which the receipt also reports.
    */
   async ask(
     question: Question,
@@ -113,8 +112,8 @@ export class Reader {
         throw error;
       }
     }
-    // In a page the key is a part of the address: a header would have to be asked for first, and no
-    // cache in between could tell the answers apart.
+    // In a page the key goes in the URL: a header would need a preflight request, and intermediate
+    // caches could not tell the answers apart.
     const session = this.#sessionKey();
     const isInAddress = !session && "document" in globalThis;
     const address = this.#address(
@@ -136,8 +135,8 @@ export class Reader {
   }
 
   /**
-   * `onAnswer` gets the answer and every later one, until the returned function is called. What
-   * makes no sense is told to `onProblem`; what may pass is tried again.
+   * Calls `onAnswer` with the answer and every update, until the returned function is called.
+   * Permanent errors go to `onProblem`; transient ones are retried.
    */
   watch(
     question: Question,
@@ -148,7 +147,7 @@ export class Reader {
     const gone = new AbortController();
     let stop: (() => void) | undefined;
     let pauseMs = AGAIN_MIN_MS;
-    // Only what is answered goes on the stream: one bad question would have it refused for all.
+    // Only stream queries that were answered: one bad query would get the whole stream rejected.
     const begin = async () => {
       let answer: Answer;
       try {
@@ -165,8 +164,8 @@ export class Reader {
       }
       if (gone.signal.aborted) return;
       stop = this.feed.watch(path, onAnswer);
-      // What others have heard already may be newer than what the node had kept, and is not told
-      // again.
+      // The stream may already have given other watchers a newer answer than the node's cached one,
+      // and will not repeat it.
       onAnswer(this.feed.current(path) ?? answer);
     };
     void begin();

@@ -1,6 +1,6 @@
 import { isProblem, type ProblemBody } from "./answer.js";
 
-/** The node said no, in words meant for people. */
+/** An error response from the node, with a human-readable message. */
 export class Problem extends Error {
   readonly body: ProblemBody;
   constructor(body: ProblemBody) {
@@ -24,7 +24,7 @@ export class Unreachable extends Error {
  */
 const REQUEST_TIMEOUT_MS = 35_000;
 
-/** The answer, whatever its status, and its body as JSON; null where it is none. */
+/** Fetches a response, whatever its status, and parses its body as JSON; null if it is not JSON. */
 export async function fetchJson(
   url: string,
   init: RequestInit = {},

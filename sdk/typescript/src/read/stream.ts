@@ -1,15 +1,12 @@
-// An event source that sends a key, which the browser's own cannot: it would have to stand in the
-// address.
+// An event source that sends a key in a header. The browser's own cannot, and would need the key in
+// the URL.
 import type { Stream } from "./live.js";
 
 export const CONNECTING = 0;
 export const OPEN = 1;
 export const CLOSED = 2;
 
-/**
- * A stream that broke off is opened again after this long, unless it said otherwise itself, in
- * milliseconds.
- */
+/** The delay before reopening a broken stream, unless the stream set its own, in milliseconds. */
 const RETRY_MS = 3_000;
 
 interface Told {
@@ -19,7 +16,7 @@ interface Told {
   retryMs: number | undefined;
 }
 
-/** One event, as the HTML standard has it; null of one that says nothing. */
+/** Parses one event according to the HTML standard; returns null for an empty one. */
 export function parsed(block: string): Told | null {
   const told: Told = { type: "message", data: "", id: undefined, retryMs: undefined };
   const data: string[] = [];
@@ -66,7 +63,7 @@ export class KeyedStream implements Stream {
     for (const listener of this.#listeners.get(type) ?? []) listener(event);
   }
 
-  /** Also between two lines of the loop somebody may have closed it. */
+  /** The stream may be closed between any two lines of the loop. */
   #isClosed(): boolean {
     return this.readyState === CLOSED;
   }
@@ -81,7 +78,7 @@ export class KeyedStream implements Stream {
           signal: this.#end.signal,
         });
         if (!response.ok || !response.body) {
-          // Refused: it would be again.
+          // The request was rejected, and a retry would be too.
           this.close();
           this.#say("error");
           return;

@@ -1,13 +1,13 @@
-// Questions that are asked at once, as a page of charts does, go in one request. Each is answered
-// as soon as the node knows, whatever the others take.
+// Batches simultaneous queries, such as those of a page of charts, into one request. Each is
+// answered as soon as it is ready, independently of the others.
 import { isProblem } from "./answer.js";
 import { Problem, parsed, problemOf, Unreachable } from "./request.js";
 
-/** Questions of one request, as the node has it. */
+/** The node's maximum number of queries per request. */
 const QUESTIONS_MAX = 32;
 /**
- * A node that says nothing for so long is gone, in milliseconds; its own limit for a question is 30
- * s.
+ * A node that is silent for this long counts as down, in milliseconds; its own limit per query is
+ * 30 s.
  */
 const SILENCE_MAX_MS = 35_000;
 
@@ -17,14 +17,14 @@ interface Waiting {
   reject: (error: unknown) => void;
 }
 
-/** A line of the answer, or one of the results of a node that knows no lines. */
+/** One line of the response, or one result from a node that does not stream lines. */
 interface Line {
   query?: number;
   answer?: unknown;
   problem?: unknown;
 }
 
-/** The parameters of a query string as an object of the body. */
+/** Converts a query string into an object for the request body. */
 export function asQuery(text: string): Record<string, unknown> {
   const params = new URLSearchParams(text);
   const filter = params.getAll("filter");
@@ -86,7 +86,7 @@ export class Together {
       }
       throw new Error("the answer broke off");
     } catch (error) {
-      // Those that have their answer hear nothing of it.
+      // Queries that have already been answered are not affected.
       const failure = error instanceof Problem ? error : new Unreachable(error);
       for (const one of asked) one.reject(failure);
     } finally {

@@ -10,7 +10,7 @@ const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabl
 
 interface ChannelsProps {
   list: Channel[];
-  /** The cluster has a mail server: mail needs to know no more than to whom. */
+  /** The cluster has a mail server, so a mail channel needs only its recipients. */
   hasMail: boolean;
   tz: string;
 }

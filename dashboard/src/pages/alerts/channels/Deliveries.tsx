@@ -1,10 +1,10 @@
-// What came of telling people: taken, refused with what the channel said, or tried again.
+// The outcome of notifications: accepted, rejected (with the channel's response), or being retried.
 import { Check, Clock3, X } from "lucide-react";
 import type { ReactNode } from "react";
 import type { Delivery, Incident } from "../../../api/alerts";
 import { moment } from "../../../lib/format";
 
-/** What a test message came to; large enough to be seen by who has just pressed the button. */
+/** The result of a test message, large enough to be noticed right after pressing the button. */
 export function TestResult({
   channel,
   test,
@@ -57,7 +57,7 @@ const STATES: Record<Delivery["state"], { text: (channel: string) => string; col
   forgotten: { text: (channel) => channel, color: "text-muted" },
 };
 
-/** Who was told of an incident, as far as they know of it. */
+/** Shows which channels were notified of an incident, and whether the message arrived. */
 export function Deliveries({ incident, tz }: { incident: Incident; tz: string }) {
   if (incident.told.length === 0) return <span className="text-muted">nobody</span>;
   const deliveries = incident.deliveries.length

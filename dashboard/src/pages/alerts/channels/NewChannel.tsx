@@ -1,5 +1,5 @@
-// Where messages go, said once: below the list of channels, and in the form of an alert that has
-// nobody to tell yet.
+// The form for a new channel, used below the list of channels and in the form of an alert that has
+// no channel yet.
 import { useMutation, useQueryClient } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { type Channel, saveChannel, tryChannel } from "../../../api/alerts";
@@ -14,7 +14,7 @@ const KINDS = {
   email: "E-mail",
 } as const;
 type Kind = keyof typeof KINDS;
-/** What a channel needs that no answer shows again. */
+/** The secret that each kind of channel needs. No response ever shows it again. */
 const SECRETS: Record<Kind, { label: string; type: string; hint: string }> = {
   slack: {
     label: "Address of an incoming webhook",
@@ -28,8 +28,8 @@ const SECRETS: Record<Kind, { label: string; type: string; hint: string }> = {
 const NEW = { name: "", kind: "slack" as Kind, secret: "", from: "", to: "" };
 
 /**
- * It is a part of addresses, which have no spaces. One that nobody has named takes the place of no
- * other: whoever is told there would hear no more.
+ * Returns the channel's name, without spaces because it is used in URLs. An unnamed channel gets an
+ * unused name: replacing another channel would cut off its recipients.
  */
 function nameOf({ name, kind }: typeof NEW, taken: readonly string[]): string {
   const said = name.trim().replace(/\s+/g, "-");
@@ -50,9 +50,9 @@ const channelOf = ({ kind, secret, from, to }: typeof NEW, name: string) => {
 };
 
 interface NewChannelProps {
-  /** The cluster has a mail server: mail needs to know no more than to whom. */
+  /** The cluster has a mail server, so a mail channel needs only its recipients. */
   hasMail: boolean;
-  /** After it was added. */
+  /** Called after the channel has been added. */
   onAdded?: (name: string) => void;
 }
 
@@ -62,7 +62,7 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
   const test = useMutation({
     mutationFn: tryChannel,
     onSettled: (tested, _, name) => {
-      // What is typed next corrects this one.
+      // If the test failed, keep the name, so that the next save corrects this channel.
       if (!tested?.sent) setSaid((old) => ({ ...old, name: old.name || name }));
     },
   });
@@ -70,7 +70,7 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
     mutationFn: saveChannel,
     onSuccess: async (_, { name }) => {
       setSaid(({ kind }) => ({ ...NEW, kind }));
-      // Whoever types an address wants to know whether it is right.
+      // Send a test at once, so that the user learns whether the address is right.
       test.mutate(name);
       await client.invalidateQueries({ queryKey: ["alerts"] });
       onAdded?.(name);
@@ -101,7 +101,7 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
     </label>
   );
   return (
-    // Within the form of an alert there can be no other one.
+    // Not a `<form>`: this may be inside an alert's form, and forms cannot be nested.
     <fieldset
       aria-label="New channel"
       className="flex min-w-0 flex-col gap-2"
@@ -117,8 +117,8 @@ export function NewChannel({ hasMail, onAdded }: NewChannelProps) {
           <select
             className={field}
             value={said.kind}
-            // What was a key is no address: it would be shown, or sent along where there is no
-            // field for it.
+            // Clear the secret: a key would otherwise be shown as an address, or be sent for a kind
+            // that has no such field.
             onChange={(event) => setSaid({ ...said, kind: event.target.value as Kind, secret: "" })}
           >
             {Object.entries(KINDS).map(([kind, name]) => (

@@ -38,7 +38,7 @@ const EXAMPLES = {
   promql: "sum by (country_code) (rate(error_occurred[5m]))",
   fleet: "disk_free < 10%",
 } as const;
-/** What few rules need. */
+/** Advanced options that few rules need. */
 const MORE = {
   clear: { label: "Over when it is back at", example: "where it began" },
   repeat: { label: "Tell again every", example: "never, or 4h" },
@@ -49,14 +49,14 @@ const MORE = {
 interface EditorProps {
   draft: Draft;
   onChange: (draft: Draft) => void;
-  /** After it was saved, or given up. */
+  /** Called after saving or cancelling. */
   onDone: () => void;
-  /** Names that one may mean. */
+  /** Metric names to suggest. */
   metrics: string[];
   channels: Channel[];
   /** The cluster has a mail server. */
   hasMail: boolean;
-  /** Names of the alerts that there are. */
+  /** The names of existing alerts. */
   taken: string[];
   tz: string;
 }
@@ -77,9 +77,9 @@ export function Editor({
   const save = useMutation({
     mutationFn: saveAlert,
     onSuccess: async ({ alert, warnings }) => {
-      // The list says these, too.
+      // The list of alerts shows these warnings, too.
       const isFine = warnings.every((warning) => /nobody is told|is judged from/.test(warning));
-      // Whoever mends a slip changes this alert, and makes no other one.
+      // Saving a correction must update this alert rather than create another.
       if (!isFine) onChange({ ...draft, name: alert.name, version: alert.version });
       await client.invalidateQueries({ queryKey: ["alerts"] });
       if (isFine) onDone();
@@ -133,7 +133,7 @@ export function Editor({
     const [old, all] = [before.current?.split(" "), known.split(" ").filter((name) => name)];
     before.current = known;
     const isFirst = old === undefined || (old.length === 1 && old[0] === "");
-    // Who is to hear of a new alert: whoever there is, if there is one, and who was added for it.
+    // Preselect channels: the only existing one for a new alert, and any added from this form.
     const added = isFirst
       ? draft.version === null && all.length === 1
         ? all
@@ -165,7 +165,7 @@ export function Editor({
         way: waysOf(kind).includes(draft.way) ? draft.way : (waysOf(kind)[0] ?? ">"),
       });
   };
-  /** One that is emptied is left out. */
+  /** An option that is cleared is removed from the rule. */
   const setMore = (name: keyof typeof MORE | "min_events" | "unknown", value: string) => {
     const { [name]: _, ...others } = rest;
     const said = name === "min_events" ? { min_events: Number(value) || 0 } : { [name]: value };
@@ -177,7 +177,7 @@ export function Editor({
       className="flex flex-col gap-4"
       onSubmit={(event) => {
         event.preventDefault();
-        // A new one takes the place of no other.
+        // A new alert never replaces an existing one.
         save.mutate({ name: nameFor(draft, taken), rule, version: draft.version ?? 0 });
       }}
     >
@@ -225,7 +225,6 @@ export function Editor({
               (agg) => set({ agg }),
             )
           : null}
-        {/* It looks at ten minutes as it is. */}
         {draft.kind === "fleet"
           ? null
           : choice(

@@ -1,25 +1,25 @@
-// A rule as the form has it, and as it is saved.
+// Converts a rule between its form state and its saved format.
 import { z } from "zod";
 import type { Rule } from "../../../api/alerts";
 import { eventIn, stepsIn } from "../../../api/journeys/steps";
 import { viewSchema, writtenSchema } from "../../../search/view";
 import { errorsOf } from "../../boards/proposal/eventRoles";
 
-/** The address may bring a question, to be alerted of. */
+/** The URL may carry a query to create an alert for. */
 export const alertSearchSchema = viewSchema.extend({
   rule: writtenSchema(80),
   incident: z.string().max(80).optional().catch(undefined),
   metric: z.string().max(400).optional().catch(undefined),
   formula: z.string().max(1_000).optional().catch(undefined),
   promql: z.string().max(4_000).optional().catch(undefined),
-  /** Steps that people go through, and how much time they have. */
+  /** The steps of a funnel, and the time allowed to complete them. */
   funnel: z.string().max(8_000).optional().catch(undefined),
   window: z.string().max(20).optional().catch(undefined),
   /** What its value is called. */
   called: z.string().max(100).optional().catch(undefined),
   counted: z.string().max(500).optional().catch(undefined),
   per: z.string().max(400).optional().catch(undefined),
-  /** The number that it is compared with, and whether less than it is worse. */
+  /** The threshold, and whether lower values are worse. */
   limit: z.number().optional().catch(undefined),
   low: z.literal(true).optional().catch(undefined),
   group: z.array(z.string().max(400)).max(4).optional().catch(undefined),
@@ -51,7 +51,7 @@ export const KINDS = {
   fleet: "the nodes",
 } as const;
 export type Kind = keyof typeof KINDS;
-/** What can be said of each. */
+/** Returns the conditions available for a kind of rule. */
 export const waysOf = (kind: Kind): Way[] =>
   kind === "metric"
     ? ["dropped", "rose", "changed", ">", ">=", "<", "<=", "unusual", "absent"]
@@ -62,7 +62,7 @@ export const waysOf = (kind: Kind): Way[] =>
         : kind === "funnel"
           ? ["<", "<=", ">", ">="]
           : ["given"];
-/** What nodes tell of themselves, as one may want to hear of it. */
+/** Conditions on what nodes report about themselves. */
 export const OF_NODES = [
   "disk_free < 10%",
   "nodes_down > 0",
@@ -81,12 +81,12 @@ export const OVERS = {
   "1d": "a day",
 } as const;
 
-/** The same of a funnel, whose people are put together by the quarter hour in which they began. */
+/** The periods for a funnel, whose people are grouped by the quarter hour in which they began. */
 export const OVERS_OF_PEOPLE = Object.fromEntries(
   Object.entries(OVERS).filter(([over]) => over !== "1m" && over !== "5m"),
 );
 
-/** How much time people have for a funnel: they are judged when it has passed. */
+/** The time that people have to complete a funnel; they are evaluated once it has passed. */
 export const WINDOWS = {
   "10m": "10 minutes",
   "1h": "an hour",
@@ -98,7 +98,7 @@ export const WINDOWS = {
 export interface Draft {
   name: string;
   kind: Kind;
-  /** Its name, the formula, the expression or the steps of a funnel. */
+  /** The metric name, the formula, the expression or the funnel steps. */
   metric: string;
   /** What messages call it, where that is not the metric's name. */
   called: string;
@@ -108,20 +108,20 @@ export interface Draft {
   filter: string;
   way: Way;
   amount: string;
-  /** Of what is no share by itself: whether the amount is a percentage. */
+  /** Whether the amount is a percentage, for values that are not inherently shares. */
   isPercent: boolean;
   against: keyof typeof AGAINST;
   over: string;
-  /** Of a funnel. */
+  /** The funnel's time window. */
   window: string;
   for: string;
   to: string[];
   severity: Rule["severity"];
-  /** Whose week it is. */
+  /** The time zone that defines the week. */
   tz: string;
-  /** What else the rule has: it stays. */
+  /** The rule's other fields, which are preserved. */
   rest: Omit<Partial<Rule>, "query">;
-  /** Of the rule that is changed; none of a new one. */
+  /** The version of the rule being edited; null for a new rule. */
   version: number | null;
 }
 
@@ -149,12 +149,12 @@ export const NEW: Draft = {
 };
 
 /**
- * What a rule about a funnel begins with: a day of people would hide for hours that the last ones
- * do not get through. They are judged by the quarter hour, so there is nothing to wait for.
+ * Defaults for a funnel rule. A whole day of people would hide a recent drop for hours. They are
+ * evaluated by the quarter hour, so there is no need to wait before firing.
  */
 export const OF_PEOPLE = { kind: "funnel", way: "<", amount: "30", over: "6h", for: "0s" } as const;
 
-/** A list as a line of text, in which a comma of an item has a backslash. */
+/** Joins a list into one line, escaping commas within items with a backslash. */
 const lineOf = (list: readonly string[] = []) =>
   list.map((item) => item.replaceAll(",", "\\,")).join(", ");
 const listed = (text: string) =>
@@ -165,7 +165,7 @@ const listed = (text: string) =>
 export const isChange = (way: Way) => way === "dropped" || way === "rose" || way === "changed";
 /** Whether there is a number to compare with. */
 export const hasAmount = (way: Way) => !["absent", "unusual", "given"].includes(way);
-/** Whether a number is made of some time, which can be chosen. */
+/** Whether the value is computed over a period that the user can choose. */
 export const hasTime = (draft: Draft) =>
   (draft.kind === "metric" || draft.kind === "formula" || draft.kind === "funnel") &&
   !isChange(draft.way) &&
@@ -216,7 +216,8 @@ export function ruleOf(draft: Draft): Rule {
   const { min_events: least, ...rest } = draft.rest;
   return {
     ...rest,
-    // What an expression is made of only it can say, and the form has no field for it there.
+    // Only a PromQL expression itself knows its inputs, so the form does not offer this field for
+    // it.
     ...(least && draft.kind !== "promql" ? { min_events: Number(least) } : {}),
     ...(draft.kind === "fleet" ? { fleet: draft.metric.trim() } : {}),
     query: queryOf(draft),
@@ -236,7 +237,7 @@ export function draftOf(name: string, rule: Rule, version: number | null): Draft
   const kind =
     (["fleet", "promql", "formula", "funnel"] as const).find((one) => kinds[one]) ?? "metric";
   const words = when.trim() === "unusual" ? "unusual" : when.trim() === "" ? "given" : "absent";
-  // Of a share, 0.02 is as good as 2%.
+  // For a share, 0.02 is equivalent to 2%.
   const isFraction =
     found !== null && (query.per !== undefined || kind === "funnel") && found[3] === "";
   const amount = found?.[2] ?? "20";
@@ -253,7 +254,7 @@ export function draftOf(name: string, rule: Rule, version: number | null): Draft
     amount: isFraction ? String(Number((Number(amount) * 100).toPrecision(12))) : amount,
     isPercent: kind !== "metric" && kind !== "funnel" && found?.[3] === "%",
     against: (found?.[4] as Draft["against"] | undefined) ?? "hour",
-    // That is a day where nobody has said it.
+    // For a funnel, the default period means a day.
     over: kind === "funnel" && query.over === "5m" ? "1d" : query.over,
     window: query.window ?? "1h",
     for: lasts,
@@ -265,7 +266,7 @@ export function draftOf(name: string, rule: Rule, version: number | null): Draft
   };
 }
 
-/** All that tells one alert from another that looks like it. */
+/** Describes a rule with enough detail to tell it from similar ones. */
 export function inWords({ query, when, fleet, for: lasts, min_events: least }: Rule): string {
   const share = query.per ? ` per ${query.per}` : "";
   const steps = query.funnel && stepsIn(query.funnel).map(eventIn).join(" → ");
@@ -281,7 +282,9 @@ export function inWords({ query, when, fleet, for: lasts, min_events: least }: R
   ].join(", ");
 }
 
-/** A name that says what it is about, and that no other alert has, for who gives none. */
+/**
+ * Returns the alert's name. If none was given, generates a descriptive one that is not yet taken.
+ */
 export function nameFor(draft: Draft, taken: readonly string[] = []): string {
   if (draft.name.trim()) return draft.name.trim();
   const words: Partial<Record<Way, string>> = {
@@ -307,7 +310,7 @@ function amountOf(limit: number | undefined, isLow: boolean, isShare: boolean): 
   return isShare ? (isLow ? "20" : "2") : "100";
 }
 
-/** What the address asks to be alerted of. */
+/** Builds a draft from the query in the URL, if there is one. */
 export function draftFrom(search: AlertSearch): Draft | null {
   const { promql, formula, funnel } = search;
   const kind: Kind = promql ? "promql" : formula ? "formula" : funnel ? "funnel" : "metric";
@@ -319,7 +322,7 @@ export function draftFrom(search: AlertSearch): Draft | null {
     return { ...NEW, ...OF_PEOPLE, metric, window, amount, filter: lineOf(only) };
   }
   const isShare = search.per !== undefined || (kind === "formula" && metric.includes("/"));
-  // Of most shares less is worse: of those who signed up, say. Of errors it is more.
+  // For most shares, such as sign-ups, lower is worse. For errors, higher is worse.
   const isLow = search.low ?? (isShare && search.limit === undefined && !errorsOf([metric]).length);
   return {
     ...NEW,

@@ -14,18 +14,18 @@ interface CausesProps {
   rule: Rule;
   incident: Incident;
   tz: string;
-  /** Somebody came for it. */
+  /** The user followed a link to this incident. */
   isWanted?: boolean;
 }
 
 /**
- * Says what the events of an incident have in common, and leads to them. What somebody found is
- * there for all.
+ * Shows what the events of an incident have in common, and links to them. The findings are visible
+ * to everybody.
  */
 export function Causes({ rule, incident, tz, isWanted = false }: CausesProps) {
   const [isAsked, setAsked] = useState(isWanted);
   const asked = askedOf(rule, incident);
-  // One that is about shards that do not answer has no events to compare.
+  // An incident about unresponsive shards has no events to compare.
   const isOfEvents = !incident.groups[0]?.says.startsWith("it cannot be judged: ");
   const looked = useQuery({
     queryKey: ["cause", incident.id, incident.to],

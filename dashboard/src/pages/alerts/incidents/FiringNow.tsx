@@ -5,9 +5,9 @@ import { useIncidents } from "../../../charts/incidents";
 import { count, moment } from "../../../lib/format";
 import { viewSchema } from "../../../search/view";
 
-/** There is room for so many above the numbers; the others are on their page. */
+/** Maximum number of alerts shown above the numbers; the rest are on the Alerts page. */
 const SHOWN_MAX = 2;
-/** Whoever comes in the morning wants to know of the night. */
+/** How long resolved incidents stay listed: long enough to see the night's in the morning. */
 const OVER_MS = 24 * 3_600_000;
 
 /** On the first page: what is wrong now, and what was wrong while nobody looked. */
@@ -36,7 +36,7 @@ export function FiringNow({ tz }: { tz: string }) {
                 </span>
                 <span>{groups[0]?.says}</span>
                 <span className="text-muted">since {moment(Date.parse(from), tz)}</span>
-                {/* What events have in common says nothing of a full disk. */}
+                {/* Common event properties cannot explain a problem such as a full disk. */}
                 <span className="ml-auto text-accent underline">
                   {metrics.length ? "Find the cause" : "See the alert"}
                 </span>
@@ -82,8 +82,8 @@ export function FiringNow({ tz }: { tz: string }) {
 }
 
 /**
- * The last incident of each alert, and how many there were: one that comes again and again is one
- * line.
+ * Returns each alert's latest incident and its number of incidents, so that a recurring alert takes
+ * one line.
  */
 function byRule(incidents: readonly Incident[]): [Incident, number][] {
   const rules = new Map<string, [Incident, number]>();

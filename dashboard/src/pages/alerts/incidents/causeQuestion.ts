@@ -1,17 +1,17 @@
-// From an incident to what caused it: its metric around that time, by what the events may have in
-// common.
+// Builds the query for investigating an incident: its metric around that time, grouped by a
+// property that the events may have in common.
 import { filterFor } from "@tallymesh/react";
 import type { Incident, Rule } from "../../../api/alerts";
 import type { Question } from "../../explore/question";
 
 const HOUR_MS = 3_600_000;
-/** What is looked at: of a formula or an expression its first metric. */
+/** Returns the query to investigate; for a formula or an expression, it uses the first metric. */
 export function askedOf(
   { query }: Rule,
   { metrics, groups }: Pick<Incident, "metrics" | "groups">,
 ) {
   const [first] = metrics;
-  // Of several groups each has causes of its own, or all have one.
+  // Only filter by a single group: several may have separate causes, or share one.
   const [only, ...others] = groups;
   const own = only && others.length === 0 ? Object.entries(only.group) : [];
   const filter = [...(query.filter ?? []), ...own.map(([name, value]) => filterFor(name, value))];
@@ -19,13 +19,14 @@ export function askedOf(
   return { metric, agg: query.metric ? query.agg : "count", filter };
 }
 
-/** How it was before an incident is shown, too. */
+/** How much time before an incident is also shown. */
 const BEFORE_MS = 3 * HOUR_MS;
-/** Of one that lasts for long, how it began says more than the rest. */
+/** Maximum time shown of a long incident: its beginning is the most informative part. */
 const SHOWN_MS_MAX = 24 * HOUR_MS;
 
 /**
- * The question that the Explore page is opened with. While an incident is new, its range moves on.
+ * Returns the query to open the Explore page with. For a recent incident, the range follows the
+ * current time.
  */
 export function causeOf(
   { metric, agg, filter }: Pick<Rule["query"], "metric" | "agg" | "filter">,

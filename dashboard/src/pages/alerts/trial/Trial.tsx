@@ -1,5 +1,4 @@
-// What a rule would have done, on the numbers that it looks at: while one types, and for one that
-// is there.
+// Shows what a rule would have done on past data, both while it is edited and once it is saved.
 import { Problem, queryString } from "@tallymesh/react";
 import { keepPreviousData, useMutation, useQuery, useQueryClient } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
@@ -19,9 +18,9 @@ import {
   silenceOf,
 } from "./trialResult";
 
-/** How soon it is tried again where there was nothing to try it on, in milliseconds. */
+/** How soon the trial is repeated if there was no data, in milliseconds. */
 const EMPTY_POLL_MS = 3_000;
-/** Whoever types is left alone for so long, in milliseconds. */
+/** How long to wait after the last keystroke, in milliseconds. */
 const PAUSE_MS = 400;
 export const RANGES = { "1d": "day", "7d": "week", "30d": "30 days" } as const;
 const LINES_MAX = 5;
@@ -41,11 +40,11 @@ const aboutOf = ({ query }: Rule) => query.promql || query.formula || query.funn
 interface TrialProps {
   rule: Rule;
   tz: string;
-  /** What no metric has can be counted from now on, under this name. */
+  /** Called with the name of the new metric when a query that no metric covered is saved as one. */
   onKept?: (metric: string) => void;
-  /** More time at once may tell more. */
+  /** Switches to a longer period, which may be more conclusive. */
   onOver?: (over: string) => void;
-  /** A limit that works today, in place of a change that cannot be judged yet. */
+  /** Switches to a fixed threshold, in place of a change that cannot be evaluated yet. */
   onFixed?: (fixed: Fixed) => void;
 }
 
@@ -57,7 +56,7 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
     queryFn: ({ signal }) => tryRule(asked, range, signal),
     enabled: aboutOf(asked) !== "",
     placeholderData: keepPreviousData,
-    // The past of a new metric is counted meanwhile.
+    // Keep polling while a new metric's history is being counted.
     refetchInterval: ({ state }) =>
       state.data && isUntried(state.data, asked) ? EMPTY_POLL_MS : false,
     retry: false,
@@ -66,7 +65,7 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
     tried.data && !tried.error && !tried.isPlaceholderData ? silenceOf(tried.data, asked) : null;
   const isUncounted =
     onKept !== undefined &&
-    // Of a formula no one metric can be made.
+    // A formula cannot be saved as a single metric.
     asked.query.metric !== "" &&
     tried.error instanceof Problem &&
     tried.error.body.code === "unknown_dimension" &&
@@ -128,7 +127,7 @@ export function Trial({ rule, tz, onKept, onOver, onFixed }: TrialProps) {
   );
 }
 
-/** Until when there is nothing to compare with. */
+/** Shows when there will be enough history to compare with. */
 export function NotYet({
   young: { needs, judged_from: from },
   tz,
@@ -171,7 +170,7 @@ function OfferFixed({ rule, onFixed }: { rule: Rule; onFixed: (fixed: Fixed) => 
   );
 }
 
-/** Alerts look at what is counted as it comes; what only the events say has to be counted first. */
+/** Alerts only watch metrics, so a query that needs raw events must be saved as a metric first. */
 function KeepFirst({ rule: { query }, onKept }: { rule: Rule; onKept: (metric: string) => void }) {
   const client = useQueryClient();
   const { metric, agg, group_by: groupBy = [], filter: filters = [] } = query;

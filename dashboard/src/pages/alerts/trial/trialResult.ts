@@ -1,5 +1,4 @@
-// What a trial says beside its incidents: why there are none, and from when on there is something
-// to see.
+// Explains a trial's result: why it has no incidents, and when its data begins.
 import type { Rule, Tried } from "../../../api/alerts";
 
 export interface Limit {
@@ -16,24 +15,23 @@ export function limitOf(when: string): Limit | null {
   return { value, isBeyond: (is) => isOver(is) || (found[2] === "=" && is === value) };
 }
 
-/** Whether it is made of several numbers, in which chance has a say. */
+/** Whether the value is derived from several numbers, and so subject to random noise. */
 export const isShare = ({ query }: Rule): boolean =>
   query.per !== undefined || Boolean(query.formula || query.funnel);
 
 /**
- * Whether there was nothing to try it on yet. An expression that gave nothing was well all the
- * time.
+ * Whether there was no data to try the rule on yet. An empty PromQL result means that all was well.
  */
 export const isUntried = ({ lines }: Tried, { query }: Rule): boolean =>
   lines.length === 0 && !query.promql;
 
 export interface Silence {
   why: string;
-  /** More events at a time would tell more. */
+  /** A longer period, with more events in it, would be more conclusive. */
   isTooShort: boolean;
 }
 
-/** Why nobody would have heard of it, where the chart looks as if somebody should have. */
+/** Explains why the alert would not have fired, when the chart suggests that it should have. */
 export function silenceOf(tried: Tried, rule: Rule): Silence | null {
   if (tried.incidents.length || tried.lines.length === 0 || tried.young) return null;
   const limit = limitOf(rule.when);
@@ -50,7 +48,7 @@ export function silenceOf(tried: Tried, rule: Rule): Silence | null {
   return { why, isTooShort: /^\d{1,2}m$/.test(rule.query.over) };
 }
 
-/** A limit that can be judged today, where a change cannot yet. */
+/** A fixed threshold, which can be evaluated now, while a change cannot be yet. */
 export interface Fixed {
   way: "<" | ">";
   amount: string;
@@ -60,7 +58,7 @@ export interface Fixed {
 const isRise = (when: string) => /^\s*rose/.test(when);
 
 /**
- * The same question by the hour, of which nothing is an incident: for whoever looks for a limit.
+ * Returns the same query by the hour, with a condition that never fires, to help find a threshold.
  */
 export const byHourOf = (rule: Rule): Rule => ({
   ...rule,
@@ -70,14 +68,14 @@ export const byHourOf = (rule: Rule): Rule => ({
 });
 
 /**
- * By as much beyond every hour that there was as the change may be. Null where there was no whole
- * hour yet.
+ * Suggests a threshold beyond the most extreme hour so far, by the rule's percentage. Returns null
+ * if there is no complete hour yet.
  */
 export function fixedOf({ lines, step_s }: Tried, when: string): Fixed | null {
   const share = Number(/([\d.]+)%/.exec(when)?.[1] ?? 20) / 100;
   const hours = lines.flatMap(({ values }) => {
     const first = values.findIndex((value) => value !== null && value > 0);
-    // Until an hour is whole, its number only rises.
+    // Skip the first hour: until it is complete, its value only rises.
     return first < 0
       ? []
       : values.slice(first + Math.ceil(3_600 / step_s)).filter((value) => value !== null);
@@ -88,7 +86,7 @@ export function fixedOf({ lines, step_s }: Tried, when: string): Fixed | null {
   return amount > 0 ? { way: isRise(when) ? ">" : "<", amount: String(amount), over: "1h" } : null;
 }
 
-/** The same without the time before the first number. */
+/** Trims the time before the first value from a trial. */
 export function fromFirst(tried: Tried): Tried {
   const first = Math.min(
     ...tried.lines

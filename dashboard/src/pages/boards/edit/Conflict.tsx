@@ -8,18 +8,18 @@ import { differences, merged } from "./difference";
 
 interface ConflictProps {
   name: string;
-  /** What my change began from. */
+  /** The version that the local edit started from. */
   base: Dashboard;
   mine: Dashboard;
   onClose: () => void;
   onTheirs: () => void;
-  /** Save this in the place of that version. */
+  /** Saves the merged dashboard over the given version. */
   onMerged: (merged: Dashboard, version: number, theirs: Dashboard) => void;
 }
 
 const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised";
 
-/** Somebody else saved first: both changes side by side, and what becomes of them. */
+/** Shown when somebody else saved first: both changes side by side, and ways to resolve them. */
 export function Conflict({ name, base, mine, onClose, onTheirs, onMerged }: ConflictProps) {
   const { tz } = useView();
   const newest = useQuery({

@@ -18,9 +18,9 @@ import { Versions } from "./Versions";
 
 interface EditorProps {
   name: string;
-  /** As it is saved; null while it is not. */
+  /** The saved dashboard; null if it has not been saved yet. */
   held: Held | null;
-  /** What to begin with. */
+  /** The dashboard to start from. */
   made: Dashboard;
 }
 
@@ -33,14 +33,14 @@ const nameOf = (title: string): string =>
     .replace(/[^a-z0-9]+/g, "-")
     .replace(/^-+|-+$/g, "")
     .slice(0, 60)
-    // That is the address of one that is not saved yet.
+    // `new` is reserved for the URL of an unsaved dashboard.
     .replace(/^(new)?$/, "$1-dashboard")
     .replace(/^-/, "");
 
 export default function Editor({ name, held, made }: EditorProps) {
   const client = useQueryClient();
   const navigate = useNavigate();
-  // What the change began from: others may save meanwhile.
+  // The version that the edit started from: others may save in the meantime.
   const [base, setBase] = useState({ version: held?.version ?? 0, dashboard: made });
   const [draft, setDraft] = useState<Dashboard>({ ...made, panels: arranged(made.panels) });
   const [open, setOpen] = useState<Open>(null);

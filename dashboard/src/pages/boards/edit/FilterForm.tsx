@@ -10,10 +10,10 @@ interface FilterFormProps {
   onChange: (filters: string[]) => void;
 }
 
-/** Values are offered of what came in this time, whatever the page shows. */
+/** Suggested values come from this range, regardless of the page's range. */
 const LATELY = { range: "30d" };
 
-/** Only some of the events, by the conditions that the page Explore has. */
+/** Filters a panel's events, with the same conditions as the Explore page. */
 export function FilterForm({ metric, dimensions, filters, onChange }: FilterFormProps) {
   const { tz } = useView();
   return (

@@ -1,4 +1,4 @@
-// What most panels do without: steps, averages, comparisons, units, limits.
+// Advanced panel options: steps, averages, comparisons, units, limits.
 import type { ReactNode } from "react";
 import type { Asked, BoardPanel } from "../../../api/dashboards";
 import { COMPARISONS } from "../../../search/view";

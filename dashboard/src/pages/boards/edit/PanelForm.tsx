@@ -1,4 +1,4 @@
-// What a panel shows, beside the panel itself: each choice is seen at once.
+// The form beside a panel that edits what it shows. Each change is visible at once.
 import { useQuery } from "@tanstack/react-query";
 import { Activity, ChartColumn, ChartLine, ChartPie, Hash, List, X } from "lucide-react";
 import { type ReactNode, useEffect, useRef, useState } from "react";
@@ -22,8 +22,9 @@ const PICTURES: Record<Picture, { name: string; icon: ReactNode; of: "groups" | 
   now: { name: "Now", icon: <Activity size={15} aria-hidden />, of: "one" },
 };
 /**
- * Whoever chooses by what to group has chosen no other picture: lines stay lines, one for each
- * group. Only a number has no groups, and a list of them no single one.
+ * Returns a chart type that fits the grouping, changing it as little as possible: lines stay lines,
+ * one per group. A single number becomes a ranking when grouped, and a list of groups becomes a
+ * number when not.
  */
 export function fitting(picture: Picture, isGrouped: boolean): Picture {
   const { of } = PICTURES[picture];
@@ -124,7 +125,7 @@ export function PanelForm({ panel, onChange, onClose }: FormProps) {
   );
 }
 
-/** An expression is asked when it has been typed, not at every key, in milliseconds. */
+/** How long to wait after the last keystroke before running an expression, in milliseconds. */
 const PAUSE_MS = 500;
 
 interface ExpressionProps {
@@ -150,7 +151,7 @@ function Expression({ name, example, text, onChange }: ExpressionProps) {
         placeholder={example}
         value={typed}
         onChange={(event) => setTyped(event.target.value)}
-        // Whoever is done at once loses nothing.
+        // Apply the text on blur, so that leaving the field quickly loses nothing.
         onBlur={() => latest.current(typed)}
       />
     </Labelled>
@@ -190,11 +191,11 @@ function Numbers({
   const ask = (change: Partial<Asked>) => {
     const query = { ...asked, ...change } as Asked;
     const fit = fitting(picture, listOf(query.group_by).length > 0);
-    // A share is of the same: users of users, events of events.
+    // Both sides of a share use the same aggregate: users of users, events of events.
     const of = panel.of && { ...panel.of, agg: wantedBy(query).slice(0, 1) };
     set({ query, ...(of ? { of } : {}), picture: fit });
   };
-  /** From a metric to a formula that begins with it, and back. */
+  /** Switches between a metric and a formula that starts with it. */
   const change = () => {
     const events = known.filter(({ kind }) => kind === "event").map(({ name }) => name);
     const first = asked.metric && asked.metric !== "*" ? asked.metric : (events[0] ?? "page_view");
@@ -203,7 +204,7 @@ function Numbers({
     const formula = [first, second].map(nameInFormula).join(" / ");
     const of = asked.formula ? { metric: "*" } : { metric: "", formula };
     const fit = fitting(picture, groups.length > 0);
-    // People of this moment are no figure of others.
+    // The "Now" chart cannot show a formula.
     const isNow = fit === "now" && !asked.formula;
     set({ query: { ...of, group_by, filter }, of: undefined, picture: isNow ? "number" : fit });
   };
@@ -279,7 +280,7 @@ function Numbers({
         <legend className="sr-only">Picture</legend>
         {Object.entries(PICTURES)
           .filter(([, { of }]) => of === "any" || (of === "groups") === groups.length > 0)
-          // People of this moment are no figure of others.
+          // The "Now" chart cannot show a formula.
           .filter(([value]) => value !== "now" || !asked.formula)
           .map(([value, { name, icon }]) => (
             <button

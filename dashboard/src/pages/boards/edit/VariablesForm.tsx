@@ -8,7 +8,7 @@ import { spoken } from "../proposal/eventRoles";
 
 type Variables = NonNullable<Dashboard["variables"]>;
 
-/** What can be chosen above the panels. */
+/** Edits the variables shown above the panels. */
 export function VariablesForm({
   of,
   onChange,
@@ -55,10 +55,10 @@ export function VariablesForm({
   );
 }
 
-/** Values to choose from. */
+/** Maximum number of values offered. */
 const VALUES_MAX = 100;
 
-/** The value that is chosen until somebody chooses another. */
+/** Edits a variable's default value. */
 function BeginsWith({
   variable,
   onChange,

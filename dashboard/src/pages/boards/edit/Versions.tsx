@@ -5,7 +5,7 @@ import { count, moment } from "../../../lib/format";
 import { Failed, Skeleton } from "../../../panels/states";
 import { useView } from "../../../search/useView";
 
-/** Earlier versions; going back to one loses none of the later. */
+/** Lists earlier versions. Restoring one keeps all later versions. */
 export function Versions({
   name,
   onClose,

@@ -1,5 +1,4 @@
-// What two people changed of one dashboard: told apart panel by panel, and brought together where
-// they do not meet.
+// Compares two people's edits of a dashboard panel by panel, and merges those that do not conflict.
 import type { BoardPanel, Dashboard } from "../../../api/dashboards";
 import { arranged } from "../layout";
 import { titleOf } from "../questions";
@@ -10,7 +9,7 @@ const panelOf = (dashboard: Dashboard, id: string) =>
 const contentOf = ({ x: _x, y: _y, w: _w, h: _h, ...content }: BoardPanel) => content;
 const placeOf = ({ x, y, w, h }: BoardPanel) => [x, y, w, h];
 
-/** In words, one for each panel. */
+/** Describes the differences, one per panel. */
 export function differences(before: Dashboard, after: Dashboard): string[] {
   const said = after.panels.flatMap((panel) => {
     const old = panelOf(before, panel.id);
@@ -27,7 +26,7 @@ export function differences(before: Dashboard, after: Dashboard): string[] {
   return [...said, ...gone, ...rest.map((name) => `changed the ${name}`)];
 }
 
-/** Both changes of `base` together. Where both changed the same, mine holds, and it is named. */
+/** Merges two edits of `base`. In a conflict, the local edit wins and the conflict is reported. */
 export function merged(
   base: Dashboard,
   mine: Dashboard,
@@ -49,7 +48,7 @@ export function merged(
         contentOf(other),
         `“${titleOf(own)}”`,
       );
-      // Where it lies is never worth a question.
+      // A panel's position is never reported as a conflict.
       const place = old && isSame(placeOf(old), placeOf(own)) ? other : own;
       return [{ ...content, x: place.x, y: place.y, w: place.w, h: place.h } as BoardPanel];
     }

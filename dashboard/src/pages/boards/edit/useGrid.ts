@@ -2,7 +2,7 @@ import { type KeyboardEvent, type PointerEvent, useRef } from "react";
 import type { BoardPanel } from "../../../api/dashboards";
 import { COLUMNS } from "../layout";
 
-/** Distance of panels in pixels, as `styles.css` has it. */
+/** The gap between panels in pixels, as in `styles.css`. */
 const GAP = 16;
 const ARROWS: Record<string, [number, number]> = {
   ArrowLeft: [-1, 0],
@@ -11,7 +11,7 @@ const ARROWS: Record<string, [number, number]> = {
   ArrowDown: [0, 1],
 };
 
-/** What a drag by so many columns and rows makes of the panels. */
+/** Returns the panels after a drag by the given number of columns and rows. */
 type Change = (panels: BoardPanel[], columns: number, rows: number) => BoardPanel[];
 
 /** Turns pointers and arrow keys into columns and rows. */
@@ -44,7 +44,7 @@ export function useGrid(panels: BoardPanel[], onChange: (panels: BoardPanel[]) =
   };
   return {
     ref,
-    /** `step` is what an arrow key does, where that is something else. */
+    /** `step` is the change for arrow keys, if it differs from that for dragging. */
     handle: (panel: BoardPanel, change: Change, step = change) => ({
       onPointerDown: (event: PointerEvent<HTMLElement>) => begin(panel, change, event),
       onPointerMove: (event: PointerEvent<HTMLElement>) => {

@@ -10,22 +10,22 @@ import { usePanel } from "../../../panels/usePanel";
 import { queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
 
-/** Minutes that somebody counts as active for. */
+/** How many minutes a person counts as active after an event. */
 const ACTIVE_MINUTES = 5;
 const WORDS = {
   users: { who: "People", what: "Active users" },
   sessions: { who: "Sessions", what: "Active sessions" },
 };
 
-/** People of this moment, and minute by minute over the last hour. */
+/** Shows the people active now, and per minute over the last hour. */
 export function Now({ panel: shown, asked, actions }: Shown) {
   const panel = usePanel();
   const own = { ...queryOf(asked), agg: ["users", "sessions"] };
   const { compare: _c, from: _f, to: _t, ...ofHour } = panel.inView(own);
-  // One more than an hour has: the last one still runs.
+  // 61 minutes, because the last one is still in progress.
   const hour = useAnswer({ ...ofHour, range: "61m", step: "1m", fill: "zero" });
-  // Whole minutes only: with the one that runs, the figure would fall each time that another
-  // begins. By the node's clock, not by the browser's.
+  // Use complete minutes only: including the current one would make the figure drop whenever a new
+  // minute begins. This uses the node's clock, not the browser's.
   const endMs = wholeMinutesTo(hour.data);
   const span =
     endMs === null
@@ -46,7 +46,7 @@ export function Now({ panel: shown, asked, actions }: Shown) {
     <Panel
       title={titleOf(shown)}
       hint={`${who} with an event in the last ${ACTIVE_MINUTES} whole minutes; below, minute by minute`}
-      // Another five minutes are no other question.
+      // The five-minute range moving forward does not count as a changed query.
       answers={[{ ...live, isPlaceholderData: false }, hour]}
       withoutFilters={panel.withoutFilters}
       tz={panel.tz}

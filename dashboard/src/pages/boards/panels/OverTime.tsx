@@ -54,12 +54,12 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
   });
   const isGrouped = groups.length > 0;
   const isSum = !asked.formula && !asked.running && addsUp(aggregate);
-  // Without events there were none, which is no gap in what is known.
+  // A step without events is zero, not unknown.
   const fill = isSum ? ("zero" as const) : ("null" as const);
   const total = useAnswer({ ...totalQuery(question, panel.tz), fill });
   const parts = useAnswer(seriesQuery(question, panel.tz), { enabled: isGrouped });
-  // People of an hour and of the next are partly the same: what does not add up is asked for the
-  // whole range.
+  // The same people appear in several hours, so non-additive values are also queried for the whole
+  // range.
   const whole = useAnswer(panel.inView({ ...queryOf(asked), groupBy: [] }), { enabled: !isSum });
   const results = [total, ...(isGrouped ? [parts] : []), ...(isSum ? [] : [whole])];
   const times = timesOf(total.data);

@@ -14,7 +14,7 @@ import { STEP_MS, spanOf, stepFor, zoomOf } from "../../../search/view";
 import { titleOf } from "../questions";
 
 const POLL_MS = 15_000;
-/** Lines that are drawn; an expression may give thousands. */
+/** Maximum number of lines drawn; an expression may return thousands. */
 const SERIES_MAX = 12;
 
 const matrixSchema = z.object({
@@ -74,7 +74,10 @@ const labelOf = (labels: Record<string, string>): string => {
   return values.length ? values.join(" · ") : name || "Value";
 };
 
-/** Each point has what was counted in the step before it, so that it stands at the step's start. */
+/**
+ * Converts a result to series. Each point holds the count of the preceding step, so it is moved to
+ * the start of that step.
+ */
 export function seriesOf({ data }: Matrix, stepMs: number): { times: number[]; series: Series[] } {
   const shown = data.result.slice(0, SERIES_MAX);
   const times = [

@@ -28,7 +28,7 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   const aggregate = aggregates[0] ?? "count";
   const wholeName = of ? (aggregatesOf(of)[0] ?? "count") : aggregate;
   const groups = listOf(asked.group_by);
-  // Parts of a ring make the whole, which people of several groups do not.
+  // The parts of a ring must add up to the whole, which people in overlapping groups do not.
   const isRing = shown.picture === "ring" && !of && !asked.formula && addsUp(aggregate);
   const limit = isRing ? PARTS_MAX : Math.min(asked.top ?? LISTED, LISTED_MAX);
   const { groupBy: _, ...ofAll } = queryOf(asked);
@@ -38,14 +38,14 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   const rows = (together.state === "whole" ? together.answers[0] : ranked.data)?.data ?? [];
   const total = together.state === "whole" ? together.answers[1]?.data[0] : undefined;
   const shareOf = (row: Row, isBefore = false) => {
-    // A ratio is no part of another.
+    // A ratio is not a share of a total.
     if (asked.formula && !of) return null;
     const values = isBefore ? row.compare?.values : row.values;
     const whole = isBefore ? total?.compare?.values : total?.values;
     return share(values?.[aggregate], whole?.[wholeName]);
   };
   const dimension = groups[0] ?? "";
-  // What the panel compares by itself says nothing before there was something.
+  // The panel's default comparison is only shown once there is earlier data.
   const isCompared =
     panel.view.compare !== undefined || rows.some((row) => row.compare?.values[aggregate]);
   const people = aggregates.includes("users") && aggregate !== "users";

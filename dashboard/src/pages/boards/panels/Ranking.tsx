@@ -6,18 +6,17 @@ import { Delta } from "../../../panels/Delta";
 import { withUnit } from "./pictureProps";
 
 interface RankingProps {
-  /** Says what is in which order, for those who cannot see the bars. */
+  /** Describes the ranking and its order for screen readers. */
   label: string;
   rows: Row[];
   dimension: string;
-  /** What the bars are as long as. */
+  /** The name of the value that sets the length of the bars. */
   value: string;
   comparedWith: string | null;
-  /** Of the whole; null while that is not known. */
+  /** Returns a row's share of the total; null while that is unknown. */
   shareOf: (row: Row, isBefore?: boolean) => number | null;
   /**
-   * The whole is something else than all groups together: how its share changes says more than how
-   * the number does.
+   * The total is not the sum of the groups, so a change in share says more than a change in value.
    */
   isOfOthers?: boolean;
   unit?: string | undefined;

@@ -10,20 +10,20 @@ interface RingProps {
   rows: Row[];
   dimension: string;
   value: string;
-  /** All groups together, those that are not among `rows`, too. */
+  /** The total of all groups, including those not in `rows`. */
   total: number | null;
   unit: string | undefined;
   onPick: (name: string | null) => void;
 }
 
 interface Part {
-  /** None for all others. */
+  /** Absent for the part that combines all other groups. */
   name?: string | null;
   value: number;
   color: string;
 }
 
-/** Up to six parts, the others as one of them. */
+/** Returns up to six parts, one of which combines the remaining groups. */
 export function partsOf(
   rows: readonly Row[],
   dimension: string,
@@ -35,7 +35,7 @@ export function partsOf(
     value: row.values[value] ?? 0,
   }));
   const rest = (parts: typeof known) => total - parts.reduce((sum, part) => sum + part.value, 0);
-  // Sums of parts of one may differ by a hair from the whole.
+  // Allow for rounding errors between the sum of the parts and the total.
   const isAll = rest(known) <= total * 1e-6;
   const shown = isAll ? known : known.slice(0, PARTS_MAX - 1);
   const parts = shown.map((part, i): Part => ({ ...part, color: SERIES_COLORS[i] ?? "" }));

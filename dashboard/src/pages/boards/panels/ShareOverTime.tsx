@@ -24,13 +24,10 @@ import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
 
-/**
- * More minutes than this are too many to see a course in: a line over these many steps leads
- * through them.
- */
+/** With more steps than this, the trend is hard to see, so a moving average is drawn as well. */
 const NOISY_STEPS = 240;
 /**
- * Minutes that the line leads through, by how many there are at least: over a week, a quarter of an
+ * The width of the moving average, by minimum number of minutes shown: over a week, a quarter of an
  * hour is as noisy as a minute is over a day.
  */
 const COURSES = [
@@ -38,7 +35,7 @@ const COURSES = [
   { from: 0, width: 15, label: "15-minute average" },
 ];
 
-/** More than a week of minutes is not drawn, and the panel says so. */
+/** Ranges longer than a week are not drawn per minute, and the panel says so. */
 const STEP_SAID: Record<string, string> = {
   "1m": "per minute",
   "1h": `per hour (per minute up to ${FINE_DAYS_MAX} days)`,
@@ -49,11 +46,11 @@ const BARS_SAID: Record<string, string> = { "1h": "per hour", "1d": "per day" };
 /** Small shares need more digits. */
 const digitsOf = (value: number | null) => (value !== null && value < 0.1 ? 2 : 1);
 
-/** One number divided by another, step by step; as bars, with both of them. */
+/** Shows one number divided by another per step; the bar version shows both numbers. */
 export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of: Asked }) {
   const panel = usePanel(asked.compare);
   const isBars = shown.picture === "bar";
-  // Of all events a minute has many; of others so few that their share jumps.
+  // A minute has plenty of events overall, but so few of any one kind that their share is noisy.
   const isOfMany = of.metric === "*" && filtersOf(of).length === 0;
   const ofLine = isOfMany ? fineStepFor(panel.view) : stepFor(panel.view);
   const step =
@@ -62,7 +59,7 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
     panel.inView({ ...queryOf(question), step, fill: "zero", limit: rowsFor(panel.view, step) });
   const results = [useAnswer(ask(asked)), useAnswer(ask(of))] as const;
   const [partName, wholeName] = [aggregatesOf(asked)[0] ?? "count", aggregatesOf(of)[0] ?? "count"];
-  // What does not add up is asked for the whole range, too.
+  // Non-additive values are also queried for the whole range.
   const isSum = addsUp(partName) && addsUp(wholeName);
   const ofRange = [
     useAnswer(panel.inView(queryOf(asked)), { enabled: !isSum }),

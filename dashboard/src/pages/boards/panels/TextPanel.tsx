@@ -1,7 +1,7 @@
 import type { ReactNode } from "react";
 import type { BoardPanel } from "../../../api/dashboards";
 
-/** Addresses in a text lead there. */
+/** Turns the URLs in a line into links. */
 const linked = (line: string): ReactNode[] =>
   line.split(/(https?:\/\/[^\s<>"]+)/).map((part, i) =>
     i % 2 ? (

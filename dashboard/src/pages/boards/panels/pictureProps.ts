@@ -2,13 +2,15 @@ import type { ReactNode } from "react";
 import type { Asked, BoardPanel } from "../../../api/dashboards";
 import { filtersOf } from "../questions";
 
-/** More parts of a ring are told apart by no eye; the last of them is all others. */
+/**
+ * Maximum number of parts in a ring, as more cannot be told apart. The last combines all others.
+ */
 export const PARTS_MAX = 6;
 
-/** What a picture is given. */
+/** The props of a panel's chart. */
 export interface Shown {
   panel: BoardPanel;
-  /** What it asks. */
+  /** The panel's query. */
   asked: Asked;
   actions?: ReactNode;
 }
@@ -22,6 +24,6 @@ export function eventOf(asked: Asked): string {
   );
 }
 
-/** A figure with what it is counted in. */
+/** Appends the unit to a figure. */
 export const withUnit = (text: string, unit: string | undefined): string =>
   unit ? `${text} ${unit}` : text;

@@ -1,5 +1,5 @@
-// What arrives at the node: the names of events, how often each comes, and what they say.
-// Dashboards are proposed by it.
+// Finds out which events arrive at the node: their names, frequencies and properties. Proposed
+// dashboards are based on this.
 import type { Answer, MetricQuery } from "@tallymesh/react";
 import { useQueries, useQuery } from "@tanstack/react-query";
 import { useRef } from "react";
@@ -8,14 +8,16 @@ import { type EventRecord, events } from "../../../api/events/events";
 import { allMetrics, type Metric } from "../../../api/metrics/metrics";
 import { telling } from "./eventRoles";
 
-/** An event of a new name is seen within this, in milliseconds; where none has come yet, sooner. */
+/**
+ * How often to poll for new event names, in milliseconds; more often until the first event arrives.
+ */
 const POLL_MS = 30_000;
 const FIRST_POLL_MS = 3_000;
 const NAMES_MAX = 200;
-/** Events that are looked at for what they say. */
+/** How many events are sampled for their properties. */
 const LOOKED_AT = 100;
 
-/** What some events of a name say. */
+/** A summary of sampled events with one name. */
 export interface Sample {
   event: string;
   /**
@@ -68,7 +70,9 @@ const namesIn = (answer: Answer | undefined) =>
     row.values.count && row.group?.event ? [row.group.event] : [],
   );
 
-/** Undefined until it is known; from then on what was known last, while more is found out. */
+/**
+ * Returns the arrivals: undefined at first, and then the last known result while more is loading.
+ */
 export function useArrivals(isWanted: boolean): {
   arrivals: Arrivals | undefined;
   error: unknown;
@@ -89,7 +93,7 @@ export function useArrivals(isWanted: boolean): {
   const samples = useQueries({
     queries: telling(names).map((event) => ({
       queryKey: ["sample", event],
-      // Where events are not kept, there is nothing to see.
+      // If raw events are not kept, there is nothing to sample.
       queryFn: () =>
         events(
           new URLSearchParams({ metric: event, limit: String(LOOKED_AT) }).toString(),

@@ -1,9 +1,6 @@
 // Which part an event plays, by its name: teams call the same thing differently.
 
-/**
- * The first of the names, the most frequent first, that one of the patterns fits; an earlier
- * pattern fits better.
- */
+/** Returns the most frequent name that matches a pattern; earlier patterns take priority. */
 const first = (names: readonly string[], ...patterns: RegExp[]): string | undefined =>
   patterns
     .map((pattern) => names.find((name) => pattern.test(name)))
@@ -37,7 +34,7 @@ export const requestOf = (names: readonly string[]) =>
   );
 
 const ERRORS_MAX = 5;
-/** Those that tell of something that went wrong, whatever it was. */
+/** Returns the event names that indicate an error of any kind. */
 export const errorsOf = (names: readonly string[]): string[] =>
   names
     .filter((name) => /(^|[ _$])(error|exception|crash|failure|failed)(s|ed)?($|[ _])/i.test(name))
@@ -52,7 +49,7 @@ export interface Pair {
   done: string;
 }
 
-/** What people begin and do not always end, signing up before all else. */
+/** Returns pairs of start and completion events, with sign-up first. */
 export function pairsOf(names: readonly string[]): Pair[] {
   const pairs = names.flatMap((begun): Pair[] => {
     const what = BEGUN.exec(begun)?.[1];
@@ -66,9 +63,7 @@ export function pairsOf(names: readonly string[]): Pair[] {
   return pairs.sort((a, b) => rank(a) - rank(b));
 }
 
-/**
- * Events that are looked at for what they say: those that play a part, else the most frequent one.
- */
+/** Returns the event names to sample: those with a known role, or else the most frequent one. */
 export function telling(names: readonly string[]): string[] {
   const played = [pageOf(names), orderOf(names), requestOf(names)].filter(
     (name) => name !== undefined,

@@ -1,4 +1,4 @@
-// Dashboards that nobody has to write: of what arrives, and for kinds of products that many have.
+// Generates dashboards: from the incoming events, or from templates for common kinds of product.
 import { filterFor } from "@tallymesh/react";
 import type { Asked, BoardPanel, Dashboard, Picture } from "../../../api/dashboards";
 import type { Metric } from "../../../api/metrics/metrics";
@@ -18,7 +18,7 @@ import { featureMetric } from "./featureMetric";
 
 type Content = Omit<BoardPanel, "x" | "y" | "w" | "h" | "kind">;
 
-/** Panels of a first proposal: more are no overview. */
+/** Maximum number of panels in a first proposal: more would not be an overview. */
 const PANELS_MAX = 8;
 /** More values than this are a list, not parts of a whole. */
 const PARTS_MAX = 12;
@@ -27,7 +27,7 @@ const PARTS_MAX = 12;
 const PAGES = ["page", "path", "pathname", "$pathname", "url", "$current_url", "screen", "title"];
 const PRODUCTS = ["product", "product_name", "item", "sku", "product_id", "category"];
 const ADDRESSES = ["endpoint", "route", "path", "url", "method"];
-/** One product, or one site, out of several. */
+/** Properties that select one of several products or sites. */
 const CHOICES = ["product", "app", "site", "platform", "source"];
 
 const every = (filter: string[] = [], agg?: string[]): Asked => ({
@@ -130,7 +130,7 @@ const partsBy = (id: string, title: string, dimension: string): Content => ({
   query: { ...every([set(dimension)]), group_by: [dimension] },
 });
 
-/** Two beside each other, as they come. */
+/** Lays out panels in order, two per row. */
 function laidOut(panels: readonly Content[]): BoardPanel[] {
   const w = COLUMNS / 2;
   return panels.map((panel, i) => ({
@@ -146,7 +146,7 @@ function laidOut(panels: readonly Content[]): BoardPanel[] {
 const known = (sample: Sample | undefined, names: readonly string[]) =>
   names.find((name) => (sample?.values[name] ?? 0) > 0);
 
-/** Properties with some values each, of which people might want to see the largest. */
+/** Returns the properties with several values, which are worth ranking. */
 const saidBy = (sample: Sample | undefined): string[] =>
   Object.entries(sample?.values ?? {})
     .filter(
@@ -157,7 +157,7 @@ const saidBy = (sample: Sample | undefined): string[] =>
     )
     .map(([name]) => name);
 
-/** What a team may want to see first of what it sends. */
+/** Proposes a first dashboard for the events that a team sends. */
 export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
   const sampleOf = (name: string | undefined) => samples.find(({ event }) => event === name);
   const most = (dimension: string) =>
@@ -168,7 +168,7 @@ export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
   const productBy = known(sampleOf(order), PRODUCTS);
   const wrong = errorsOf(names);
   const [frequent] = names;
-  // Of a name that plays no part, what it says most about.
+  // For an event without a known role, use its most informative property.
   const [said] = saidBy(sampleOf(frequent));
   const panels: (Content | false | undefined)[] = [
     samples.some(({ hasPeople }) => hasPeople) && active,
@@ -215,7 +215,10 @@ export const TEMPLATES = {
 } as const;
 export type Template = keyof typeof TEMPLATES;
 
-/** With the team's own names where there are such events, else with those that it might send. */
+/**
+ * Fills in a template with the team's own event names where they exist, or else with suggested
+ * ones.
+ */
 export function fromTemplate(template: Template, { names, samples, metrics }: Arrivals): Dashboard {
   const sampleOf = (name: string) => samples.find(({ event }) => event === name);
   const pair = (what: string): Pair =>

@@ -4,12 +4,12 @@ import type { Dashboard } from "../../../api/dashboards";
 import type { Arrivals } from "./arrivals";
 import type { Template } from "./proposal";
 
-/** Comes while the node is asked what arrives. */
+/** Loaded while the node is being queried for its incoming events. */
 const load = () => import("./proposal");
 
 /**
- * A dashboard that nobody has saved: of what arrives, or from a template. Undefined until that is
- * known.
+ * Returns an unsaved dashboard, generated from the incoming events or from a template; undefined
+ * until it is ready.
  */
 export function useProposal(
   arrivals: Arrivals | undefined,

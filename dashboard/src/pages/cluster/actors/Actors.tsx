@@ -14,7 +14,7 @@ const COLUMNS = [
   { name: "Last failure" },
 ];
 
-/** What lives on each node: whether it runs, how often it began again, what waits for it. */
+/** Lists each node's actors: whether they are running, their restarts, and their queues. */
 export function Actors({ tz }: { tz: string }) {
   const list = useQuery({
     queryKey: ["actors"],

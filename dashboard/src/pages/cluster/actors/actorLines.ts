@@ -1,6 +1,6 @@
 import type { Actor } from "../../../api/cluster/actors";
 
-/** A line of the table: one actor, or all shards of a node that nothing ever happened to. */
+/** A table row: one actor, or all of a node's shards that never had a problem. */
 export interface Line {
   key: string;
   node: string;
@@ -15,8 +15,7 @@ const waitingText = (waiting: Actor["waiting"]) =>
   waiting?.count ? `${waiting.count} ${waiting.unit}` : null;
 
 /**
- * The actors as people read them, those that failed first; shards that run and always did are one
- * line a node.
+ * Returns the table rows, failed actors first. Shards that have always run share one row per node.
  */
 export function linesOf(actors: Actor[]): Line[] {
   const lines: Line[] = [];

@@ -1,7 +1,7 @@
 import type { Cluster } from "../../../api/cluster/cluster";
 import { moment } from "../../../lib/format";
 
-/** Events that would be too many for one shard, and how many count them. */
+/** Lists the events too frequent for one shard, and how many shards count each. */
 export function HotEvents({ state, tz }: { state: Cluster; tz: string }) {
   const hot = state.hot_events ?? [];
   if (hot.length === 0) return null;

@@ -4,7 +4,7 @@ import type { Cluster, Shard } from "../../../api/cluster/cluster";
 import { SERIES_COLORS } from "../../../charts/model";
 import { number } from "../../../lib/format";
 
-/** A shard that changed hands within this stands out, in milliseconds. */
+/** How long a shard is highlighted after a change of leader, in milliseconds. */
 const FRESH_MS = 15_000;
 
 /** Nodes by name, so that they keep their places and colours while they come and go. */

@@ -4,12 +4,14 @@ import type { Cluster, Takeover } from "../../../api/cluster/cluster";
 import { number } from "../../../lib/format";
 import { asTold, fateOf, fateText, heirsText, isOver, when } from "./failover";
 
-/** The node remembers more; these are the ones that somebody who looks now may mean. */
+/**
+ * Maximum number of takeovers shown. The node remembers more, but only recent ones are of interest.
+ */
 const SHOWN_MAX = 4;
 
 /**
- * Who took over from whom and how quickly: the node that was lost last stands first and largest.
- * What was moved on purpose stands apart.
+ * Shows which nodes took over from which, and how quickly. The most recently lost node comes first
+ * and largest; deliberate moves are listed separately.
  */
 export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
   const over = useRef<Takeover[]>([]);
@@ -23,8 +25,8 @@ export function Takeovers({ state, tz }: { state: Cluster; tz: string }) {
     .filter((one) => one.fate !== "moved" && one !== headline)
     .slice(0, SHOWN_MAX - 1);
   const incidents = [...(headline ? [headline] : []), ...others];
-  // It is not over before every shard has a leader again: until then its time is the least that it
-  // takes.
+  // A takeover is not finished until every shard has a leader; until then its duration is a lower
+  // bound.
   const isRunning = headline?.fate === "lost" && !isOver(over.current, headline.takeover);
   const leaderless = isRunning ? waiting : 0;
   return (

@@ -4,7 +4,7 @@ import { clock, count, moment, number } from "../../../lib/format";
 
 type Failover = NonNullable<Shard["last_failover"]>;
 
-/** The time alone, as long as nobody wonders of which day. */
+/** Formats a time, without the date if that is obvious. */
 export const when = (at: string, tz: string, nowMs = Date.now()): string =>
   nowMs - Date.parse(at) < 12 * 3_600_000
     ? clock(Date.parse(at), tz)
@@ -18,7 +18,7 @@ export const failoverText = (
 
 const shards = (n: number) => count(n, "shard");
 
-/** `n1 took over 3 shards, n2 took over 1 shard`, and how many still wait for somebody. */
+/** `n1 took over 3 shards, n2 took over 1 shard`, and how many shards still have no leader. */
 export const heirsText = ({ to }: Takeover, leaderless = 0): string =>
   [
     ...to.map(({ node, shards: taken }) => `${node} took over ${shards(taken.length)}`),
@@ -26,9 +26,9 @@ export const heirsText = ({ to }: Takeover, leaderless = 0): string =>
   ].join(", ");
 
 /**
- * How it is with the node that others took over from: `lost` is gone, `back` was away and is
- * reached again, `slow` was connected all the while and did not answer in time, as on a busy
- * machine; `moved` gave its shards away.
+ * The state of the node that was taken over from: `lost` is gone; `back` was away and is reachable
+ * again; `slow` stayed connected but did not answer in time, as on a busy machine; `moved` gave its
+ * shards away.
  */
 export type Fate = "lost" | "back" | "slow" | "moved";
 
@@ -53,8 +53,8 @@ const FATES: Record<Fate, string> = {
 export const fateText = (from: string, fate: Fate): string => `${from} ${FATES[fate]}`;
 
 /**
- * Times within this are of the same takeover, in milliseconds; the node puts shards together by it,
- * too.
+ * Times this close belong to the same takeover, in milliseconds; the node groups shards the same
+ * way.
  */
 const TOGETHER_MS = 5_000;
 const sizeOf = ({ to }: Takeover) => to.reduce((sum, heir) => sum + heir.shards.length, 0);
@@ -64,8 +64,8 @@ const isSame = (a: Takeover, b: Takeover) =>
   Math.abs(Date.parse(a.at) - Date.parse(b.at)) <= TOGETHER_MS;
 
 /**
- * Takeovers as they were told when they were `over`: nodes that come and go later remember them a
- * little differently.
+ * Keeps takeovers as they were reported when they were `over`: nodes that come and go later
+ * remember them slightly differently.
  */
 export const asTold = (over: readonly Takeover[], told: readonly Takeover[]): Takeover[] =>
   told.map(

@@ -2,10 +2,10 @@ import type { Cluster } from "../../../api/cluster/cluster";
 import { count, moment, UNKNOWN } from "../../../lib/format";
 import { ageText } from "../age";
 
-/** A batch is written every few seconds: what waits longer is late. */
+/** A batch is written every few seconds, so data that waits longer than this is late. */
 const LATE_MS = 30_000;
 
-/** How far ClickHouse has what was counted. */
+/** Shows how far ClickHouse has caught up with the counted events. */
 export function ClickHouse({
   state,
   tz,

@@ -8,7 +8,7 @@ const PLACES: Record<TierName, string> = {
   cold: "History store",
 };
 
-/** Where windows and raw events are, and what keeps files from the store. */
+/** Shows where windows and raw events are stored, and why files have not reached the store. */
 export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
   const store = state.history_store;
   const backup = state.last_backup;

@@ -7,7 +7,7 @@ export interface TierSum {
   of: "windows" | "events";
   bytes: number;
   rows: number;
-  /** Time of the oldest. */
+  /** The time of the oldest data. */
   from: string | null;
 }
 
@@ -38,7 +38,7 @@ export function tierSums(shards: Cluster["shards"]): TierSum[] {
   });
 }
 
-/** What waits for the store: nothing where there is none. */
+/** Returns the bytes waiting to go to the store; 0 if there is no store. */
 export function backlog(state: Pick<Cluster, "shards" | "history_store">): number {
   if (!state.history_store) return 0;
   return tierSums(state.shards).reduce(

@@ -22,8 +22,8 @@ const nameOf = (name: string | null) =>
   name === null ? "(nothing more)" : name === "__other__" ? "(others)" : shownName(name);
 
 /**
- * What people do next: a column for each step, which has everybody. A click says where those went
- * who were there.
+ * Shows what people do next, with one column per step that accounts for everybody. Clicking a box
+ * shows where its people went.
  */
 export function Paths({ journey, names, tz, onChange }: PathsProps) {
   const answer = usePaths(pathsQuery(journey, tz));
@@ -93,13 +93,13 @@ export function Paths({ journey, names, tz, onChange }: PathsProps) {
   );
 }
 
-/** From one box to the next below it, in pixels at the usual size of text: `h-12` and `gap-1`. */
+/** The vertical distance between boxes, in pixels at the default font size: `h-12` plus `gap-1`. */
 const ROW = 52;
 const LINE_MAX = 14;
 
 function Picture({ answer }: { answer: Answer }) {
   const [chosen, pick] = useState<Picked | null>(null);
-  // Another answer may not have it.
+  // The picked box may be missing from a newer answer.
   const picked =
     chosen && answer.columns[chosen.column]?.some(({ name }) => name === chosen.name)
       ? chosen
@@ -164,7 +164,7 @@ function Picture({ answer }: { answer: Answer }) {
   );
 }
 
-/** The ways from one column to the next, each as thick as it has people. */
+/** Draws the links between two columns, each as thick as its number of people. */
 function Lines({ flows, largest, rows }: { flows: Flow[]; largest: number; rows: number }) {
   const middle = (row: number) => row * ROW + 24;
   return (

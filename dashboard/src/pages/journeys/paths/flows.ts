@@ -1,4 +1,4 @@
-// The numbers of the picture of paths and of its table.
+// Computes the numbers for the paths diagram and its table.
 import type { Paths } from "../../../api/journeys/paths";
 
 type Answer = Pick<Paths, "columns" | "links">;
@@ -8,13 +8,10 @@ export interface Picked {
   name: string | null;
 }
 
-/**
- * A link, with the places of its ends in their columns and its share of those who were at the
- * first.
- */
+/** A link, with the rows of its two ends and its share of the people at its source. */
 export type Flow = Paths["links"][number] & { fromRow: number; toRow: number; share: number };
 
-/** All links in the order of the picture; of those from one place, the largest first. */
+/** Returns all links in drawing order; among those with the same source, the largest first. */
 export function flowsOf({ columns, links }: Answer): Flow[] {
   const rowOf = (column: number, name: string | null) =>
     columns[column]?.findIndex((node) => node.name === name) ?? -1;
@@ -32,8 +29,8 @@ export function flowsOf({ columns, links }: Answer): Flow[] {
 }
 
 /**
- * Links of a smaller share of all people are left to the table: with all of them, none could be
- * followed.
+ * Links with a smaller share of all people appear only in the table: drawing them all would be
+ * unreadable.
  */
 const DRAWN_SHARE_MIN = 0.01;
 
@@ -47,8 +44,8 @@ export const drawn = (flows: Flow[], picked: Picked | null, all: number): Flow[]
   );
 
 /**
- * A column, with the people that its shares are of: beside what was picked only those who were
- * there, else all.
+ * Returns a column and the total that its shares are based on: next to the picked box only that
+ * box's people, otherwise everybody.
  */
 export function columnOf({ columns, links }: Answer, column: number, picked: Picked | null) {
   const nodes = columns[column] ?? [];

@@ -1,5 +1,5 @@
-// The editor, which loads when somebody comes to write. It lives in a shadow tree: there its styles
-// may be made by script, which the page's policy refuses elsewhere.
+// The SQL editor, loaded on demand. It lives in a shadow tree, where scripts may create styles;
+// elsewhere the content security policy forbids that.
 import {
   acceptCompletion,
   autocompletion,
@@ -18,7 +18,7 @@ import { useEffect, useRef } from "react";
 import type { Place, SqlSchema } from "../../../api/sql";
 
 interface EditorProps {
-  /** What it begins with; another one takes the place of all that is there. */
+  /** The initial text; passing a new object replaces the editor's contents. */
   opened: { text: string };
   schema: SqlSchema | undefined;
   /** Where the last answer found an error in this very text. */
@@ -57,9 +57,7 @@ const COLORS = HighlightStyle.define([
   { tag: tags.comment, color: "var(--muted)" },
 ]);
 
-/**
- * What is offered and coloured: PostgreSQL's own list has hundreds of words that nobody asks with.
- */
+/** The words to complete and highlight. PostgreSQL's own list has hundreds that no query needs. */
 const DIALECT = SQLDialect.define({
   keywords:
     "all and as asc between by case cast cross desc distinct else end except exists explain false filter from full group having ilike in inner intersect interval is join left like limit not null offset on or order over partition right select then true union using when where with",
@@ -72,8 +70,8 @@ const DIALECT = SQLDialect.define({
 const isOfWord = /[\w$]*$/;
 
 /**
- * Columns of the tables that the text names, or of all, and functions. Tables, keywords and what
- * follows a `.` the language has itself.
+ * Completes functions, and the columns of the tables named in the text (or of all tables). The
+ * language support already handles tables, keywords and names after a `.`.
  */
 function offer(schema: SqlSchema) {
   return (context: CompletionContext) => {
@@ -89,7 +87,7 @@ function offer(schema: SqlSchema) {
       options: [
         ...[...known.values()].map(({ name, type, about }) => ({
           label: name,
-          // A word of the language has to be quoted, too.
+          // A reserved word has to be quoted, too.
           apply: /^[a-z_]\w*$/.test(name) && name !== "user" ? name : `"${name}"`,
           detail: type,
           type: "property",
@@ -126,7 +124,7 @@ function language(schema: SqlSchema | undefined) {
   return [known, DIALECT.language.data.of({ autocomplete })];
 }
 
-/** A line under the word at the place. */
+/** Underlines the word at the given position. */
 function underlined(place: Place | null) {
   return EditorView.decorations.of((view) => {
     const { doc } = view.state;
@@ -141,8 +139,8 @@ function underlined(place: Place | null) {
 }
 
 /**
- * What is typed over a selection: left to the browser, it would bring the colour of the old text
- * along, as a style that the page's policy refuses.
+ * Handles typing over a selection. The browser would keep the old text's colour as an inline style,
+ * which the content security policy forbids.
  */
 const typedOver = EditorView.domEventHandlers({
   beforeinput(event, view) {

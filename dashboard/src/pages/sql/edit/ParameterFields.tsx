@@ -7,7 +7,7 @@ interface ParameterFieldsProps {
   onRun: () => void;
 }
 
-/** A field for each value that the text leaves open. */
+/** An input field for each parameter of the statement. */
 export function ParameterFields({ parameters, said, onChange, onRun }: ParameterFieldsProps) {
   if (parameters.length === 0) return null;
   return (

@@ -2,7 +2,7 @@ import type { SqlSchema } from "../../../api/sql";
 import { count } from "../../../lib/format";
 import { Panel } from "../../../panels/Panel";
 
-/** What can be asked for. */
+/** Lists the tables that can be queried. */
 export function Tables({ schema, tz }: { schema: SqlSchema; tz: string }) {
   return (
     <Panel title="Tables" tz={tz}>

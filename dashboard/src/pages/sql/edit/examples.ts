@@ -1,4 +1,4 @@
-// Questions that any events answer, the first of them for whoever comes to look.
+// Example queries that work with any events; the first is shown to new visitors.
 export interface Example {
   title: string;
   text: string;

@@ -1,8 +1,8 @@
-// What was asked in this browser, the latest first.
+// The queries run in this browser, the latest first.
 import { z } from "zod";
 
 const NAME = "sql";
-/** Texts that are remembered, and the longest of them in characters. */
+/** Maximum number of statements remembered, and their maximum length in characters. */
 const ENTRIES_MAX = 50;
 const TEXT_CHARS_MAX = 20_000;
 
@@ -23,6 +23,6 @@ export function remember(text: string, atMs = Date.now()): void {
   try {
     localStorage.setItem(NAME, JSON.stringify([{ text, atMs }, ...others].slice(0, ENTRIES_MAX)));
   } catch {
-    // A browser that keeps nothing asks all the same.
+    // Queries still work in a browser without storage.
   }
 }

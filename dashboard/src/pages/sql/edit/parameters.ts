@@ -1,18 +1,18 @@
-// Values that a text leaves open: `$country`. Its first lines may say their types and defaults, as
-// those of named queries do.
+// The parameters of a statement, such as `$country`. Its first lines may declare their types and
+// defaults, as in named queries.
 import type { Values } from "../../../api/sql";
 
 export interface Parameter {
   name: string;
   type: string;
-  /** Null where somebody has to say it. */
+  /** Null if the user has to supply a value. */
   value: string | null;
   about: string;
 }
 
 const DECLARED = /^--\s*parameter\s+(\w+)\s*:\s*(\w+)\s*(?:=\s*(.*?))?\s*(?:--\s*(.*?))?\s*$/;
 
-/** What the text has outside of quotations and comments. */
+/** Strips quoted text and comments from a statement. */
 const bare = (text: string) =>
   text.replace(/'(?:[^']|'')*'|"(?:[^"]|"")*"|--.*|\/\*[\s\S]*?\*\//g, (found) =>
     found.startsWith("--") ? "" : " ",
@@ -28,7 +28,7 @@ export function parametersOf(text: string): Parameter[] {
   return [...declared, ...others.map((name) => ({ name, type: "text", value: null, about: "" }))];
 }
 
-/** Those that still have no value, or one that is none of their type. */
+/** Returns the parameters that have no value yet, or a value of the wrong type. */
 export function missing(parameters: Parameter[], said: Record<string, string>): string[] {
   return parameters.filter((one) => saidValue(one, said) === undefined).map(({ name }) => name);
 }

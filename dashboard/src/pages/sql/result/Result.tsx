@@ -7,18 +7,18 @@ import { count, number } from "../../../lib/format";
 import { offsetMs } from "../../../lib/zone";
 import { msOf, type Picture, pictureOf } from "./picture";
 
-/** Rows of the table at first: more are there when somebody wants them. */
+/** How many rows the table shows at first; more are available on request. */
 const SHOWN = 200;
 const HEIGHT = 320;
 
 interface ResultProps {
   rows: Rows;
   tz: string;
-  /** In a panel of a dashboard it takes the room there is. */
+  /** In a dashboard panel, the result fills the available space. */
   isPanel?: boolean;
 }
 
-/** A picture where the columns make one, else a table; either can be had. */
+/** Shows a chart if the columns suit one, or else a table; the user can switch between them. */
 export function Result({ rows, tz, isPanel = false }: ResultProps) {
   const [isTable, setTable] = useState(false);
   const picture = pictureOf(rows);
@@ -104,7 +104,10 @@ function Bars({ of, bars }: Extract<Picture, { kind: "bars" }>) {
   );
 }
 
-/** A moment by the wall clock of the zone; numbers as they are, for a year is one, too. */
+/**
+ * Formats a cell: timestamps in the zone's local time, and numbers as they are, since one may be a
+ * year.
+ */
 function shown(value: unknown, type: string, tz: string): string {
   if (value === null || value === undefined) return "–";
   const ms = type === "timestamp" ? msOf(value) : null;

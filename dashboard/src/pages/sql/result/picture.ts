@@ -1,8 +1,8 @@
-// Which picture rows make, by the types of their columns. It shows every row, and the table beside
-// it what it leaves out.
+// Chooses a chart for a result from its column types. The chart shows every row, and the table
+// beside it shows what the chart leaves out.
 import type { Rows } from "../../../api/sql";
 
-/** Lines that can be told apart. */
+/** Maximum number of lines that can be told apart. */
 const LINES_MAX = 8;
 const BARS_MAX = 50;
 const STEPS_MAX = 5_000;
@@ -13,8 +13,8 @@ export interface Line {
 }
 export type Picture =
   /**
-   * `leavesOut`: there are columns that it does not show. `isWhole`: every step has a row. Else
-   * lines would lead through what is not known.
+   * `leavesOut`: some columns are not shown. `isWhole`: every step has a row; otherwise lines would
+   * cross unknown values.
    */
   | { kind: "time"; times: number[]; lines: Line[]; isWhole: boolean; leavesOut: boolean }
   | { kind: "bars"; of: string; bars: { name: string | null; value: number | null }[] }
@@ -23,7 +23,7 @@ export type Picture =
 const NUMBERS = ["integer", "number"];
 const MOMENTS = ["timestamp", "date"];
 
-/** Without a zone it is UTC, as every time that a node tells. */
+/** Parses a time. Without a zone it is UTC, like all times from a node. */
 export function msOf(value: unknown): number | null {
   if (typeof value !== "string") return null;
   const isDate = /^\d{4}-\d\d-\d\d$/.test(value);
@@ -102,8 +102,8 @@ function overTime(
 }
 
 /**
- * The same times with those between them that have no row; null where they are no steps. Days and
- * months differ in length.
+ * Adds the missing steps between the given times; null if they do not form steps. Allows for days
+ * and months of varying length.
  */
 function withGaps(known: number[]): number[] | null {
   if (known.length < 2) return null;

@@ -9,7 +9,7 @@ import { titled, titleIn } from "./title";
 
 const field = "rounded-md border border-line bg-transparent px-2.5 py-1.5 text-sm text-ink";
 
-/** Gives a text a name, by which programs can ask for its answer. */
+/** Saves a statement under a name, by which programs can run it. */
 export default function SaveDialog({ text, onClose }: { text: string; onClose: () => void }) {
   const client = useQueryClient();
   const named = useQuery({ queryKey: ["named"], queryFn: ({ signal }) => namedQueries(signal) });

@@ -2,7 +2,7 @@ import { useMutation, useQuery } from "@tanstack/react-query";
 import { namedQueries, textOfNamed } from "../../../api/sql";
 import { Picker } from "../../../components/Picker";
 
-/** Queries that have a name, to begin with one of them. */
+/** Lists the named queries, to use as a starting point. */
 export function SavedQueries({ onOpen }: { onOpen: (text: string) => void }) {
   const named = useQuery({
     queryKey: ["named"],
