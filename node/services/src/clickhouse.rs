@@ -394,7 +394,7 @@ impl Export {
         out.single(
             "tallymesh_clickhouse_last_write_timestamp_seconds",
             Gauge,
-            "When rollups were last written to ClickHouse. Unix time, 0 for never.",
+            "When this node last wrote to ClickHouse; 0 if it has not since the export started.",
             unix_s(progress.written_ms),
         );
         let help = "Start of the last complete comparison with ClickHouse, for the shard where it \
@@ -414,7 +414,7 @@ impl Export {
         out.single(
             "tallymesh_clickhouse_rows_total",
             Counter,
-            "Rows of rollups written to ClickHouse.",
+            "Rows prepared for ClickHouse, including those of failed and repeated inserts.",
             self.rows.get() as f64,
         );
         out.single(
@@ -426,7 +426,7 @@ impl Export {
         out.single(
             "tallymesh_clickhouse_bytes_total",
             Counter,
-            "Bytes of rollups and raw events written to ClickHouse, before compression.",
+            "Bytes prepared for ClickHouse, including those of failed and repeated inserts.",
             self.bytes.get() as f64,
         );
         let help = "Hours that were missing or different in ClickHouse and were written again, \

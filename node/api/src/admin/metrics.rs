@@ -94,7 +94,8 @@ fn expose_node(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_faults",
         Gauge,
-        "Components of this node that stopped or keep failing, as listed by `/health`.",
+        "Components of this node that stopped or keep failing, as listed by `/health`. 0 while \
+         the log is broken or hangs: see tallymesh_ready.",
         faults,
     );
     if let Some(cluster) = app.router.cluster() {
@@ -153,13 +154,13 @@ fn expose_node(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_admission_held_bytes",
         Gauge,
-        "Size of write requests in progress.",
+        "Memory reserved by write requests in progress.",
         admission.held_bytes as f64,
     );
     out.single(
         "tallymesh_admission_limit_bytes",
         Gauge,
-        "Limit for the size of write requests in progress.",
+        "Limit for the memory that write requests in progress may reserve.",
         admission.limit_bytes as f64,
     );
     out.single(
@@ -227,7 +228,7 @@ fn expose_node(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_ready",
         Gauge,
-        "1 if this node accepts writes.",
+        "1 if this node is ready for traffic. In a fleet, some shards may still lack a leader.",
         f64::from(u8::from(
             app.router.is_ready() && !app.life.is_draining() && !app.space.is_read_only(),
         )),
@@ -266,7 +267,7 @@ fn expose_history(history: &HistoryStatus, out: &mut Exposition) {
     out.single(
         "tallymesh_history_files_deleted_total",
         Counter,
-        "Files deleted from the history store because no shard uses them.",
+        "Attempts to delete an unused file from the store of history.",
         history.deleted as f64,
     );
     let stored_s = history.stored_ms.map_or(0.0, |ms| ms as f64 / 1e3);
@@ -470,7 +471,7 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
     out.single(
         "tallymesh_log_requests_total",
         Counter,
-        "Requests in the batches written to the log.",
+        "Operations that shards submitted to the write-ahead log.",
         log.requests as f64,
     );
     out.single("tallymesh_log_syncs_total", Counter, "Syncs of the log to disk.", log.syncs as f64);
@@ -489,7 +490,8 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
     out.single(
         "tallymesh_log_up",
         Gauge,
-        "1 while the log accepts writes.",
+        "0 once the log has failed and the node needs a restart. It stays 1 while the disk hangs: \
+         see tallymesh_ready.",
         f64::from(u8::from(log.poisoned.is_none())),
     );
 }
@@ -502,7 +504,8 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
-        "Events counted since the shard was created.",
+        "Events counted since the shard was created. Every replica reports them: take the maximum \
+         for each shard.",
         |s| s.events as f64,
     ),
     (
@@ -548,7 +551,13 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     ),
     ("tallymesh_shard_open_rows", Kind::Gauge, "Rows in open windows.", |s| s.open_rows as f64),
     ("tallymesh_shard_blocks", Kind::Gauge, "Blocks of closed windows.", |s| s.blocks as f64),
-    ("tallymesh_shard_windows", Kind::Gauge, "Closed windows.", |s| s.windows as f64),
+    (
+        "tallymesh_shard_windows",
+        Kind::Gauge,
+        "Windows in blocks, of all grains, counted once for each block. Those in Parquet files \
+     are not included.",
+        |s| s.windows as f64,
+    ),
     (
         "tallymesh_shard_file_bytes",
         Kind::Gauge,
@@ -564,7 +573,8 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     (
         "tallymesh_shard_given_up_windows_total",
         Kind::Counter,
-        "Windows deleted before their retention ended, because the disk was full.",
+        "Windows deleted before their retention ended, because history exceeded lake.disk_max or \
+         the disk was nearly full.",
         |s| s.history.given_up as f64,
     ),
     (
@@ -595,9 +605,13 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
     ("tallymesh_shard_profile_bytes", Kind::Gauge, "Memory of user profiles.", |s| {
         s.profile_bytes as f64
     }),
-    ("tallymesh_shard_window_bytes", Kind::Gauge, "Size of windows, open and closed.", |s| {
-        s.window_bytes as f64
-    }),
+    (
+        "tallymesh_shard_window_bytes",
+        Kind::Gauge,
+        "Size of open rows and blocks of windows, including memory-mapped ones, but not Parquet \
+     files.",
+        |s| s.window_bytes as f64,
+    ),
     ("tallymesh_shard_totals_bytes", Kind::Gauge, "Memory of totals that speed up queries.", |s| {
         s.totals_bytes as f64
     }),

@@ -207,13 +207,15 @@ impl Metrics {
         out.single(
             "tallymesh_queries_evaluated_total",
             Kind::Counter,
-            "Queries evaluated by the shards, not answered from the cache.",
+            "Evaluations of metric queries, including live ones and each PromQL selector, but not \
+             cache hits, SQL, journeys or lists of events.",
             self.evaluated.get() as f64,
         );
         out.family(
             "tallymesh_query_seconds",
             Kind::Summary,
-            "Time to answer a query, whether from the cache or not.",
+            "Time to answer a query of any kind, cached or not. Failures and timeouts are left \
+             out, except on the PostgreSQL port.",
         );
         self.query.lock().expose(now, "tallymesh_query_seconds", &[], out);
         self.expose_routes(now, out);
@@ -226,7 +228,8 @@ impl Metrics {
         out.family(
             "tallymesh_http_requests_total",
             Kind::Counter,
-            "HTTP requests answered, by route, method and status.",
+            "HTTP requests answered, by route, method and status. Includes Kafka produce requests \
+             and PostgreSQL queries, shown as POST.",
         );
         for (route, stats) in &routes {
             for (method, status, count) in &stats.answers {
