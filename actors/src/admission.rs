@@ -37,7 +37,7 @@ pub enum Refused {
     NeverFits { limit_bytes: usize },
 }
 
-/// Counters since the start, and current values.
+/// Admission statistics: counters since the start, and current values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AdmissionStats {
     pub held_bytes: usize,

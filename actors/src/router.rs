@@ -58,7 +58,8 @@ struct Inner {
     requests: RequestNumbers,
     remote_late_changes: RemoteLateChanges,
     options: NodeOptions,
-    /// Released last, in this order, by the first call of [`ShardRouter::shutdown`].
+    /// Resources that the first call of [`ShardRouter::shutdown`] releases last, in the order of
+    /// their fields.
     owned: tokio::sync::Mutex<Option<Owned>>,
 }
 
@@ -73,7 +74,8 @@ impl Drop for Inner {
 /// Resources that are released after everything else.
 struct Owned {
     _log: LogWriter,
-    /// Released last, because then another process may open the directory.
+    /// The lock on the data directory. Released last, because another process may then open the
+    /// directory.
     _lock: Option<DirLock>,
 }
 
@@ -138,7 +140,7 @@ impl ShardRouter {
         })
     }
 
-    /// Where the leader of a shard is.
+    /// Returns the route to the leader of a shard.
     fn route(&self, shard: ShardId) -> Route {
         self.cluster().map_or(Route::Here, |cluster| cluster.route(shard))
     }

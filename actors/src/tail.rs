@@ -75,7 +75,7 @@ pub struct Watcher {
 }
 
 impl TailHub {
-    /// `buffer_events` is the size of the buffer for each watched tenant.
+    /// Creates a hub. `buffer_events` is the buffer size for each watched tenant.
     pub fn new(buffer_events: usize, watchers_max: usize) -> Self {
         let shared = Shared {
             channels: Mutex::default(),
@@ -165,7 +165,7 @@ struct Shown<'a> {
 }
 
 impl TailEvent {
-    /// `now_ms` is used if the event has no timestamp.
+    /// Prepares an event for sending to watchers. `now_ms` is used if the event has no timestamp.
     pub fn new(event: &Event<'_>, now_ms: i64) -> Self {
         let text = event.properties.filter(|p| p.len() <= TAIL_PROPERTIES_BYTES_MAX);
         let shown = Shown {

@@ -49,7 +49,7 @@ const CONFIG: &str = "cluster.toml";
 /// Maximum number of findings to keep. The first ones are the most useful.
 const FINDINGS_MAX: usize = 50;
 
-/// Covers the times of all events that a run sends.
+/// A query range that covers all events that a run sends.
 pub const ALL_TIME: [(&str, &str); 2] =
     [("from", "2020-01-01T00:00:00Z"), ("to", "2100-01-01T00:00:00Z")];
 
@@ -105,7 +105,7 @@ impl FleetOptions {
         }
     }
 
-    /// The number of replicas of each shard, as the product derives it.
+    /// Returns the number of replicas per shard, computed as the nodes compute it.
     pub fn copies(&self) -> usize {
         let auto = if self.nodes >= 3 { 3 } else { 1 };
         self.replication.parse().unwrap_or(auto)
@@ -124,7 +124,7 @@ impl Findings {
         }
     }
 
-    /// Adds the error of a failed check.
+    /// Records the error as a finding if the check failed.
     pub fn check(&self, result: Result<()>) {
         if let Err(error) = result {
             self.add(format!("{error:#}"));

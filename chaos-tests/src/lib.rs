@@ -1,6 +1,6 @@
-//! Fault injection into real processes, whose answers are compared with an independent count that
-//! shares no code with the product ([`process`], [`oracle`]); and a simulation that runs the
-//! product's replicas unchanged ([`sim`]).
+//! Two kinds of fault tests. The first injects faults into real processes and compares their
+//! answers with an independent count that shares no code with the product ([`process`],
+//! [`oracle`]). The second is a simulation that runs the product's replicas unchanged ([`sim`]).
 
 pub mod fleet;
 pub mod oracle;

@@ -1,4 +1,5 @@
-//! The independent count: plain maps over plain JSON.
+//! Computes the expected answers independently of the product, by counting JSON events in plain
+//! maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ impl Tally {
         self.sessions.extend(text(&event["session_id"]));
     }
 
-    /// Interpolates linearly between the closest ranks.
+    /// Returns the quantile `q`, interpolating linearly between the closest ranks.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         let mut sorted = self.values.clone();
         sorted.sort_by(f64::total_cmp);
@@ -106,8 +107,8 @@ pub fn tally(
     tallies
 }
 
-/// Compares a whole answer: it must have the same groups with the same values. `labels` names the
-/// dimensions of the group; `time` stands for the row's time.
+/// Compares a whole answer with `want`: both must have the same groups with the same values.
+/// `labels` names the dimensions of the group; `time` stands for the row's time.
 ///
 /// # Errors
 /// The first difference.

@@ -44,8 +44,8 @@ impl Patience {
     }
 }
 
-/// A recent measurement. All tasks of this process share it: if each measured for itself, the
-/// measurements would slow the machine down.
+/// Returns a recent measurement of the machine's slowdown. All tasks of this process share it: if
+/// each took its own, the measurements would slow the machine down.
 async fn slower_now() -> f64 {
     static SEEN: tokio::sync::Mutex<Option<(Instant, f64)>> = tokio::sync::Mutex::const_new(None);
     let mut seen = SEEN.lock().await;
@@ -60,7 +60,7 @@ async fn slower_now() -> f64 {
     slower
 }
 
-/// Wall time divided by CPU time for a piece of work.
+/// Measures the machine's slowdown: wall time divided by CPU time for a short computation.
 pub(crate) fn times_slower() -> f64 {
     let cpu = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let (began, cpu_began) = (Instant::now(), cpu());

@@ -19,7 +19,8 @@ const POLL_MS: u64 = 20;
 /// without a connection. After the timeout, the next check finds the node running.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The built binary: next to this test's executable, or the one in `TALLYMESH_BIN`.
+/// Finds the built binary: either next to this test's executable, or at the path in
+/// `TALLYMESH_BIN`.
 ///
 /// # Errors
 /// It has not been built.
@@ -39,8 +40,9 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// A program that tests need: the one named by an environment variable, or the one that
-/// `ops/setup.sh` installs with this option.
+/// Finds a program that tests need. Its path is taken from the environment variable `variable`, or
+/// else is `cached` within the user's cache directory, where `ops/setup.sh` installs it when given
+/// `option`.
 ///
 /// # Errors
 /// The program does not exist.

@@ -64,9 +64,10 @@ pub struct Report {
     pub virtual_time: Duration,
 }
 
-/// If a follower has forgotten committed entries in a restart, it truncates its log before it
-/// installs a snapshot, and openraft asserts that no membership was in that part. Without debug
-/// assertions it continues, and the snapshot contains everything.
+/// Debug assertions in openraft that are known to fail. A follower that has forgotten committed
+/// entries in a restart truncates its log before it installs a snapshot, and openraft asserts that
+/// the truncated part holds no membership entry. Without debug assertions it continues, and the
+/// snapshot contains everything.
 const KNOWN: [&str; 1] = ["committed membership can not conflict with the leader"];
 
 impl Report {
@@ -84,7 +85,8 @@ thread_local! {
     static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
-/// Panics in a simulation are findings of its seed, so they are not printed.
+/// Keeps panics in a simulation from being printed, because they are reported as findings of its
+/// seed.
 fn catch_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -166,7 +166,7 @@ mod planted {
 
     fn as_drawn(_: &mut Plan) {}
 
-    /// Power failures, and few faults that would end a run before they take effect.
+    /// Makes power failures more frequent, and shortens the gaps between faults.
     fn power(plan: &mut Plan) {
         plan.weights.power_cut += 12;
         plan.weights.power_cut_of_all += 6;

@@ -32,12 +32,12 @@ const TICKS_MAX: usize = 2_000;
 const MEMORY_BYTES_MAX: usize = 8 << 20;
 const MEMORY_FACTOR_MAX: usize = 400;
 
-/// Log times of the entry: a usual one, one before every event, and the extremes.
+/// Log times to try for the entry: a typical one, one before every event, and the two extremes.
 const STAMPS_MS: [i64; 4] = [STAMP_MS, 0, i64::MAX, i64::MIN];
 
-/// The first byte has options. Bit 0: the input is a whole command instead of a batch. Bit 1: it is
-/// not aligned. Bit 2: a snapshot is written and loaded in between. Bits 3-4 select the settings,
-/// bits 5-6 the log time. The rest is the batch or command.
+/// Runs the target. The first byte holds options. Bit 0: the input is a whole command instead of a
+/// batch. Bit 1: the input is not aligned. Bit 2: a snapshot is written and loaded in between. Bits
+/// 3-4 select the settings, bits 5-6 the log time. The rest is the batch or command.
 pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let options = input.byte();
@@ -165,7 +165,7 @@ fn command(bytes: &AlignedVec<16>, is_moved: bool) {
 fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
     let Around { is_moved, is_saved, log_time_ms, .. } = *around;
     if ProfileChanges::parse(bytes).is_some() {
-        // No events, and nothing to count.
+        // Profile changes contain no events, so there is nothing to count.
         return;
     }
     let checked = batch::check(bytes);
@@ -241,7 +241,7 @@ fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
     }
 }
 
-/// Reads everything that applying a batch reads.
+/// Reads every field that is read when a batch is applied.
 fn walk(batch: &ArchivedShardBatch) {
     for row in 0..batch.keys.len() {
         let key = KeyView::parse(batch.key(batch.keys[row].to_native() as usize));
@@ -260,7 +260,7 @@ fn walk(batch: &ArchivedShardBatch) {
 }
 
 /// Applies the same ticks to both shards, until neither has anything left to seal, roll up or
-/// compact. A shard that was loaded from a snapshot may need one more.
+/// compact. A shard that was loaded from a snapshot may need one extra tick.
 fn settle(one: &mut ShardState, other: &mut ShardState) {
     for _ in 0..TICKS_MAX {
         let Some(due_ms) = [one.due_ms(), other.due_ms()].into_iter().flatten().min() else {

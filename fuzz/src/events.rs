@@ -62,9 +62,9 @@ impl EventSink for Seen {
     }
 }
 
-/// The first byte has options: the format (bit 0), the limits (bits 1-2) and the size of small
-/// pieces (the other bits). The next two bytes say where the body is cut in two. The rest is the
-/// body.
+/// Runs the target. The first byte holds options: the format (bit 0), the limits (bits 1-2) and the
+/// size of small chunks (the other bits). The next two bytes say where the body is cut in two. The
+/// rest is the body.
 pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let options = input.byte();
@@ -118,7 +118,7 @@ fn same(whole: &Result<Vec<Item>, Problem>, pieces: &Result<Vec<Item>, Problem>,
             outcome, Err(p) if p.code == ErrorCode::BodyTooLarge
         )
     };
-    // Pieces before the one that exceeds the limit may be refused for another reason.
+    // When read in chunks, the body may be refused for another reason before it exceeds the limit.
     if is_too_large(whole) {
         assert!(pieces.is_err(), "{how}: taken, though the body is too large");
         return;

@@ -77,15 +77,15 @@ static DEFINITIONS: LazyLock<DefinitionSet> = LazyLock::new(|| {
     DefinitionSet::compile(1, definitions).unwrap_or_default()
 });
 
-/// The state in which a query is planned.
+/// The current time and the retention with which a query is planned.
 #[derive(Clone, Copy)]
 struct Setting {
     now_ms: i64,
     retention: Retention,
 }
 
-/// The first byte has options: the kind of input (bits 0-1), the retention (bits 2-3) and the clock
-/// (bits 4-5). The rest is text.
+/// Runs the target. The first byte holds options: the kind of input (bits 0-1), the retention (bits
+/// 2-3) and the clock (bits 4-5). The rest is text.
 pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let options = usize::from(input.byte());
@@ -223,7 +223,7 @@ fn check_parsed(query: &MetricQuery) {
     assert!(query.timeout_ms.is_none_or(|ms| (1..=QUERY_TIMEOUT_MS_MAX).contains(&ms)));
 }
 
-/// The text that identifies a query must be parsed as the same query.
+/// Checks that the text which identifies a query parses back to the same query.
 fn check_text(query: &MetricQuery) {
     let text = query.question();
     let read = QueryParams::from_pairs(form_urlencoded::parse(text.as_bytes()).into_owned())

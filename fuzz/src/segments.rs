@@ -28,7 +28,8 @@ const OPTIONS: WalOptions = WalOptions {
     ahead_bytes: 2_048,
 };
 
-/// Bit 0 of the first byte selects a workload with damage to its files, or arbitrary files.
+/// Runs the target. Bit 0 of the first byte chooses between a workload whose files are then
+/// damaged, and arbitrary files.
 pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     match input.byte() & 1 {

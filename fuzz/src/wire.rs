@@ -20,8 +20,8 @@ const MEMORY_FACTOR_MAX: usize = 18;
 const LENGTH_AT: usize = 8;
 const HEADER_BYTES: usize = 16;
 
-/// The first byte has options. Bit 0: the rest is not aligned. Bit 1: the length in its header is
-/// not corrected.
+/// Runs the target. The first byte holds options. Bit 0: the rest of the input is not aligned. Bit
+/// 1: the length in its header is not corrected.
 pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let options = input.byte();

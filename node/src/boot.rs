@@ -102,7 +102,7 @@ impl RunningNode {
     /// # Errors
     /// See [`BootError`].
     pub async fn start(config: Config, machine: Machine) -> Result<Self, BootError> {
-        // The ports come first: if one is taken, nothing else has been done yet.
+        // Bind the ports first, so that nothing has been changed yet if one is in use.
         let listener = Server::bind(&config.http.addr)
             .await
             .map_err(|source| BootError::Listen { addr: config.http.addr.clone(), source })?;
@@ -261,7 +261,7 @@ impl RunningNode {
         self.server.address()
     }
 
-    /// The address of the Kafka port, if there is one.
+    /// A panic has been logged already. The reload is tried again when the file next changes.
     pub fn kafka_address(&self) -> Option<SocketAddr> {
         self.kafka.as_ref().map(kafka::Port::address)
     }

@@ -125,7 +125,7 @@ enum Command {
     Completions { shell: clap_complete::Shell },
 }
 
-/// Runs one command to its end.
+/// Runs a command to completion.
 pub fn run(cli: Cli) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()

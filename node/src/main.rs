@@ -5,7 +5,8 @@ use clap::Parser;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// Builds for tests contain the planted bugs, switched off, so that all tests share one build.
+// Test builds contain deliberately planted bugs, switched off by default, so that all tests can
+// share one build.
 const _: () = assert!(
     !tallymesh_storage::planted::COMPILED_IN || cfg!(debug_assertions),
     "a release has no planted bugs"
@@ -15,8 +16,8 @@ const _: () = assert!(
 /// second, a sixth more memory stays resident while batches come and go; with no delay, the same
 /// pages are requested again and again, which costs 6% more CPU (ops/bench).
 const ALLOCATOR_PURGE_DELAY_MS: std::ffi::c_long = 20;
-/// The option `mi_option_purge_delay`, which the crate does not export. Its number is that of the
-/// version asserted below.
+/// The option `mi_option_purge_delay`, which the crate does not export. This number is valid for
+/// the mimalloc version asserted below.
 const ALLOCATOR_PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const _: () = assert!(libmimalloc_sys::_mi_option_last == 47, "look the option up again");
 

@@ -1,7 +1,7 @@
-//! Alert rules: what is observed, when it is an incident, and who is notified. Pure: a rule says
-//! what has to be read ([`Terms::looks`]), judges the results for the end of each minute
-//! ([`Terms::judge`]), and turns them into incidents and messages ([`Watch`], [`Standing`]). The
-//! node reads the data, stores the state and sends the messages.
+//! Alert rules: what is observed, when it is an incident, and who is notified. This module does no
+//! I/O. A rule lists the time ranges to read ([`Terms::looks`]), evaluates the results at the end
+//! of each minute ([`Terms::judge`]), and turns them into incidents and messages ([`Watch`],
+//! [`Standing`]). The node reads the data, stores the state and sends the messages.
 //!
 //! `Rule -> Terms -> looks -> Seen -> Finding -> GroupState -> Standing -> Message`
 
@@ -52,7 +52,7 @@ pub fn named(group: &Group) -> String {
 /// A parsed rule: what has to be read, and how it is judged.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Terms {
-    /// The query. For a formula it has all its operands.
+    /// The query. For a formula, it includes all operands.
     pub query: MetricQuery,
     /// The query for the denominator of a share.
     pub per: Option<MetricQuery>,
@@ -71,10 +71,10 @@ pub struct Terms {
     min_events: f64,
     /// Whether the value is a total, and therefore subject to random variation.
     is_total: bool,
-    /// Whether it counts events or users.
+    /// Whether the rule's value is a count of events or users.
     is_count: bool,
-    /// Number of consecutive minutes in which the condition must hold, or not hold any more; at
-    /// least one.
+    /// Number of consecutive minutes for which the condition must hold to begin an incident, or not
+    /// hold to end one; at least one.
     lasts_minutes: u32,
     keep_minutes: u32,
 }

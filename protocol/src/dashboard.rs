@@ -198,6 +198,8 @@ fn bad(field: impl Into<String>, detail: impl Into<String>) -> Problem {
 }
 
 impl Dashboard {
+    /// Validates the dashboard and its panels.
+    ///
     /// # Errors
     /// 422 naming the panel, and what is wrong with it.
     pub fn check(&self) -> Result<(), Problem> {

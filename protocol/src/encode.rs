@@ -126,12 +126,13 @@ pub struct BatchEncoder {
     /// The last event's properties, if its user's profile added some that are stored with it.
     joined: String,
     hot: Option<Arc<HotEvents>>,
-    /// The settings for hot events with which the same events were encoded before.
+    /// The hot-event settings that were used when the same events were first encoded.
     hot_before: Option<Arc<HotEvents>>,
     is_undecided: bool,
     properties: PropertyReader,
     visitor: Option<Arc<Visitor>>,
-    /// Key of the last event. Its first `home_key_begin` bytes are the same for all events.
+    /// The routing key of the last event. Its first `home_key_begin` bytes are the same for all
+    /// events.
     home_key: Vec<u8>,
     home_key_begin: usize,
     /// The key including dimensions that are known about the visitor.
@@ -199,8 +200,8 @@ impl BatchEncoder {
         Self { keeps_raw, ..self }
     }
 
-    /// Applies sampling: only some of the events with these names are counted, each with the weight
-    /// of those it stands for.
+    /// Enables sampling. For the event names in `sampling`, only some events are counted, each
+    /// weighted to represent those left out.
     pub fn sample(&mut self, sampling: &Arc<Sampling>) {
         self.sampling = Some(sampling.clone()).filter(|sampling| !sampling.is_empty());
     }
@@ -228,9 +229,9 @@ impl BatchEncoder {
         }
     }
 
-    /// Spreads events with hot names over several shards. `before` has the settings with which the
-    /// same events were encoded earlier: some may already be counted, so none may go to another
-    /// shard now.
+    /// Spreads events with hot (very frequent) names over several shards. `before` holds the
+    /// settings used when the same events were encoded earlier. Some of them may have been counted
+    /// already, so none may go to a different shard now.
     pub fn widen(&mut self, hot: &Arc<HotEvents>, before: Option<&Arc<HotEvents>>) {
         self.hot = Some(hot.clone()).filter(|hot| !hot.is_empty());
         self.hot_before = before.filter(|before| *before != hot).cloned();
@@ -365,7 +366,8 @@ impl BatchEncoder {
         Ok(())
     }
 
-    /// See [`HotEvents::offset`].
+    /// Returns how many shards past its home shard an event goes, or `None` if that is currently
+    /// undecided. See [`HotEvents::offset`].
     #[inline]
     fn shards_further(
         &self,
@@ -379,8 +381,8 @@ impl BatchEncoder {
         }
         let said_ms = match said_ms {
             Some(said_ms) => said_ms,
-            // Nobody can send this event again, so its time of arrival is as good as a time of its
-            // own.
+            // An event with a random id can never be resent, so its arrival time can stand in for
+            // its timestamp.
             None if event.event_id.is_none() && matches!(self.ids, GeneratedIds::Random(_)) => {
                 time_ms
             }

@@ -350,8 +350,8 @@ impl Problem {
     }
 }
 
-/// The candidate that is most similar to `asked`, if it is similar enough to be a typo. Never
-/// `asked` itself.
+/// Returns the candidate that is most similar to `asked`, if `asked` could be a typo for it. Never
+/// returns `asked` itself.
 pub fn nearest<'a>(asked: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<String> {
     candidates
         .into_iter()

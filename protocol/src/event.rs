@@ -104,7 +104,7 @@ pub struct Event<'a> {
     pub timestamp_ms: Option<i64>,
     pub session_id: Option<Cow<'a, str>>,
     pub user_id: Option<Cow<'a, str>>,
-    /// Identifies a device or browser as long as there is no user.
+    /// Identifies a device or browser while the user is not known.
     pub anonymous_id: Option<Cow<'a, str>>,
     pub source: Option<Cow<'a, str>>,
     pub device_type: Option<Cow<'a, str>>,

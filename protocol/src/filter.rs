@@ -132,7 +132,7 @@ impl Filter {
         Ok(Self { dimension, negated, values: Vec::new(), like })
     }
 
-    /// Whether a value of the dimension passes.
+    /// Whether a value of the dimension passes the filter.
     pub fn matches(&self, value: Option<&str>) -> bool {
         passes(self.negated, &self.values, self.like.as_ref(), value)
     }

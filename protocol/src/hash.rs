@@ -62,10 +62,10 @@ pub fn shard_of(home: u128, shards: u16) -> ShardId {
     ShardId(routing_bits(home) & (shards.max(1) - 1))
 }
 
-/// The shard for data that belongs to a user and not to an event, such as their profile. It depends
-/// only on the user's hash, which includes the tenant's secret ([`IdentityKeys`]). A shard can be
-/// split by it, as by [`routing_bits`]. Stored user data is sorted by the bits of that hash, so
-/// other bits determine the shard.
+/// Returns the shard for data that belongs to a user and not to an event, such as their profile. It
+/// depends only on the user's hash, which is keyed with the tenant's secret ([`IdentityKeys`]). As
+/// with [`routing_bits`], this allows a shard to be split later. Stored user data is sorted by that
+/// hash, so the hash is mixed again before it selects the shard.
 pub fn shard_of_person(person: u64, shards: u16) -> ShardId {
     debug_assert!(shards.is_power_of_two(), "{shards} shards");
     ShardId((person.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16 & (shards.max(1) - 1))
@@ -83,15 +83,16 @@ pub fn shard_of_event(id: u128, shards: u16) -> ShardId {
     ShardId(id as u16 & (shards.max(1) - 1))
 }
 
-/// Hash of an event for deduplication: of its id together with its home key. The lowest 16 bits are
-/// the [`routing_bits`] of the key, because tables of ids are sorted by the highest bits.
+/// Hashes an event's id together with its home key, for deduplication. The lowest 16 bits are
+/// replaced by the [`routing_bits`] of the key; the highest bits are not used for this, because id
+/// tables are sorted by them.
 pub fn event_hash(home: u128, event_id: &[u8]) -> u128 {
     id_hash(home, event_id) & !u128::from(u16::MAX) | u128::from(routing_bits(home))
 }
 
 #[inline]
 fn id_hash(home: u128, event_id: &[u8]) -> u128 {
-    /// Length of a UUID as text, which most ids are.
+    /// Length of a UUID as text. Most ids are UUIDs.
     const UUID: usize = 36;
     if let Some(uuid) = event_id.first_chunk::<UUID>()
         && event_id.len() == UUID
@@ -160,7 +161,8 @@ mod tests {
             };
             assert!(ids.iter().all(|id| [0, shards].contains(&moved(id))));
         }
-        // The parts of a hot key are in neighbouring shards. The first shard follows the last one.
+        // A hot key is spread over neighbouring shards, wrapping around from the last shard to the
+        // first.
         for (home, id) in &ids {
             let next = |further| shard_of_event(shifted(*id, further), 16).0;
             assert_eq!(

@@ -49,8 +49,8 @@ pub const ENTRY_PARTS_MAX: usize = 1_024;
 /// Maximum size of a log entry, in bytes. A shard's part of a request is split before it exceeds
 /// this.
 pub const ENTRY_BYTES_MAX: usize = 32 << 20;
-/// Size at which a shard's part of a request is encoded and another one begins, in bytes. It can be
-/// exceeded by one event.
+/// Size in bytes at which a shard's part of a request is closed and a new part begins. A part can
+/// exceed it by one event.
 pub const PART_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum size of the properties that are stored with an event, in bytes. An event with more is

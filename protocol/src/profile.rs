@@ -20,8 +20,8 @@ use crate::limits::{PROFILE_BYTES_MAX, PROFILE_PROPERTIES_MAX};
 use crate::time::DAY_MS;
 use crate::varint;
 
-/// Stands for the time of the log entry that contains the change, so that clocks do not influence
-/// which value is newer.
+/// Placeholder timestamp that is replaced by the time of the log entry containing the change, so
+/// that clock skew cannot affect which value is newer.
 pub const WHEN_APPLIED: i64 = i64::MAX;
 /// How long an emptied profile is kept, so that late changes do not restore a user who was deleted.
 /// Clients retry for a week.
@@ -50,7 +50,8 @@ pub struct Property<'a> {
     pub value: Value<'a>,
     /// When it was set, UTC milliseconds.
     pub said_ms: i64,
-    /// Whether a web page set it. Anybody can do that, so it never overrides a value from a server.
+    /// Whether the value was set from a web page. Anybody can do that, so such a value never
+    /// overrides one from a server.
     pub is_of_page: bool,
 }
 
@@ -95,7 +96,7 @@ impl Profile {
         Self(out.into())
     }
 
-    /// A change that removes everything set before it is applied.
+    /// Returns a change that removes all properties set before the change is applied.
     pub fn forgetting() -> Self {
         Self::of(&[Property {
             name: FORGOTTEN,
@@ -133,16 +134,16 @@ impl Profile {
         newest_ms(&self.0)
     }
 
-    /// Whether the profile is empty, and only kept to reject late changes.
+    /// Whether the profile is a tombstone: empty, and only kept to reject late changes.
     pub fn is_mark(&self) -> bool {
         self.values().next().is_none()
     }
 
-    /// Applies a change to a profile. `None` if it has no effect. `now_ms` is the log time; a later
-    /// time in the change is reduced to it.
+    /// Applies a change to a profile. Returns `None` if the change has no effect. `now_ms` is the
+    /// log time; later timestamps in the change are clamped to it.
     ///
     /// # Errors
-    /// [`ProfileFull`]. The change then has no effect at all.
+    /// [`ProfileFull`]. No part of the change is applied then.
     pub fn merge(
         known: Option<&Self>,
         change: &[u8],
@@ -220,8 +221,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The value as a dimension, in the same form as a property of an event. Lists and objects have
-    /// none.
+    /// Returns the value as a dimension, formatted like an event property. `None` for lists and
+    /// objects.
     pub fn text(self) -> Option<&'a str> {
         match self {
             Self::Text(text) => Some(text),

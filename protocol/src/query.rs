@@ -1,7 +1,7 @@
-//! Queries: parsing what a client asks ([`request`], [`token`]), planning which windows to read
-//! ([`plan`]), and combining the answers of the shards ([`merge`], [`answer`]). [`prepared`] leads
-//! a query through these steps. [`wire`] has the messages between nodes, [`sql`] those to the SQL
-//! process.
+//! Queries: parsing a client's request ([`request`], [`token`]), planning which windows to read
+//! ([`plan`]), and combining the answers of the shards ([`merge`], [`answer`]). [`prepared`] takes
+//! a query through these steps. [`wire`] defines the messages between nodes, and [`sql`] the
+//! messages to the SQL process.
 
 pub mod ad_hoc;
 pub mod answer;

@@ -67,7 +67,7 @@ impl Grain {
 
 /// Year and month (1 to 12) of a moment, in UTC.
 pub const fn month_of(time_ms: i64) -> (i64, u8) {
-    // The same algorithm as in `whole_seconds`, where its source is named.
+    // Uses the same algorithm as `whole_seconds`, which cites the source.
     let days = time_ms.div_euclid(DAY_MS) + 719_468;
     let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let year_of_era =
@@ -79,7 +79,8 @@ pub const fn month_of(time_ms: i64) -> (i64, u8) {
     (year_of_era + era * 400 + is_next, month as u8)
 }
 
-/// A fast path for full seconds from 1970 to 9999, because answers contain thousands of them.
+/// Formats a time as RFC 3339 if it is a whole second from 1970 to 9999. This fast path exists
+/// because answers contain thousands of such times.
 fn whole_seconds(time_ms: i64) -> Option<String> {
     const SECONDS_MAX: u64 = 253_402_300_799;
     let seconds = u64::try_from(time_ms).ok().filter(|ms| ms % 1_000 == 0)? / 1_000;
@@ -114,7 +115,8 @@ fn whole_seconds(time_ms: i64) -> Option<String> {
     String::from_utf8(text.to_vec()).ok()
 }
 
-/// RFC 3339 with milliseconds and `Z`, as in all answers.
+/// Formats a time as RFC 3339 in UTC (`Z`), as in all answers. Milliseconds are omitted for whole
+/// seconds.
 pub fn rfc3339(time_ms: i64) -> String {
     if let Some(text) = whole_seconds(time_ms) {
         return text;
@@ -126,8 +128,8 @@ pub fn rfc3339(time_ms: i64) -> String {
     }
 }
 
-/// jiff's timestamps end before the last day of the year 9999, so that every time zone is in range.
-/// RFC 3339 also has that day.
+/// Formats a time beyond the range of jiff's timestamps. These end before the last day of the year
+/// 9999, so that every time zone is in range, but RFC 3339 includes that day.
 fn last_days(time_ms: i64) -> String {
     let epoch = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0);
     match epoch.checked_add(jiff::SignedDuration::from_millis(time_ms)) {

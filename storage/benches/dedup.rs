@@ -1,5 +1,5 @@
-//! The cost of remembering an event: 16 shards that grow from nothing, as on a node that has just
-//! started, and the same ids again as duplicates.
+//! Measures the cost of deduplication: inserts event ids into 16 initially empty shards, as on a
+//! node that has just started, and then inserts the same ids again as duplicates.
 
 use std::hint::black_box;
 
@@ -23,7 +23,7 @@ fn hash(i: u64) -> u128 {
     u128::from(mix(2 * i + 1)) << 64 | u128::from(mix(2 * i + 2))
 }
 
-/// The shards take turns, as they do when requests are split.
+/// Inserts ids into the shards in turn, as happens when requests are split.
 fn insert(shards: &mut [Dedup]) -> u32 {
     let mut new = 0;
     let mut chunk = [0; INSERT_CHUNK];

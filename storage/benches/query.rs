@@ -158,7 +158,7 @@ struct Part {
     dictionary: HashMap<u128, u32>,
 }
 
-/// All shards, right after the last event or once everything is rolled up.
+/// Builds all shards and fills them with the day's events.
 fn day() -> Vec<ShardState> {
     let mut shards: Vec<ShardState> = (0..SHARDS)
         .map(|_| ShardState::new(ShardOptions { dedup_memory_bytes_max: 64 << 20 }))

@@ -168,6 +168,8 @@ impl DeadLetters {
         self.shared.read(|store| store.get(tenant.as_str(), ids))
     }
 
+    /// Returns the totals of the tenant's dead letters.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn totals(&self, tenant: &Tenant) -> Result<TenantLetters, StorageError> {
@@ -191,7 +193,8 @@ impl DeadLetters {
         self.shared.queue.close();
         let thread = self.writer.thread.lock().take();
         if let Some(thread) = thread {
-            // A panic was already printed, and there is nothing to save here.
+            // If the thread panicked, the panic has already been printed and nothing can be
+            // recovered here.
             let _ = thread.join();
         }
         *self.shared.store.write() = None;

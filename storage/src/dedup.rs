@@ -80,8 +80,8 @@ pub struct DedupStats {
 }
 
 impl Dedup {
-    /// Creates an empty store. `memory_bytes_max` bounds the saved entries that stay in memory;
-    /// unsaved entries come on top and are bounded by the length of the log.
+    /// Creates an empty store. `memory_bytes_max` limits the memory for saved entries. Unsaved
+    /// entries need additional memory, which is bounded by the length of the log.
     pub fn new(memory_bytes_max: usize) -> Self {
         let recent = Recent::with_capacity(0, table_slots(memory_bytes_max, 0));
         Self {

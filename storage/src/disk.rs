@@ -25,8 +25,8 @@ pub use sim::{OpCounts, PowerCut, SimDisk, Unsynced};
 /// read in place and need it.
 pub const READ_ALIGN: usize = 16;
 
-/// Files longer than this are memory-mapped by [`Disk::read`], shorter ones are copied, because a
-/// copy then costs less than the page faults. In bytes.
+/// Size in bytes above which [`Disk::read`] memory-maps a file. Smaller files are copied, because
+/// the copy costs less than the page faults would.
 pub(crate) const MAPPED_BYTES_ABOVE: u64 = 1 << 20;
 
 /// A file system. Every implementation must pass the same conformance tests:

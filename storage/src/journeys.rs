@@ -58,7 +58,8 @@ impl From<ScanStopped> for GatherStopped {
 /// How events are matched against one part of the query.
 struct Look<'q> {
     bit: u32,
-    /// `None` if the name alone decides.
+    /// The filter on the event's properties. `None` if the event name alone decides whether an
+    /// event matches.
     matcher: Option<EventMatcher<'q>>,
 }
 

@@ -36,8 +36,9 @@ pub struct ProfileStore {
     changed: Arc<Changed>,
     /// Saved files, oldest first. A later file overrides earlier ones.
     files: Vec<FileRef>,
-    /// Number of removed values, now and when all profiles were last rewritten. If it grew, old
-    /// files still have values that must be erased from the disk.
+    /// Number of removed values: the current count, and the count when all profiles were last
+    /// rewritten. If the count has grown since, old files still contain values that must be erased
+    /// from the disk.
     removals: u64,
     written_removals: u64,
 }
@@ -68,7 +69,8 @@ impl ProfileStore {
         ProfileStats { profiles: self.stats.profiles - self.marks.len() as u64, ..self.stats }
     }
 
-    /// The profile of a user, unless it is empty and only kept to reject late changes.
+    /// Returns the profile of a user. Returns `None` for an empty profile that is kept only to
+    /// reject late changes.
     pub fn get(&self, tenant: &str, person: u64) -> Option<&Profile> {
         self.people.get(tenant)?.get(&person).filter(|profile| !profile.is_mark())
     }

@@ -53,7 +53,7 @@ pub struct RawStats {
     /// on this disk.
     pub held: u64,
     pub bytes: u64,
-    /// Arrival of the oldest of them, UTC milliseconds.
+    /// Arrival time of the oldest event that is not yet in a Parquet file, UTC milliseconds.
     pub oldest_ms: Option<i64>,
 }
 
@@ -81,7 +81,7 @@ pub struct RawStore {
     /// Files of snapshots with the older events, in order.
     files: Vec<Arc<RawFile>>,
     pub went: Went,
-    /// Events with a shorter retention than others.
+    /// Retention settings for events that are kept for a shorter time than others.
     own: OwnRaw,
     /// Numbers of deleted events that may still be in files, or in copies outside this system.
     taken: Arc<Numbers>,
@@ -90,8 +90,8 @@ pub struct RawStore {
     /// Events that arrived before this time may have been deleted while windows still count them,
     /// because users' data was erased.
     forgot_ms: Option<i64>,
-    /// Value of `gone_ms` when a snapshot was last asked to rewrite files. Not part of the
-    /// replicated state.
+    /// Value of `gone_ms` when a snapshot was last requested in order to rewrite files. Not part of
+    /// the replicated state.
     cut_ms: i64,
 }
 
@@ -106,7 +106,7 @@ pub struct Went {
     pub expired: u64,
     /// Files that have current events and others that expired more than `OVERDUE_MS` ago.
     pub overdue: u64,
-    /// Replacements of history files, or of raw events by history files.
+    /// Number of times that history files, or raw events, were replaced by new history files.
     pub replaced: u64,
 }
 
@@ -177,7 +177,8 @@ impl RawStore {
     }
 
     /// Advances the time and deletes expired events. `at_once` is set after a change of the
-    /// settings. Returns the time before which everything has to be deleted now, if that changed.
+    /// settings. Returns the new cutoff, before which all events must be deleted, or `None` if no
+    /// deletion is due.
     pub fn advance(
         &mut self,
         log_time_ms: i64,
@@ -276,7 +277,7 @@ impl RawStore {
         }
     }
 
-    /// Drops parts and files that are no longer needed, and returns the number of files.
+    /// Drops parts and files that are no longer needed, and returns the number of files dropped.
     fn drop_gone(&mut self) -> u64 {
         let (first, gone_ms) = (self.first, self.gone_ms.unwrap_or(i64::MIN));
         while let Some(part) =
@@ -325,7 +326,7 @@ fn checksum_of(next: u64, first: u64, times: [Option<i64>; 3]) -> u64 {
 pub struct RawEvent<'a> {
     /// The event, with its time filled in.
     pub event: Event<'a>,
-    /// Number of the event within its shard, in order of arrival.
+    /// Sequence number of the event within its shard, in order of arrival.
     pub number: u64,
     pub received_ms: i64,
     /// Whether the properties were left out because they were too long.

@@ -209,7 +209,8 @@ impl ShardState {
         self.saved_index
     }
 
-    /// Counts changes of closed windows since the process started, for caches of answers.
+    /// Returns the counters of changes to closed windows since the process started. Query caches
+    /// use them to detect stale answers.
     pub fn late_changes(&self) -> Arc<LateChanges> {
         self.late.clone()
     }
@@ -226,8 +227,8 @@ impl ShardState {
         self.watermark_at_ms(self.log_time_ms)
     }
 
-    /// The watermark for callers who know that the log time has reached `log_time_ms`. This lets
-    /// the watermark advance while no events arrive.
+    /// Returns the watermark, assuming that the log time has reached `log_time_ms`. This lets the
+    /// watermark advance while no events arrive.
     pub fn watermark_at_ms(&self, log_time_ms: i64) -> i64 {
         self.windows.watermark_ms(log_time_ms.max(self.log_time_ms))
     }

@@ -180,12 +180,12 @@ impl Wal {
 
     /// Recovers from a panic of the writer: reads the files again, as after a crash, and returns a
     /// new writer. A request that failed with the old writer may nevertheless be in the files, so
-    /// its sender must look at the log before continuing. Until this returns, every request fails
+    /// its sender must check the log before continuing. Until this returns, every request fails
     /// with [`StorageError::WriterLost`].
     ///
     /// # Errors
-    /// As [`Wal::open`]. Also if the log failed for another reason, after which only a restart of
-    /// the process may read it.
+    /// As [`Wal::open`]. Also fails if the log failed for a reason other than a panic; the process
+    /// must then be restarted before the log is read again.
     pub fn read_again(&self, clock: Arc<dyn Clock>) -> Result<WalWriter, StorageError> {
         recover::open_again(&self.shared, clock)
     }
@@ -216,8 +216,8 @@ impl Wal {
         self.shared.submit(group, Op::Purge { upto: upto_index, meta }, done);
     }
 
-    /// Removes all entries and the purge mark, so that the log can begin again at any index. Vote
-    /// and meta stay.
+    /// Removes all entries and the record of the last purge, so that the log can begin again at any
+    /// index. The vote and the metadata are kept.
     pub fn forget(&self, group: u16, done: Done) {
         self.shared.submit(group, Op::Forget, done);
     }
@@ -266,6 +266,8 @@ impl Wal {
         self.shared.read(group, range, bytes_max, true)
     }
 
+    /// Returns the state of a group, including requests that are not durable yet.
+    ///
     /// # Errors
     /// `Damaged` if the group was stopped at recovery.
     pub fn state(&self, group: u16) -> Result<GroupState, StorageError> {
@@ -314,7 +316,7 @@ impl Wal {
     }
 }
 
-/// Data that had been synced and differs from what was written.
+/// Describes synced data that no longer matches what was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     pub path: PathBuf,
@@ -322,7 +324,8 @@ pub struct Damage {
     pub detail: String,
     /// The groups that were stopped because of it.
     pub groups: Vec<u16>,
-    /// Whether unknown groups are stopped too, because all their records may have been here.
+    /// Whether unknown groups are stopped too, because all their records may have been in the
+    /// damaged area.
     pub stops_unknown_groups: bool,
     segment: u64,
 }

@@ -55,8 +55,8 @@ pub use held::Piece;
 use history::History;
 use partition::{Partition, Stored};
 
-/// Number of rows in one hour at which the next tick seals its closed minutes. In a dense stream
-/// these rows span several minutes; with a lower limit more minutes would be split over two blocks.
+/// Once an hour has this many rows, the next tick seals its closed minutes. In a dense stream these
+/// rows span several minutes; with a lower limit, more minutes would be split over two blocks.
 pub const SEAL_ROWS: usize = 16_384;
 /// Maximum number of open rows in one hour. Beyond it they are sealed at once.
 pub const HOUR_ROWS_MAX: usize = 65_536;
@@ -69,8 +69,8 @@ pub const OPEN_HOURS_MAX: usize = 1_024;
 /// Maximum number of bytes that one tick merges.
 pub const TICK_MERGE_BYTES_MAX: usize = 16 << 20;
 
-/// Event times beyond this (285 000 years) are clamped, so that arithmetic on them cannot overflow.
-/// In milliseconds.
+/// Maximum magnitude of an event time, in milliseconds (285 000 years). Larger times are clamped,
+/// so that arithmetic on them cannot overflow.
 const TIME_MS_MAX: i64 = 1 << 53;
 
 /// One event in one metric.
@@ -86,7 +86,7 @@ pub struct Row {
     /// Hashes of user and session, 0 for none.
     pub user: u64,
     pub session: u64,
-    /// A finite number, or NaN for none.
+    /// The event's value: a finite number, or NaN if it has none.
     pub value: f64,
     /// How many events this one stands for, in millionths.
     pub weight: u64,
@@ -257,8 +257,8 @@ const fn partition_start_ms(grain: Grain, time_ms: i64) -> i64 {
     time_ms.saturating_sub(time_ms.rem_euclid(partition_span_ms(grain)))
 }
 
-/// Event time before which windows of a grain may have been deleted, if they are kept from
-/// `kept_from_ms` on.
+/// Returns the event time before which windows of a grain may have been deleted, given that the
+/// retention keeps windows from `kept_from_ms` onwards.
 pub const fn dropped_before_ms(grain: Grain, kept_from_ms: i64) -> i64 {
     let span_ms = partition_span_ms(grain);
     let last_ms = kept_from_ms.saturating_sub(EXPIRED_LATE_PARTITIONS * span_ms);
@@ -435,8 +435,8 @@ impl WindowStore {
         stats
     }
 
-    /// Checksum of the counts, for tests. It is the same however far rows have been sealed, rolled
-    /// up, compacted or saved.
+    /// Returns a checksum of the counts, for tests. It does not depend on whether rows have been
+    /// sealed, rolled up, compacted or saved.
     #[cfg(test)]
     pub fn count_checksum(&self) -> u64 {
         // The sum of hash times count over all windows does not depend on how the counts are spread

@@ -34,7 +34,7 @@ pub struct ClusterNode {
     pub id: String,
     pub name: String,
     pub peer: String,
-    /// Its HTTP address; `None` until this node has heard of it.
+    /// The node's HTTP address; `None` until this node has learned it.
     pub http: Option<String>,
     pub version: Option<String>,
     pub state: MemberState,
@@ -47,12 +47,12 @@ pub struct ClusterNode {
     pub led_shards: usize,
     /// Whether it is a voter of the metadata group.
     pub votes: bool,
-    /// Settings in its configuration that differ from the cluster's, which take precedence. `None`
-    /// while the node does not report them.
+    /// Settings in the node's configuration that differ from the cluster's. The cluster's settings
+    /// take precedence. `None` while the node does not report them.
     pub config_drift: Option<Vec<String>>,
     /// The reason that the node itself gives for not accepting writes.
     pub unready: Option<String>,
-    /// Its disk is nearly full.
+    /// Whether the node is read-only because its disk is nearly full.
     pub read_only: bool,
     /// Other problems that it reports.
     pub troubles: Vec<String>,
@@ -63,7 +63,7 @@ pub struct ClusterReplica {
     pub member: u64,
     /// True for a voter, false for a learner.
     pub votes: bool,
-    /// `None` while the node does not answer.
+    /// The replica's status; `None` while its node does not answer.
     pub status: Option<ShardStatus>,
     /// The checksum of the state at `status.applied_index`.
     pub checksum: Option<u64>,
@@ -101,7 +101,7 @@ pub struct ClusterView {
     pub may_lose: usize,
 }
 
-/// Why an operation was refused, as a message for people.
+/// A human-readable message that says why an operation was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AdminError(pub String);
@@ -310,21 +310,21 @@ impl Cluster {
         NodeAvailability { alive: here, ..NodeAvailability::default() }
     }
 
-    /// Moves that would balance the cluster.
+    /// Returns the shard moves that would balance the cluster.
     pub fn plan(&self) -> Vec<Step> {
         plan::all(MetaState::clone(&self.state()), &self.availability(), PLAN_STEPS_MAX)
     }
 
-    /// Moves that draining a node would cause.
+    /// Returns the shard moves that draining a node would cause.
     pub fn plan_drain(&self, member: u64) -> Vec<Step> {
         self.plan_after(MetaCommand::SetMemberState { member, state: MemberState::Draining })
             .unwrap_or_default()
     }
 
-    /// Moves that a command would cause.
+    /// Returns the shard moves that a command would cause.
     ///
     /// # Errors
-    /// Why it would be refused.
+    /// Fails if the command would be refused.
     fn plan_after(&self, command: MetaCommand) -> Result<Vec<Step>, AdminError> {
         let mut state = MetaState::clone(&self.state());
         state.apply(command).map_err(AdminError)?;
@@ -452,8 +452,10 @@ impl Cluster {
         Ok(step)
     }
 
+    /// Plans the move that makes member `to` the preferred leader of a shard.
+    ///
     /// # Errors
-    /// Why the move would be refused.
+    /// Fails with the reason why the move would be refused.
     pub fn plan_move(&self, shard: u16, to: u64) -> Result<Step, AdminError> {
         let state = self.state();
         let Some(placement) = state.placement.get(usize::from(shard)) else {

@@ -147,7 +147,8 @@ pub enum Message {
     /// Asks for a report.
     Ask,
     Report(Report),
-    /// Answered by `Accepted`, or by a report that shows why not.
+    /// Proposes a cluster. Answered by `Accepted`, or by a report that shows why the proposal was
+    /// not accepted.
     Propose(Proposal),
     Accepted(Ballot),
 }
@@ -190,7 +191,7 @@ pub enum To {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Must be durable before the following effects.
+    /// Persists the state, which must be durable before the following effects are carried out.
     Persist(PersistentState),
     Send {
         to: To,
@@ -227,7 +228,7 @@ struct Round {
 
 /// A join request, or the pause after a rejection. During both this node accepts no proposal.
 struct JoinAttempt {
-    /// `None` during the pause.
+    /// The number of the join request; `None` during the pause.
     request: Option<u64>,
     until: Duration,
 }
@@ -282,7 +283,8 @@ impl Bootstrap {
         }
     }
 
-    /// `new_id` creates a unique cluster id.
+    /// Handles one input and returns the effects to carry out. `new_id` creates a unique cluster
+    /// id.
     pub fn step(
         &mut self,
         input: Input,

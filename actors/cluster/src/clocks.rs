@@ -19,8 +19,8 @@ pub const OFFSET_MAX_MS: i64 = 1_000;
 /// Readings older than this are dropped. Quartz clocks drift by less than half a second in that
 /// time.
 const READING_AGE_MAX: Duration = Duration::from_secs(3_600);
-/// Slower answers are ignored, because the clock may have been read at any moment of the round
-/// trip.
+/// The maximum round-trip time. Slower answers are ignored, because the clock may have been read at
+/// any moment of the round trip.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// The reading with the shortest round trip is the most precise. After this time a slower one
 /// replaces it.
@@ -102,7 +102,7 @@ impl Clocks {
         self.time.clone()
     }
 
-    /// Offset as of the last answer.
+    /// Returns this node's clock offset as of the most recent reading.
     pub fn offset(&self) -> MedianOffset {
         MedianOffset(self.offset_ms.load(Ordering::Relaxed))
     }
@@ -114,9 +114,10 @@ impl Clocks {
             || self.time.monotonic().saturating_sub(self.began) >= QUORUM_WAIT_MAX
     }
 
-    /// Adds a reading: the member's clock showed `its_ms` in its answer to a request sent at
-    /// `asked_at`, when this node's showed `own_ms`. The round trip took `trip`, and the cluster
-    /// has `members` nodes. Returns whether this node's clock is far off, if that has changed.
+    /// Adds a reading of a member's clock. `its_ms` is the time in the member's answer. The request
+    /// was sent at `asked_at`, when this node's clock showed `own_ms`. The round trip took `trip`,
+    /// and the cluster has `members` nodes. Returns whether this node's clock is far off, but only
+    /// if that has changed.
     pub fn heard(
         &self,
         member: u64,
@@ -138,7 +139,7 @@ impl Clocks {
         let own = began_ms(own_ms, asked_at);
         let mut all: Vec<i64> = heard.values().map(|heard| heard.began_ms).chain([own]).collect();
         all.sort_unstable();
-        // The median of a minority means nothing.
+        // The median is only meaningful if it covers a majority of the members.
         let median = if 2 * all.len() > members { all[(all.len() - 1) / 2] } else { UNKNOWN };
         let before = self.offset().is_far_off();
         self.time.began_ms.store(median, Ordering::Relaxed);

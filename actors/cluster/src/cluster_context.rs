@@ -27,7 +27,8 @@ impl OtherCopies for Cluster {
         async move {
             for member in self.connected().into_iter().filter(|member| *member != self.me()) {
                 let ask = Ask::HistoryFile { name: name.to_owned() };
-                // The node has no copy, or runs a build that does not know the request.
+                // The request fails if the node has no copy, or runs a build that does not know the
+                // request.
                 let Ok(bytes) = self.ask(member, ask, SENT_WITHIN).await else { continue };
                 if is_whole(&bytes) {
                     if let Some(shard) = self.local().shard_of_file(name) {

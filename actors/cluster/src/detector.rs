@@ -34,18 +34,18 @@ use super::meta::group::META;
 /// How often a heartbeat is requested from each member.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// A member whose last heartbeat is older is considered hanging.
+/// A member whose last heartbeat is older than this is considered hung.
 const HEARTBEAT_AGE_MAX: Duration = Duration::from_millis(1_000);
 /// How often all groups are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(40);
 /// Delay of the first candidate after a leader is lost: the session may come back at once.
 const ELECTION_DELAY: Duration = Duration::from_millis(20);
-/// Delay between the first campaigns of the candidates. The first one may be refused by a voter
-/// whose lease on the old leader has not expired; the next one is not.
+/// Delay between the first campaigns of successive candidates. The first candidate may be refused
+/// by a voter whose lease on the old leader has not expired; by the next candidate's turn it has.
 const ELECTION_STAGGER: Duration = Duration::from_millis(60);
-/// Base of the delay before the next campaign, after this node or another one has campaigned. It is
-/// randomised by half in both directions and doubles up to a maximum. An election takes two fsyncs,
-/// and further candidates would disturb it.
+/// Base delay before the next campaign, after this node or another one has campaigned. The delay is
+/// randomised by up to 50% in either direction, and doubles up to a maximum. An election takes two
+/// fsyncs, and further candidates would disturb it.
 const ELECTION_BACKOFF: Duration = Duration::from_millis(120);
 const ELECTION_BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// Delay before asking again whether this replica may campaign.
@@ -59,12 +59,12 @@ const HEARD_TIME_MAX: Duration = Duration::from_millis(1_500);
 /// State of a group's leader, as a follower sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderStatus {
-    /// It is connected and claims its leadership.
+    /// The leader is connected and claims its leadership.
     Active,
     /// There is no leader, it is not connected, or it says itself that it cannot lead.
     Lost,
-    /// It is connected but does not claim its leadership: it may not know yet that it leads, or its
-    /// replica has stopped.
+    /// The leader is connected but does not claim its leadership: it may not know yet that it
+    /// leads, or its replica has stopped.
     Unresponsive,
 }
 

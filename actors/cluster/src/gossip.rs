@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use tallymesh_peer::{BootId, NodeId, Target};
 
-/// A node that has been dead for this long is forgotten. Until then its addresses are known.
+/// A node that has been dead for this long is forgotten. Until then its addresses are kept.
 pub const FORGET_AFTER: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum number of nodes that are remembered. Beyond that, the nodes that have been dead longest
 /// are forgotten.
@@ -25,9 +25,9 @@ pub const NODES_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It belongs to no cluster.
+    /// The node belongs to no cluster.
     Empty,
-    /// It belongs to no cluster yet and is one of those that will create it.
+    /// The node belongs to no cluster yet, and is one of the nodes that will create one.
     #[serde(rename = "founder")]
     InitialMember,
     Member,
@@ -93,7 +93,7 @@ pub enum Effect {
 pub struct View {
     me: NodeId,
     pub nodes: BTreeMap<NodeId, SeenNode>,
-    /// Duplicates that have been reported and still exist.
+    /// Pairs of nodes with the same name that have been reported and still exist.
     duplicate_names: BTreeSet<[NodeId; 2]>,
     duplicate_ids: BTreeSet<NodeId>,
 }

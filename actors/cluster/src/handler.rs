@@ -126,7 +126,8 @@ impl Cluster {
                 };
                 encode(&answers)
                     .or_else(|error| {
-                        // An answer that exceeds a message would also be too large for the client.
+                        // An answer that does not fit into one message would also be too large for
+                        // the client.
                         let detail = format!(
                             "the answer is too large to be sent between nodes ({error}): ask for \
                              a shorter range, a coarser step or fewer groups"
@@ -200,7 +201,8 @@ impl Cluster {
                 if self.replica(shard).is_none_or(|replica| replica.may_campaign())
                     && !self.has_diverged(shard, self.me())
                 {
-                    // Fails if the group has stopped, which elects nobody.
+                    // This only fails if the group has stopped, and then there is no election to
+                    // start.
                     let _ = raft.trigger().elect().await;
                 }
                 messages::to_bytes(())

@@ -88,7 +88,7 @@ struct Inner {
     gossip: Gossip,
     view: channel::Receiver<View>,
     bootstrap: Arc<BootstrapService>,
-    /// Empty until this node belongs to a cluster.
+    /// The local replica of the metadata group. Empty until this node belongs to a cluster.
     meta: OnceLock<MetaGroup>,
     /// Serves other replicas of the metadata group. `None` while the replica here is closed.
     meta_server: RwLock<Option<ReplicaServer>>,
@@ -100,7 +100,7 @@ struct Inner {
     files: PeerFiles,
     leaders: Leaders,
     clocks: Clocks,
-    /// Terms of the groups that this node leads, and since when it leads them.
+    /// For each group that this node leads: the term, and the time at which it became leader.
     leading: RwLock<BTreeMap<ShardId, (u64, Duration)>>,
     /// Leadership transfers under way, with their deadlines.
     transfers: RwLock<BTreeMap<ShardId, Duration>>,
@@ -152,7 +152,8 @@ impl Cluster {
         self.inner.gossip.dropped().count()
     }
 
-    /// `None` until this node belongs to a cluster.
+    /// Returns the local replica of the metadata group, or `None` until this node belongs to a
+    /// cluster.
     pub fn meta(&self) -> Option<&MetaGroup> {
         self.inner.meta.get()
     }
@@ -201,7 +202,7 @@ impl Cluster {
         }
     }
 
-    /// Serves other replicas of the same group.
+    /// Returns the server that answers requests from the other replicas of a group.
     fn server_of(&self, group: ShardId) -> Option<ReplicaServer> {
         if group == META {
             self.inner.meta_server.read().clone()
@@ -227,7 +228,7 @@ impl Cluster {
         Arc::new(self.inner.peers.clone())
     }
 
-    /// What a new replica needs to know about this node.
+    /// Builds the context that a new replica needs from this node.
     fn context(&self) -> ReplicaContext {
         let (hello, opened) =
             (self.inner.peers.me(), self.inner.opened.fetch_add(1, Ordering::Relaxed));
@@ -276,8 +277,8 @@ impl Cluster {
         self.inner.leaving.load(Ordering::Acquire)
     }
 
-    /// The operator's message if the cluster has removed this node, which then no longer takes
-    /// part.
+    /// Returns a message for the operator if the cluster has removed this node. A removed node no
+    /// longer takes part in the cluster.
     pub fn removed(&self) -> Option<&str> {
         self.inner.removal_notice.get().map(String::as_str)
     }
@@ -289,10 +290,10 @@ impl Cluster {
             .is_some_and(|member| member.node == node && member.state == MemberState::Removed)
     }
 
-    /// Finds the node to send requests for a shard's leader to.
+    /// Finds the node that should receive requests for a shard's leader.
     pub fn route(&self, shard: ShardId) -> Route {
         if self.removed().is_some() {
-            // Writes accepted among removed nodes would never reach the cluster.
+            // Writes that removed nodes accept among themselves would never reach the cluster.
             return Route::Nowhere;
         }
         let heard = self.inner.leaders.of(shard.0, self.now());

@@ -34,8 +34,10 @@ struct Versioned<T> {
     value: T,
 }
 
+/// Encodes a value as versioned JSON.
+///
 /// # Errors
-/// The value cannot be written as JSON.
+/// Fails if the value cannot be serialized.
 pub fn to_bytes<T: Serialize>(value: T) -> Result<Bytes, Refusal> {
     let json = serde_json::to_vec(&Versioned { version: VERSION, value });
     json.map(Bytes::from).map_err(|e| Refusal::new(RefusalCode::Failed, e.to_string()))
@@ -58,7 +60,7 @@ pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ask {
-    /// Answered by [`Heartbeat`].
+    /// Asks for a heartbeat. Answered by [`Heartbeat`].
     #[serde(rename = "beat")]
     Heartbeat,
     /// Proposes a command to the metadata group, which the receiver leads. Answered by
@@ -83,9 +85,10 @@ pub enum Ask {
     /// Asks for the last log entry of every group. Answered by a [`LastLog`] for each.
     #[serde(rename = "logs")]
     LastLogs,
-    /// Answered by [`NodeStatus`].
+    /// Asks for the node's status. Answered by [`NodeStatus`].
     Status,
-    /// Answered by a [`super::replicas::compare::ReplicaChecksums`] for each replica.
+    /// Asks for checksums. Answered by a [`super::replicas::compare::ReplicaChecksums`] for each
+    /// replica.
     #[serde(rename = "trails")]
     Checksums,
     /// Asks for a snapshot of the shard, to repair another replica with. Answered by its manifest.
@@ -111,8 +114,8 @@ pub enum Ask {
     Journeys { shard: u16, asked: Box<ShardRowsQuery> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
-    /// A request to the receiver's [`super::services::TableRequest`], which defines both the text
-    /// and the answer.
+    /// A request about tables. [`super::services::TableRequest`] defines the format of both the
+    /// text and the answer.
     Tables { asked: String },
     /// Asks for the profiles of these people. Answered by those that exist, as
     /// [`tallymesh_protocol::profile::ProfileChanges`].
@@ -145,8 +148,8 @@ pub struct GroupLeadership {
     /// which do not report it.
     #[serde(default = "yes")]
     pub has_majority: bool,
-    /// Number of events counted, unless the state is busy. If this leader is lost, it shows how
-    /// many events the survivors lack.
+    /// Number of events counted; `None` if the state is busy. If this leader is lost, the number
+    /// shows how many events the survivors lack.
     #[serde(default)]
     pub events: Option<u64>,
 }
@@ -169,13 +172,13 @@ pub struct LastLog {
 pub struct Heartbeat {
     pub leads: Vec<GroupLeadership>,
     pub leads_metadata: bool,
-    /// Its wall clock at the time of the answer, in UTC milliseconds.
+    /// The sender's wall clock at the time of the answer, in UTC milliseconds.
     #[serde(default)]
     pub wall_ms: i64,
     /// The node must not take on further leaderships, because it is shutting down, its clock is off
     /// or its disk hangs.
     pub leaving: bool,
-    /// Its disk hangs: other nodes have to take over its shards.
+    /// Whether the sender's disk hangs, so that other nodes have to take over its shards.
     #[serde(default)]
     pub disk_hangs: bool,
     /// The message for the receiver's operator, set if the receiver is no longer a member.
@@ -184,7 +187,7 @@ pub struct Heartbeat {
     pub definitions_version: u64,
     #[serde(default)]
     pub settings_version: u64,
-    /// Events received since its start, for tenants with a rate limit.
+    /// Events that the sender has received since it started, for tenants with a rate limit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub taken: IngestCounts,
 }
@@ -203,16 +206,17 @@ pub enum Proposed {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub shards: Vec<ReplicaReport>,
-    /// Settings in its configuration that differ from the cluster's. `None` from older builds.
+    /// Settings in the node's configuration that differ from the cluster's. `None` if the node runs
+    /// an older build.
     #[serde(default)]
     pub config_drift: Option<Vec<String>>,
-    /// Shards that it has taken over, as far as it remembers.
+    /// Recent failovers in which the node became leader.
     #[serde(default)]
     pub took_over: Vec<Failover>,
-    /// Why it cannot accept writes.
+    /// Why the node cannot accept writes, if it cannot.
     #[serde(default)]
     pub unready: Option<String>,
-    /// Its disk is nearly full.
+    /// Whether the node is read-only because its disk is nearly full.
     #[serde(default)]
     pub read_only: bool,
     /// Other problems, for operators.
@@ -299,8 +303,10 @@ enum WireOutcome {
     Stale { shard_version: u64 },
 }
 
+/// Encodes the outcomes of appends for another node.
+///
 /// # Errors
-/// The outcomes cannot be written as JSON.
+/// Fails if the outcomes cannot be serialized as JSON.
 pub fn encode_outcomes(outcomes: &[Result<AppendOutcome, AppendError>]) -> Result<Bytes, Refusal> {
     let wire = |outcome: &Result<AppendOutcome, AppendError>| match outcome.clone() {
         Ok(AppendOutcome { counted, duplicates, index }) => {

@@ -48,9 +48,9 @@ use tenants::{TenantLimits, TenantRecord};
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
     Active,
-    /// Its shards are being moved to other nodes.
+    /// The node's shards are being moved to other nodes.
     Draining,
-    /// It was removed or replaced by another node, and cannot come back under this id.
+    /// The node was removed or replaced by another one, and cannot come back under this id.
     #[serde(rename = "gone")]
     Removed,
 }
@@ -59,7 +59,7 @@ pub enum MemberState {
 pub struct Member {
     pub node: NodeId,
     pub name: String,
-    /// Where peers connect to it.
+    /// The address at which peers connect to the member.
     pub address: String,
     pub state: MemberState,
     /// The newest log format that its build reads; 0 until it has reported one.
@@ -67,7 +67,7 @@ pub struct Member {
     pub reads: u16,
 }
 
-/// The desired replicas of a shard. Its Raft group may not have reached them yet.
+/// The desired replicas of a shard. The members of its Raft group may not match them yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// Member numbers; the first is the preferred leader.
@@ -82,22 +82,23 @@ pub struct MetaState {
     pub cluster_id: String,
     /// [`MetaState::copies`] as of the last command, for older builds, which read only this.
     pub replication: u8,
-    /// Missing in states of older builds; the default then derives the copies from the members.
+    /// The configured number of copies. Missing in states written by older builds; the default then
+    /// derives the number from the members.
     #[serde(default)]
     pub asked_copies: Copies,
     pub settings: Option<ShardSettings>,
     #[serde(default)]
     pub intake: IntakeSettings,
-    /// Grows by one with every change of the copies, `settings` or `intake`. Definitions have a
-    /// version of their own.
+    /// Incremented whenever the number of copies, `settings` or `intake` changes. Definitions have
+    /// a version of their own.
     #[serde(default)]
     pub settings_version: u64,
     /// The times since which data is complete, given what a shorter retention has dropped. This is
     /// the cluster's view when the settings changed; each shard records the exact times itself.
     #[serde(default)]
     pub whole_since: WholeSince,
-    /// Windows from before these times were evicted because disks ran full, or will be as soon as
-    /// the shard leaders see it. `whole_since` includes them.
+    /// Windows from before these times were evicted because disks filled up, or will be as soon as
+    /// the shard leaders see this value. `whole_since` takes these times into account.
     #[serde(default, rename = "given_up")]
     pub evicted: WholeSince,
     /// The times since which data with a custom retention is complete.
@@ -106,7 +107,7 @@ pub struct MetaState {
     /// Raw events that arrived before this time were evicted. UTC milliseconds.
     #[serde(default, rename = "given_up_raw_ms", skip_serializing_if = "Option::is_none")]
     pub evicted_raw_ms: Option<i64>,
-    /// Events that several shards count.
+    /// Hot events: events whose counting is spread over several shards.
     #[serde(default, skip_serializing_if = "hot::is_none")]
     pub hot: Arc<HotEvents>,
     /// Until this time, in UTC milliseconds, events may carry later timestamps than `intake` now
@@ -164,7 +165,7 @@ pub enum MetaCommand {
         joining: NodeDescriptor,
         dead: Vec<NodeId>,
     },
-    /// A member's current name and address, and the log format that its build reads.
+    /// Updates a member's name and address, and the log format that its build reads.
     #[serde(rename = "describe")]
     UpdateMember {
         member: NodeDescriptor,
@@ -174,13 +175,15 @@ pub enum MetaCommand {
         member: u64,
         state: MemberState,
     },
-    /// Refused unless the placement is still at the generation that the change was planned on.
+    /// Changes the placement of a shard. Refused unless the placement is still at the generation
+    /// that the change was planned on.
     Place {
         shard: u16,
         from_generation: u64,
         replicas: Vec<u64>,
     },
-    /// Refused unless the definitions are still at this version.
+    /// Replaces the metric definitions. Refused unless they are still at the version that the
+    /// change is based on.
     Define {
         from_version: u64,
         definitions: Vec<MetricDefinition>,
@@ -196,8 +199,9 @@ pub enum MetaCommand {
         tenant: Tenant,
         record: TenantRecord,
     },
-    /// Proposed by nodes that write to a ClickHouse cluster. An older leader refuses it, and they
-    /// retry until the leader is upgraded.
+    /// Records how many ClickHouse shards the rollups are spread over. Proposed by nodes that write
+    /// to a ClickHouse cluster. A leader with an older build refuses it, and the nodes retry until
+    /// the leader is upgraded.
     Spread {
         place: String,
         spread: Spread,
@@ -205,27 +209,28 @@ pub enum MetaCommand {
     /// Changes cluster-wide settings. Proposed only when every member's build supports it
     /// ([`FORMAT_SETTINGS`](tallymesh_protocol::log_format::FORMAT_SETTINGS)).
     Set(SettingsChange),
-    /// Drops windows of a grain from before a time although their retention has not expired.
-    /// Proposed only when every member's build knows it.
+    /// Drops the windows of a grain from before a given time, although their retention has not
+    /// expired. Proposed only when every member's build supports this command.
     #[serde(rename = "give_up")]
     EvictWindows {
         grain: Grain,
         before_ms: i64,
     },
-    /// Drops raw events that arrived before a time although their retention has not expired.
-    /// Proposed only when every member's build knows it.
+    /// Drops raw events that arrived before a given time, although their retention has not expired.
+    /// Proposed only when every member's build supports this command.
     #[serde(rename = "give_up_raw")]
     EvictRawEvents {
         before_ms: i64,
     },
-    /// This and the next three commands are proposed only when every member's build knows API keys
-    /// ([`FORMAT_KEYS`](tallymesh_protocol::log_format::FORMAT_KEYS)).
+    /// Adds an API key. This and the next three commands are proposed only when every member's
+    /// build supports API keys ([`FORMAT_KEYS`](tallymesh_protocol::log_format::FORMAT_KEYS)).
     AddKey {
         id: String,
         record: KeyRecord,
         /// The proposer's clock, UTC milliseconds.
         at_ms: i64,
-        /// The key that this one replaces, and when that one expires, UTC milliseconds.
+        /// The key that this one replaces, and the time at which the old key expires, in UTC
+        /// milliseconds.
         #[serde(default)]
         ends: Option<(String, i64)>,
     },
@@ -251,11 +256,12 @@ pub enum MetaCommand {
         from: Option<Version>,
         schemas: Vec<Schema>,
     },
-    /// Plans to count events of these names on several shards, which starts once all shards have
-    /// agreed. Proposed only when every member's build knows it
+    /// Plans to count events with these names on several shards. The change starts once all shards
+    /// have agreed. Proposed only when every member's build supports this command
     /// ([`FORMAT_HOT`](tallymesh_protocol::log_format::FORMAT_HOT)).
     Widen {
-        /// Refused unless the settings are still at this version: the times were derived from them.
+        /// The command is refused unless the settings are still at this version, because the times
+        /// below were derived from them.
         settings_version: u64,
         shards: BTreeMap<String, u16>,
         from_ms: i64,
@@ -267,7 +273,7 @@ pub enum MetaCommand {
         definitions_version: u64,
         agreed_ms: Option<i64>,
     },
-    /// Proposed only when every member's build knows documents
+    /// Changes a document. Proposed only when every member's build supports documents
     /// ([`FORMAT_DOCUMENTS`](tallymesh_protocol::log_format::FORMAT_DOCUMENTS)).
     Document(DocumentChange),
     /// Results of evaluating alert rules and sending notifications. Proposed only when every
@@ -358,8 +364,10 @@ impl MetaState {
             .map(|(shard, _)| shard as u16)
     }
 
+    /// Applies a command to the state.
+    ///
     /// # Errors
-    /// Why the command changes nothing, as a message for people.
+    /// Fails with a human-readable reason if the command is refused. The state is then unchanged.
     pub fn apply(&mut self, command: MetaCommand) -> Result<(), String> {
         let applied = self.apply_one(command);
         if self.is_bootstrapped() {
@@ -465,7 +473,7 @@ impl MetaState {
                 Ok(())
             }
             MetaCommand::Audited { entry, command } => {
-                // Nested entries would let one command recurse without bound.
+                // Nested audited commands would allow unbounded recursion.
                 if matches!(*command, MetaCommand::Audited { .. }) {
                     return Err("an audited command contains another one".to_owned());
                 }
@@ -661,8 +669,8 @@ fn initial_replicas(members: &[u64], replication: u8, shard: u16) -> Vec<u64> {
     let count = members.len();
     let copies = usize::from(replication).min(count);
     let shard = usize::from(shard);
-    // The distance to the second copy varies, so that a lost leader's shards get different new
-    // leaders.
+    // The offset between the first and the second replica varies by shard, so that the shards of a
+    // lost leader get different new leaders.
     let stride = if count > 2 { 1 + shard / count % (count - 1) } else { 1 };
     let mut replicas: Vec<u64> = Vec::with_capacity(copies);
     let mut at = shard % count.max(1);

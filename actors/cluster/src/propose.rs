@@ -16,8 +16,8 @@ use crate::{Cluster, REQUEST_TIMEOUT};
 const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Cluster {
-    /// Waits until this node has applied what the group's leader had committed when asked, so that
-    /// the next reader here sees it.
+    /// Waits until this node has applied everything that the group's leader had committed at the
+    /// time of the call, so that later reads on this node see it.
     async fn hear_from(&self, leader: u64, meta: &MetaGroup, deadline: Instant) {
         let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
         let rpc =
@@ -35,8 +35,9 @@ impl Cluster {
         }
     }
 
-    /// Decides whether a refusal is final. An earlier attempt may have been committed although its
-    /// answer was lost, and the retry is refused because of it.
+    /// Turns a refusal into success if the audit log shows that the command was committed. An
+    /// earlier attempt may have been committed although its answer was lost, which causes the retry
+    /// to be refused.
     fn refused(&self, command: &MetaCommand, reason: String) -> Result<(), String> {
         let is_decided =
             matches!(command, MetaCommand::Audited { entry, .. } if self.state().audit.has(entry));

@@ -23,8 +23,8 @@ use super::{Cluster, REQUEST_TIMEOUT, Route};
 const READY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Stops heartbeats of leaders here while the disk hangs. An idle leader does not need its disk
-    /// for heartbeats, so its followers would never elect another one.
+    /// Pauses the heartbeats of this node's leaders while the disk hangs. An idle leader does not
+    /// need its disk for heartbeats, so otherwise its followers would never elect another one.
     pub(super) fn pause_heartbeats_if_disk_hangs(&self) {
         let hangs = self.local().disk_hangs();
         if hangs || self.inner.heartbeats_paused.load(Ordering::Relaxed) {
@@ -38,7 +38,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the cluster's time is known, which takes the clocks of a majority.
+    /// Whether the cluster's time is known. This requires clock readings from a majority.
     pub fn has_cluster_time(&self) -> bool {
         self.inner.clocks.is_known() || self.state().present().count() < 2
     }
@@ -63,8 +63,10 @@ impl Cluster {
         active.partition(|member| connected.contains(member))
     }
 
+    /// Checks that this node reaches a majority of the active members.
+    ///
     /// # Errors
-    /// Tells operators why this node reaches no majority, or that it was removed.
+    /// Fails with a message for operators if this node reaches no majority or was removed.
     pub fn reaches_majority(&self) -> Result<(), String> {
         if let Some(gone) = self.inner.removal_notice.get() {
             return Err(gone.clone());
@@ -89,17 +91,17 @@ impl Cluster {
         ))
     }
 
-    /// Whether the metadata group has a leader that a majority of its voters follows, as far as
+    /// Checks that the metadata group has a leader that a majority of its voters follows, as far as
     /// this node knows.
     ///
     /// # Errors
-    /// Tells operators which voters are missing.
+    /// Fails with a message for operators that names the missing voters.
     pub fn can_decide(&self) -> Result<(), String> {
         let Some(meta) = self.meta() else {
             return Err("this node belongs to no cluster yet".to_owned());
         };
         if let Some(why) = meta.stopped() {
-            // Another node may lead it.
+            // Another node may lead the metadata group.
             return self.metadata_leader().map(drop).ok_or(why);
         }
         let (group, connected) = (RaftReplica::group_of(&meta.raft()), self.connected());
@@ -117,10 +119,11 @@ impl Cluster {
         (0..self.local().count()).filter(|shard| !self.reaches_leader(ShardId(*shard))).collect()
     }
 
-    /// Whether this node can accept writes: its log works and it reaches a majority of the members.
+    /// Checks that this node can accept writes: its log works and it reaches a majority of the
+    /// members.
     ///
     /// # Errors
-    /// Tells operators why it is not ready.
+    /// Fails with a message for operators that says why the node is not ready.
     pub fn readiness(&self) -> Result<(), String> {
         let inner = &self.inner;
         if self.local().is_closing() {
@@ -138,8 +141,8 @@ impl Cluster {
         if inner.was_ready.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // Checked only once after the start, so that the first clients do not meet a cluster that
-        // is still electing leaders. Later, a shard without a majority is no reason to take the
+        // Leaders are only checked at startup, so that the first clients do not reach a cluster
+        // that is still electing them. Later, a shard without a majority is no reason to take the
         // whole node out of service.
         let lost = self.without_leader();
         let waited = self.now().saturating_sub(*began);
@@ -198,8 +201,8 @@ impl Cluster {
         fit.max_by_key(rank) == Some(self.me())
     }
 
-    /// Whether this node has recently reached the shard's leader, and the leader a majority of its
-    /// voters.
+    /// Whether this node has recently reached the shard's leader, and that leader has reached a
+    /// majority of its voters.
     pub fn reaches_leader(&self, shard: ShardId) -> bool {
         let connected = self.connected();
         match self.route(shard) {

@@ -70,15 +70,18 @@ impl NodeServices {
         self.read_only.load(Ordering::Relaxed)
     }
 
-    /// Opens the mailbox for requests about tables. They are refused again once it is dropped.
+    /// Opens the mailbox for requests about tables. Once the receiver is dropped, such requests are
+    /// refused again.
     pub fn table_requests(&self) -> mpsc::Receiver<TableRequest> {
         let (mailbox, requests) = mpsc::channel(TABLE_REQUESTS_MAX);
         *self.tables.lock() = Some(mailbox);
         requests
     }
 
+    /// Passes a request about tables to the actor that handles them, and returns its answer.
+    ///
     /// # Errors
-    /// Why there is no answer.
+    /// Fails if the actor is not running or the request fails.
     pub async fn tables(&self, asked: String) -> Result<Bytes, String> {
         const NOBODY: &str = "this node is starting or shutting down";
         let mailbox = self.tables.lock().clone().ok_or(NOBODY)?;
@@ -101,8 +104,8 @@ impl NodeServices {
         self.supervisor.list().into_iter().chain([queries]).chain(local.actors()).collect()
     }
 
-    /// Problems inside this node, for operators. Those of its log, its shards and its readiness are
-    /// reported separately.
+    /// Returns this node's internal problems, for operators. Problems with its log, its shards and
+    /// its readiness are reported separately.
     pub fn troubles(&self, local: &LocalShards, meta: Option<&MetaGroup>) -> Vec<String> {
         if local.log_works().is_err() {
             // A broken log stops everything else and is reported separately.

@@ -53,8 +53,8 @@ fn invalid(reason: impl Into<String>) -> StartError {
     StartError::Invalid(reason.into())
 }
 
-/// Resolves an address of this node. Names may become known only after the start, for example in
-/// Kubernetes, so this retries and reports what it waits for.
+/// Resolves an address of this node. A name may only become resolvable after the start, for example
+/// in Kubernetes, so this retries and reports the reason for the delay on `waiting`.
 async fn resolve(address: &str, waiting: &channel::Sender<String>) -> SocketAddr {
     let mut has_said = false;
     loop {
@@ -75,9 +75,9 @@ async fn resolve(address: &str, waiting: &channel::Sender<String>) -> SocketAddr
     }
 }
 
-/// Finds the name under which this node is listed among the initial members, if it was started with
-/// an IP address. A name that resolves to several addresses belongs to no single node, and a list
-/// of one name may stand for several nodes, so neither counts.
+/// Finds the host name under which this node is listed among the initial members, if it was started
+/// with an IP address. Ignores a name that resolves to several addresses, and a list with only one
+/// name, because either may stand for several nodes.
 async fn listed_address(addresses: &[String], own: &str, resolved: SocketAddr) -> Option<String> {
     if addresses.len() < 2 || addresses.iter().any(|address| address == own) {
         return None;
@@ -101,7 +101,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for looking up all names in the list.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Text of all settings that the initial members must have in common.
+/// Returns, as text, all settings that the initial members must have in common.
 fn shared_settings(options: &NodeOptions, cluster: &ClusterOptions) -> String {
     let replication =
         cluster.replication.map_or_else(|| "auto".to_owned(), |copies| copies.to_string());
@@ -133,7 +133,7 @@ fn shared_settings(options: &NodeOptions, cluster: &ClusterOptions) -> String {
 /// `alone_before` is the cluster id of a data directory that was used without peers so far.
 ///
 /// # Errors
-/// Options that do not fit the cluster, a port that is taken, or a failure of the disk.
+/// Fails if the options do not match the cluster, a port is taken, or the disk fails.
 pub async fn start(
     options: &NodeOptions,
     mut cluster: ClusterOptions,
@@ -411,8 +411,8 @@ impl Cluster {
         }
     }
 
-    /// Starts opening and closing replicas as they are placed. When this returns, the replicas that
-    /// are placed here now are open.
+    /// Starts the background work that opens and closes replicas according to the placement. When
+    /// this returns, all replicas currently placed on this node are open.
     pub async fn open_replicas(&self) {
         let _ = self.inner.replicas_opened_at.set(self.now());
         reconciler::open_missing(self, &self.state()).await;
@@ -458,7 +458,7 @@ impl Cluster {
         }
     }
 
-    /// From now on this node accepts no leadership.
+    /// Marks this node as leaving: from now on it does not accept leadership.
     pub fn leave(&self) {
         self.inner.leaving.store(true, Ordering::Release);
     }

@@ -26,7 +26,7 @@ const STATUS_NOT_FOUND: u8 = 1;
 const STATUS_BUSY: u8 = 2;
 const STATUS_FAILED: u8 = 3;
 
-/// Request for a file from an offset on. Servers refuse versions that they do not know.
+/// A request for a file, starting at an offset. Servers refuse versions that they do not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileRequest {
     version: u8,

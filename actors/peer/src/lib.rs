@@ -67,11 +67,12 @@ use transport::{Transport, TransportOptions};
 pub struct PeerOptions {
     /// Identity of this node, with the address that others dial.
     pub hello: Hello,
-    /// Secret shared by all nodes of a cluster. One per line; each of them is accepted.
+    /// The secret shared by all nodes of a cluster. The text may have several cookies, one per
+    /// line; each of them is accepted.
     pub cookie: String,
     pub listen: SocketAddr,
     pub clock: Arc<dyn Clock>,
-    /// Serves bulk transfers. `None` refuses them.
+    /// The server for bulk transfers. If `None`, they are refused.
     pub bulk: Option<Arc<BulkServer>>,
     /// Mutual TLS with every peer. `None` only if all nodes run on one host.
     pub tls: Option<TlsFiles>,
@@ -105,7 +106,7 @@ impl Peers {
     /// Combines [`Peers::open`] and [`Peers::listen`].
     ///
     /// # Errors
-    /// As [`Peers::open`].
+    /// See [`Peers::open`].
     pub async fn start(
         options: PeerOptions,
         handler: Arc<dyn Handler>,
@@ -155,8 +156,8 @@ impl Peers {
         Ok(Self { inner: Arc::new(Inner { me, credentials, registry, bulk, transport }) })
     }
 
-    /// Accepts connections and serves requests until [`Peers::shutdown`], which drops `handler`.
-    /// Dials nobody before [`Peers::set_targets`].
+    /// Accepts connections and serves requests until [`Peers::shutdown`], which drops `handler`. No
+    /// peer is dialled until [`Peers::set_targets`] is called.
     pub fn listen(&self, handler: Arc<dyn Handler>) {
         self.inner.transport.listen(handler);
     }
@@ -180,7 +181,7 @@ impl Peers {
         }
     }
 
-    /// As [`Peers::call`], addressed by the node's number in Raft groups.
+    /// Like [`Peers::call`], but addresses the node by its number in Raft groups.
     pub fn call_member(
         &self,
         member: u64,
@@ -210,7 +211,8 @@ impl Peers {
 
     /// Ends the session with one run of a node that was found dead. Pending calls fail at once.
     pub fn drop_session(&self, node: NodeId, boot: BootId) {
-        // Done here, not only in the transport's task, so that callers do not wait for it.
+        // The session is ended here as well as in the transport's task, so that callers do not have
+        // to wait for that task.
         if let Some(session) =
             self.inner.registry.session(node).filter(|session| session.peer.boot == boot)
         {
@@ -225,8 +227,8 @@ impl Peers {
         self.inner.registry.liveness.lock().heard_recently(node, boot)
     }
 
-    /// Sets the cluster that this node belongs to. All connections are closed and made again, so
-    /// that peers learn of it.
+    /// Sets the cluster that this node belongs to. All connections are closed and reopened, so that
+    /// peers learn the new cluster id.
     pub fn set_cluster(&self, cluster_id: String) {
         self.inner.me.write().cluster_id = Some(cluster_id);
         self.inner.transport.cluster_changed();

@@ -34,8 +34,8 @@ pub const ARRIVING_BYTES_MAX: usize = 3 * MESSAGE_BYTES_MAX;
 pub const CALLS_MAX: usize = 4_096;
 /// Maximum number of requests from one peer that are processed at the same time.
 pub const REQUESTS_MAX: usize = 1_024;
-/// Time after the caller's deadline at which a request is aborted. With the same deadline on both
-/// sides, callers would see either a timeout or a refusal, at random.
+/// How long after the caller's deadline the receiver aborts a request. With the same deadline on
+/// both sides, callers would see either a timeout or a refusal, at random.
 pub const WORK_AFTER_DEADLINE_MAX: Duration = Duration::from_millis(100);
 /// Maximum length of a refusal's detail text, in bytes. The rest is cut off.
 pub const DETAIL_BYTES_MAX: usize = 1_024;
@@ -56,7 +56,7 @@ pub const LINGER_BYTES_MAX: usize = 64 << 10;
 /// How long before a certificate expires the warnings begin, and how often they are repeated.
 pub const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 3_600);
 pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// How often certificate files are checked while no connections are made.
+/// How often certificate files are checked when no new connections are being made.
 pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Invalid frames are logged at most this often.
 pub const INVALID_FRAME_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,7 +74,7 @@ pub const DIAL_GRACE: Duration = Duration::from_millis(700);
 /// A dial that began at most this long after another connection was established counts as
 /// simultaneous: the dialling node did not know of that connection, so the two crossed.
 pub const CROSS_TIME_MAX: Duration = DIAL_GRACE;
-/// How often the dialer checks what is due.
+/// How often the dialer checks whether any address is due to be dialled.
 pub const DIAL_TICK: Duration = Duration::from_millis(50);
 
 /// Maximum number of concurrent bulk transfers that a node serves, to all peers together.
@@ -88,7 +88,8 @@ pub const BULK_STALL_MAX: Duration = Duration::from_secs(10);
 
 const _: () = {
     assert!(CHUNK_BYTES_MAX + FRAME_COST_BYTES <= FRAME_BYTES_MAX);
-    // Credit is returned in quarters of a window, and a frame must fit into the rest.
+    // Credit is returned a quarter of a window at a time, so a frame must fit into the rest of the
+    // window.
     assert!(CHUNK_BYTES_MAX + FRAME_COST_BYTES <= WINDOW_BYTES / 2);
     assert!(URGENT_BYTES_MAX + FRAME_COST_BYTES <= URGENT_WINDOW_BYTES / 2);
     assert!(URGENT_BYTES_MAX <= CHUNK_BYTES_MAX);

@@ -1,5 +1,5 @@
-//! Names of nodes, for logs and error messages. Code refers to nodes by number, people by name.
-//! Numbers are random, so one registry serves all nodes of a process.
+//! Names of nodes, for logs and error messages. Code refers to nodes by number, people by name. The
+//! numbers are random and do not collide, so one registry serves all nodes of a process.
 
 use std::collections::BTreeMap;
 use std::fmt;

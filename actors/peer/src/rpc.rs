@@ -83,7 +83,7 @@ pub struct Request {
     pub shard: ShardId,
     /// The caller stops waiting at this time.
     pub deadline: Instant,
-    /// Aligned to at least 16 bytes.
+    /// The request body, aligned to at least 16 bytes.
     pub body: Bytes,
 }
 
@@ -91,9 +91,9 @@ pub struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum RefusalCode {
-    /// Temporary: its queues are full.
+    /// The peer's queues are full. This is temporary.
     Overloaded = 1,
-    /// It has no such shard, or does not know this kind of request.
+    /// The peer has no such shard, or does not know this kind of request.
     Unknown = 2,
     /// The body cannot be decoded.
     Invalid = 3,
@@ -105,7 +105,7 @@ pub enum RefusalCode {
     Failed = 6,
     /// The sender is no longer a member: it was removed or replaced.
     Removed = 7,
-    /// The data it received does not match its checksum. Older builds read this as
+    /// The data that the peer received does not match its checksum. Older builds read this as
     /// [`Self::Failed`].
     Damaged = 8,
 }
@@ -144,7 +144,7 @@ impl Refusal {
 /// the peer may have processed the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// Nothing was sent.
+    /// The peer is unreachable, so nothing was sent.
     #[error("no connection to node {}", NodeName(.0.member()))]
     Unreachable(NodeId),
     /// Nothing was sent: the limit for this peer is reached.

@@ -190,7 +190,8 @@ impl Session {
         self.run(&mut inner, effects);
     }
 
-    /// Called under the lock, so that frames are sent in the order in which they were created.
+    /// Carries out the effects. Called with the lock held, so that frames are sent in the order in
+    /// which they were created.
     fn run(self: &Arc<Self>, inner: &mut Option<Inner>, effects: Vec<Effect>) {
         let Some(running) = inner.as_mut() else { return };
         for effect in effects {
@@ -201,7 +202,8 @@ impl Session {
                         args: frame,
                         metadata: None,
                     };
-                    // Fails if the session has ended, which fails all its calls.
+                    // Sending only fails if the session has ended, and then all its calls fail
+                    // anyway.
                     let _ = self.endpoint.send_serialized(message);
                 }
                 Effect::Serve { request, kind, shard, timeout, body } => {
@@ -249,7 +251,7 @@ impl Inner {
     }
 }
 
-/// Cancels its request when dropped.
+/// A call that is waiting for its answer. Dropping it cancels the request.
 struct PendingCall {
     session: Weak<Session>,
     request: u64,

@@ -48,7 +48,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Time that passes on this clock in ten seconds, if every tick is late by this much.
+    /// Returns how much time passes on this clock in ten real seconds, if every tick is `late_ms`
+    /// late.
     fn ten_seconds(late_ms: u64) -> Duration {
         let (mut clock, mut now) = (StallAwareClock::new(at(50)), at(7_000));
         let began = clock.tick(now);

@@ -14,8 +14,8 @@ mod tls;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Answers with the request's body. Depending on the kind it answers at once, never, with a
-/// refusal, or only with a permit.
+/// A handler that echoes the request's body. Depending on the request's kind, it answers at once,
+/// never answers, refuses, or waits for a permit first.
 pub struct Echo {
     pub gate: Semaphore,
     pub began: Semaphore,

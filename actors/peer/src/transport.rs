@@ -48,7 +48,7 @@ use liveness::LivenessTracker;
 use node_servers::NodeServers;
 use registry::Registry;
 
-/// Time for an old session to stop before another one takes its place.
+/// How long an old session may take to stop before another one replaces it.
 const SESSION_STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// An authenticated connection.
@@ -128,12 +128,12 @@ pub struct Transport {
 
 /// State that survives a restart of the actor.
 struct Shared {
-    /// `None` after shutdown, so that the port is free.
+    /// The options for starting the actor. `None` after shutdown, which frees the port.
     start: Mutex<Option<TransportOptions>>,
     /// Serves requests of peers. `None` before [`Transport::listen`] and after shutdown.
     handler: Mutex<Option<Arc<dyn Handler>>>,
     events: mpsc::UnboundedSender<Event>,
-    /// Locked by the running actor.
+    /// The event queue, which the running actor keeps locked.
     inbox: tokio::sync::Mutex<mpsc::UnboundedReceiver<Event>>,
     targets: Mutex<Vec<Target>>,
 }
@@ -152,7 +152,7 @@ impl Transport {
         Self { shared, supervisor: supervisor.clone() }
     }
 
-    /// Starts the actor. If it panics, all connections are made again and pending calls fail.
+    /// Starts the actor. If it panics, pending calls fail and all connections are re-established.
     pub fn listen(&self, handler: Arc<dyn Handler>) {
         *self.shared.handler.lock() = Some(handler);
         let its = self.shared.clone();
@@ -234,16 +234,16 @@ struct Open {
     since: Duration,
     actor: Option<ActorRef<NodeSessionMessage>>,
     ready: bool,
-    /// No longer used; `ractor_cluster` is about to close it.
+    /// Whether the connection is no longer used; `ractor_cluster` is about to close it.
     is_over: bool,
 }
 
 struct ConnectionLoop {
     start: TransportOptions,
     handler: Arc<dyn Handler>,
-    /// One for each cookie, in the same order.
+    /// One node server for each cookie, in the order of the cookies.
     servers: Vec<ActorRef<NodeServerMessage>>,
-    /// One of the servers has stopped.
+    /// Whether one of the node servers has stopped.
     has_lost_node_server: bool,
     events: mpsc::UnboundedSender<Event>,
     /// The clock that all times in this struct refer to.
@@ -254,7 +254,7 @@ struct ConnectionLoop {
     tasks: JoinSet<()>,
     handshakes: Arc<HandshakeLimiter>,
     duplicates: DuplicateNodes,
-    /// Addresses whose failure was logged.
+    /// Addresses that have already been logged as unreachable.
     logged_unreachable: BTreeSet<String>,
     logged_refusals: BTreeMap<(String, String), Duration>,
     /// When to check the certificate files next, unless a connection is made before then.
@@ -266,7 +266,7 @@ const LOGGED_MAX: usize = 256;
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 impl ConnectionLoop {
-    /// Runs until a node server is lost.
+    /// Handles events until a node server stops.
     async fn serve(&mut self, inbox: &mut mpsc::UnboundedReceiver<Event>) {
         let mut tick = tokio::time::interval(DIAL_TICK);
         while !self.has_lost_node_server {
@@ -353,7 +353,7 @@ impl ConnectionLoop {
         for connection in late {
             self.end(connection, "not ready in time");
         }
-        // Includes connections that are not ready yet: another one would only replace them.
+        // Connections that are not ready yet count, too: a new connection would only replace them.
         let is_there =
             |node| self.open.values().any(|open| !open.is_over && open.peer.node == node);
         for address in self.dialer.due(now, is_there) {

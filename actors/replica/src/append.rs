@@ -29,7 +29,7 @@ pub struct AppendOutcome {
     pub index: u64,
 }
 
-/// Why a batch may not be durable.
+/// Why an append failed. The batch may not be durable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// The shard's queue is full.

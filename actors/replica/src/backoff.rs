@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Pauses between the attempts of one request, while its shard has no leader or no space. Each is
-/// twice as long as the one before, up to a limit.
+/// Exponential backoff between the attempts of one request, while its shard has no leader or no
+/// space. Each pause is twice as long as the previous one, up to a limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     pause: Duration,
@@ -47,7 +47,7 @@ mod tests {
         while backoff.wait(give_up).await {
             attempts += 1;
         }
-        // After 5, 15, 35, 75, 115 and 155 ms.
+        // The attempts are made after 5, 15, 35, 75, 115 and 155 ms.
         assert_eq!(attempts, 6);
         assert!(Instant::now() < give_up);
     }

@@ -75,11 +75,14 @@ pub struct LocalOptions {
     pub log_bytes_max: u64,
     /// Memory for deduplication entries, over all shards, in bytes.
     pub dedup_memory_bytes: u64,
-    /// Limit for batches that wait for the log of one shard, in bytes. More are refused.
+    /// Maximum size of the batches that wait for the log of one shard, in bytes. Further batches
+    /// are refused.
     pub shard_queue_bytes_max: usize,
-    /// How often shards check deadlines, and whether they need a tick.
+    /// How often shards check for expired deadlines, and whether they need a tick (an entry that
+    /// only advances their time).
     pub tick_interval: Duration,
-    /// Memory for the rows that answer funnels and similar queries, over all shards, in bytes.
+    /// Memory limit for the event rows that funnels and similar queries use, over all shards, in
+    /// bytes.
     pub journey_bytes_max: u64,
 }
 
@@ -111,11 +114,11 @@ struct Inner {
 }
 
 impl LocalShards {
-    /// Opens the log. No replica is open yet. The returned [`LogWriter`] writes the log until it is
+    /// Opens the log, but no replica yet. The returned [`LogWriter`] writes the log until it is
     /// dropped.
     ///
     /// # Errors
-    /// An error of the disk, or a log that cannot be read.
+    /// Fails on a disk error, or if the log cannot be read.
     pub fn open(
         options: LocalOptions,
         supervisor: &Supervisor,
@@ -161,7 +164,7 @@ impl LocalShards {
         &self.inner.log
     }
 
-    /// Limits how many threads work on queries at the same time.
+    /// Returns the semaphore that limits how many threads work on queries at the same time.
     pub fn query_permits(&self) -> &Arc<Semaphore> {
         &self.inner.query_permits
     }
@@ -192,12 +195,12 @@ impl LocalShards {
         self.inner.replicas.member(shard)
     }
 
-    /// All replicas on this node that are members of a larger Raft group.
+    /// Returns the replicas on this node whose Raft groups have members on other nodes.
     pub fn members(&self) -> Vec<(ShardId, Arc<Member>)> {
         self.inner.replicas.members()
     }
 
-    /// The shards with a replica on this node, and whether it leads them.
+    /// Returns the shards with a replica on this node, and for each whether this node leads it.
     pub fn copies(&self) -> Vec<(ShardId, bool)> {
         let copy = |slot: Slot| {
             Some((
@@ -291,8 +294,8 @@ impl LocalShards {
         join_all(running.iter().map(|shard| shard.parts.replica.shutdown())).await;
     }
 
-    /// Writes snapshots one after the other while there is time, starting with the shard that has
-    /// the most log.
+    /// Writes snapshots one after the other until time runs out, starting with the shard that takes
+    /// up the most space in the log.
     async fn write_last_snapshots(&self, running: &[Arc<Shard>]) {
         let clock = &self.inner.options.clock;
         let (began, stats) = (clock.monotonic(), self.log_stats());

@@ -17,7 +17,8 @@ pub struct LogSpaceLimiter {
     on_the_way: Arc<AtomicU64>,
 }
 
-/// Bytes on their way into the log. Dropping the permit releases them.
+/// Reserves space for bytes that are about to be written to the log. Dropping the permit releases
+/// it.
 pub struct LogSpacePermit {
     bytes: u64,
     on_the_way: Arc<AtomicU64>,

@@ -50,8 +50,8 @@ pub type LogId = openraft::LogId<u64>;
 pub type Membership = openraft::StoredMembership<u64, Peer>;
 pub type RaftStorageError = openraft::StorageError<u64>;
 
-/// An encoded command ([`tallymesh_protocol::command`]). Prints only its size, because log
-/// messages must never contain data of users.
+/// An encoded command ([`tallymesh_protocol::command`]). Its debug output shows only its size,
+/// because log messages must never contain user data.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command(pub Bytes);
 

@@ -59,7 +59,7 @@ pub trait Replicator: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
     pub index: u64,
-    /// One outcome for each part of the command, in order.
+    /// One outcome for each part (the batch of one request) of the command, in order.
     pub parts: Vec<PartOutcome>,
 }
 

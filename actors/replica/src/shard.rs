@@ -81,7 +81,7 @@ pub struct Shard {
     pub parts: ShardParts,
     actor: Arc<ShardActor>,
     queue_space: Arc<Semaphore>,
-    /// Statistics from the last call that found the state unlocked; see [`Self::latest`].
+    /// Statistics cached by the last call that found the state unlocked; see [`Self::latest`].
     stats: Arc<Mutex<ShardStats>>,
     metrics: Arc<Mutex<Vec<MetricInfo>>>,
     over_budget: Arc<Mutex<Vec<MetricInfo>>>,
@@ -93,7 +93,8 @@ pub struct Shard {
     is_configured: Arc<AtomicBool>,
 }
 
-/// Space for one batch in the shard's queue and in the log. It is taken before the batch is queued.
+/// Space for one batch in the shard's queue and in the log. It is reserved before the batch is
+/// queued.
 pub struct QueuePermit {
     _queue: OwnedSemaphorePermit,
     _log: LogSpacePermit,
@@ -175,17 +176,19 @@ impl Shard {
         last.clone()
     }
 
-    /// See `ShardActor::closed_timestamp_ms`.
+    /// Returns a lower bound for the log time of all later entries; see
+    /// `ShardActor::closed_timestamp_ms`.
     pub fn closed_timestamp_ms(&self) -> Option<i64> {
         self.actor.closed_timestamp_ms()
     }
 
-    /// Counts the changes of windows that were already closed. Never blocks on the state.
+    /// Returns the counter of changes to windows that were already closed. Never blocks on the
+    /// state.
     pub fn late_changes(&self) -> &LateChanges {
         &self.late
     }
 
-    /// Stops accepting batches, or accepts them again.
+    /// Pauses or resumes accepting batches.
     pub fn set_paused(&self, paused: bool) {
         self.is_paused.store(paused, Ordering::Release);
     }
@@ -248,8 +251,8 @@ impl Shard {
         }
     }
 
-    /// Drops batches whose deadline has passed and, if time alone would change the state, proposes
-    /// a tick.
+    /// Drops batches whose deadline has passed. Also proposes a tick (an entry that only advances
+    /// time) if the passing of time would change the state.
     pub fn on_timer(&self) {
         self.actor.deliver(Message::Timer);
     }

@@ -35,7 +35,7 @@ pub struct ShardStatus {
     /// Events counted since the shard was created.
     pub events: u64,
     pub duplicates: u64,
-    /// Events that were counted although their own time is older than the dedup horizon.
+    /// Events that were counted although their timestamp is older than the deduplication horizon.
     pub older_than_horizon: u64,
     pub queued_bytes: u64,
     pub open_rows: u64,
@@ -75,7 +75,7 @@ pub struct ReplicaReport {
     pub checksum: Option<u64>,
 }
 
-/// Windows and raw events that a shard has outside its blocks.
+/// Statistics on a shard's history: the windows and raw events that it keeps in files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardHistory {
     /// History in files beside the shard, on every node with a replica.
@@ -97,7 +97,7 @@ pub struct ShardHistory {
     pub raw_held: u64,
     #[serde(default)]
     pub raw_bytes: u64,
-    /// When the oldest raw event that is not in a Parquet file yet arrived, UTC milliseconds.
+    /// Arrival time of the oldest raw event that is not in a Parquet file yet, in UTC milliseconds.
     #[serde(default)]
     pub raw_oldest_ms: Option<i64>,
     #[serde(default)]

@@ -28,7 +28,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct Queue {
-    /// Has one permit, for the request that may wait for the resource.
+    /// A semaphore with one permit. The request that holds it may wait for the resource.
     turn: Semaphore,
     waiting: AtomicUsize,
 }
@@ -43,7 +43,7 @@ pub struct Waiter {
 }
 
 impl TenantQueues {
-    /// `waiters_max` is the limit for each tenant.
+    /// Creates the queues. `waiters_max` is the maximum number of waiting requests per tenant.
     pub fn new(waiters_max: usize) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -83,8 +83,8 @@ impl TenantQueues {
 }
 
 impl Waiter {
-    /// Waits until this request is the first of its tenant. It may wait for the resource while it
-    /// holds the returned permit.
+    /// Waits until this request is first in its tenant's queue. The request may wait for the
+    /// resource while it holds the returned permit.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
         self.queue.turn.acquire().await.ok()

@@ -45,12 +45,13 @@ struct Definitions {
     of_default: Arc<DefinitionSet>,
     /// Definitions by tenant, only for tenants with metrics of their own.
     of_others: BTreeMap<Tenant, Arc<DefinitionSet>>,
-    /// The built-in metrics, for all other tenants.
+    /// The built-in metrics, for tenants without definitions of their own.
     ready_made: Arc<DefinitionSet>,
 }
 
 impl Definitions {
-    /// `None` if a definition does not compile. The cluster never agrees on such a definition.
+    /// Compiles the definitions of all tenants. Returns `None` if one does not compile, but the
+    /// cluster never accepts such a definition.
     fn of(state: &MetaState, version: u64) -> Option<Self> {
         let compiled = |definitions: &[MetricDefinition]| {
             DefinitionSet::compile(version, definitions.to_vec()).ok().map(Arc::new)
@@ -75,8 +76,9 @@ impl Definitions {
 }
 
 impl Agreed {
-    /// `None` if the cluster has no settings yet, or if a definition does not compile, which the
-    /// cluster never agrees on.
+    /// Compiles `state`, reusing the unchanged parts of `before`. Returns `None` if the cluster has
+    /// no settings yet, or if a definition does not compile (the cluster never accepts such a
+    /// definition).
     fn of(state: Arc<MetaState>, before: Option<&Self>) -> Option<Self> {
         let settings = state.settings.clone()?;
         state.tenants.get(DEFAULT_TENANT)?;
@@ -149,7 +151,7 @@ impl Agreed {
         all.unwrap_or_else(|| Retention::of(&self.settings, state.whole_since))
     }
 
-    /// The retention of a metric, or of all metrics of a tenant with `*`.
+    /// Returns the retention of a metric, or of all the tenant's metrics if `metric` is `*`.
     pub fn retention_of(&self, tenant: &Tenant, metric: &str) -> Retention {
         let state = &self.state;
         retention_of(
@@ -168,12 +170,14 @@ impl Agreed {
         Retention::of(&self.settings, self.state.whole_since)
     }
 
-    /// Retention of tenants and metrics, if any differs from the general one.
+    /// Returns the retention overrides of tenants and metrics, or `None` if all use the general
+    /// retention.
     pub fn own_retention(&self) -> Option<&Arc<OwnRetention>> {
         Some(&self.state.intake.retention).filter(|own| !own.is_none())
     }
 
-    /// How far back before `now_ms` event ids are known, so that duplicates are detected.
+    /// Returns how far back from `now_ms` event ids are remembered for deduplication, in
+    /// milliseconds.
     pub fn dedup_horizon_ms(&self, now_ms: i64) -> u64 {
         self.state.whole_since.horizon_ms(self.settings.dedup_horizon_ms, now_ms)
     }
@@ -219,7 +223,7 @@ fn schemas_of(
 pub(super) struct AgreedCache(RwLock<Arc<Agreed>>);
 
 impl AgreedCache {
-    /// `None` if the cluster has not agreed on anything yet.
+    /// Creates the cache. Returns `None` if the cluster has not agreed on anything yet.
     pub fn new(state: Arc<MetaState>) -> Option<Self> {
         Some(Self(RwLock::new(Agreed::of(state, None)?.into())))
     }
@@ -241,8 +245,8 @@ impl AgreedCache {
 }
 
 impl ShardRouter {
-    /// What the cluster has agreed on, as far as this node knows. Cheap enough to be called for
-    /// every request.
+    /// Returns the state that the cluster has agreed on, as far as this node knows it. Cheap enough
+    /// to be called for every request.
     pub fn agreed(&self) -> Arc<Agreed> {
         self.inner.agreed.for_state(self.inner.meta.state())
     }

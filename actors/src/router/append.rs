@@ -66,8 +66,8 @@ impl ShardRouter {
 
     /// Returns a new request number for [`ShardRouter::append_as`].
     pub fn request_number(&self) -> RequestNumber {
-        // If an answer is lost and the batch is sent again, shards can only recognise it by a
-        // number, which needs the newer entry format.
+        // If an answer is lost and the batch is sent again, shards can only recognise the retry by
+        // its request number. Request numbers need the newer entry format.
         let is_told_apart =
             self.cluster().is_some_and(|cluster| cluster.state().format() >= FORMAT_NUMBERED);
         RequestNumber(if is_told_apart { self.inner.requests.next() } else { 0 })
@@ -89,7 +89,8 @@ impl ShardRouter {
         }
     }
 
-    /// Parts that failed are sent again to the current leader of their shard.
+    /// Appends each part on the leader of its shard. Parts that fail are sent again to the current
+    /// leader.
     async fn append_to_leaders(
         &self,
         cluster: &Cluster,

@@ -54,20 +54,20 @@ impl ShardRouter {
         self.inner.meta.state().all_read(FORMAT_COLUMNS)
     }
 
-    /// Deletes raw events that arrived before a time, on all nodes, because there is no space for
-    /// them.
+    /// Deletes raw events that arrived before `before_ms`, on all nodes, because there is no space
+    /// for them.
     ///
     /// # Errors
-    /// Why it was refused, as text for operators.
+    /// Fails with a message for operators if the change is refused.
     pub async fn give_up_raw(&self, before_ms: i64) -> Result<(), String> {
         self.decide(MetaCommand::EvictRawEvents { before_ms }).await
     }
 
-    /// Deletes windows of a grain from before a time, because there is no space for them. The
-    /// leader of each shard carries it out.
+    /// Deletes the windows of a grain from before `before_ms`, because there is no space for them.
+    /// The leader of each shard carries out the deletion.
     ///
     /// # Errors
-    /// Why it was refused, as text for operators.
+    /// Fails with a message for operators if the change is refused.
     pub async fn give_up(&self, grain: Grain, before_ms: i64) -> Result<(), String> {
         self.decide(MetaCommand::EvictWindows { grain, before_ms }).await
     }

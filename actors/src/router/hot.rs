@@ -1,6 +1,6 @@
-//! Finds event names that put much more load on one shard than on the others, and has several
-//! shards count them. Runs on the leader of the metadata group. [`engine`] decides; this module
-//! measures the load, proposes the change and waits until all shards have agreed. See
+//! Finds event names that put much more load on one shard than on the others, and spreads their
+//! counting over several shards. Runs on the leader of the metadata group. [`engine`] decides; this
+//! module measures the load, proposes the change and waits until all shards have agreed. See
 //! `ops/adr/2026-12-20-hot-events.md`.
 
 mod engine;
@@ -57,7 +57,7 @@ pub(super) fn start(inner: &Arc<Inner>) {
 }
 
 impl ShardRouter {
-    /// The events that several shards count.
+    /// Returns the hot events, whose counting is spread over several shards.
     pub fn hot_events(&self) -> Arc<HotEvents> {
         self.agreed().state().hot.clone()
     }

@@ -29,8 +29,8 @@ use tokio::time::Instant;
 use super::ShardRouter;
 use super::scatter::{Round, Rounds, is_unavailable, no_leader};
 
-/// How long to wait for a shard that has no leader. If the whole query would fail, it is worth
-/// waiting.
+/// Returns how long to wait for a shard that has no leader. Waiting is worthwhile if the whole
+/// query would otherwise fail.
 const fn leader_wait(partial: Partial) -> Duration {
     match partial {
         Partial::Fail => Duration::from_secs(5),
@@ -148,7 +148,8 @@ impl ShardRouter {
         let asked = by_member.iter().map(|(member, shards)| async move {
             if *member == cluster.me() {
                 let left = deadline.saturating_duration_since(Instant::now());
-                // Not counted here, because the leader's answer may be used instead.
+                // These answers do not count towards the query's progress, because the leader's
+                // answer may be used instead.
                 self.local()
                     .query(self, shards, query.clone(), left, true, Arc::default())
                     .await
@@ -188,7 +189,8 @@ impl ShardRouter {
         names
     }
 
-    /// The shards with a replica on this node, and for all others a node that has one.
+    /// Returns the shards that have a replica on this node, and the remaining shards grouped by a
+    /// node that has a replica of them.
     pub(super) fn by_replica(&self, cluster: &Cluster) -> (Vec<u16>, BTreeMap<u64, Vec<u16>>) {
         let here = self.local().shards_here();
         let mut there: BTreeMap<u64, Vec<u16>> = BTreeMap::new();

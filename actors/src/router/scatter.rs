@@ -74,9 +74,9 @@ impl<R: Copy + Ord, A> Rounds<R, A> {
         }
     }
 
-    /// Waits until the next round may begin, and returns its requests: all in the first round, and
-    /// then those without an answer or with one that `is_temporary`. Returns `None` if there are
-    /// none, or if it is too late.
+    /// Waits until the next round may begin, and returns its requests. The first round has all
+    /// requests; later rounds have those that are unanswered or whose answer `is_temporary`.
+    /// Returns `None` if no requests remain or time has run out.
     pub async fn next_round(
         &mut self,
         route: impl Fn(ShardId) -> Route,

@@ -67,7 +67,7 @@ fn options(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: &Path, shards: u16) 
     }
 }
 
-/// A batch of events with these numbers. Equal numbers are the same event.
+/// Builds a batch with one event for each number. The same number always gives the same event.
 fn batch(events: impl IntoIterator<Item = u64>) -> Bytes {
     let mut key = Vec::new();
     encode_key(&mut key, MetricKind::Default, DEFAULT_TENANT, EVENT, [Some("web"), None, None]);
@@ -132,7 +132,8 @@ impl Clock for VirtualClock {
     }
 }
 
-/// Runs in a new runtime. Tasks that still run at the end are killed, as with a process.
+/// Runs the future in a new runtime. Tasks that are still running at the end are killed, as when a
+/// process exits.
 fn run<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

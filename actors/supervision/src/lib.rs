@@ -40,7 +40,7 @@ type RunFuture = Pin<Box<dyn Future<Output = Result<(), ActorProcessingErr>> + S
 type RunFactory = Arc<dyn Fn(Context) -> RunFuture + Send + Sync>;
 type QueueDepthFn = Box<dyn Fn() -> QueueDepth + Send + Sync>;
 
-/// Counts consecutive failures and derives the restart delay from them. Pure.
+/// Counts consecutive failures and derives the restart delay from them. Has no side effects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Failures(u32);
 
@@ -99,11 +99,11 @@ impl RunResult for Result<(), ActorProcessingErr> {
 #[serde(rename_all = "lowercase")]
 pub enum ActorState {
     Running,
-    /// It failed, and is restarted after a delay.
+    /// The actor failed, and will be restarted after a delay.
     Restarting,
-    /// It failed for good: it runs again only after the node has been restarted.
+    /// The actor failed permanently, and only runs again after the node is restarted.
     Failed,
-    /// It has finished its work, or was stopped.
+    /// The actor has finished its work, or was stopped.
     Ended,
 }
 
@@ -254,7 +254,7 @@ impl Supervisor {
         below
     }
 
-    /// Makes an actor of another kind stop with this supervisor.
+    /// Links a plain `ractor` actor to this supervisor, so that it stops when the supervisor does.
     pub fn link(&self, other: &ActorCell) {
         if let Some(root) = &self.shared.root {
             other.link(root.get_cell());
@@ -427,8 +427,8 @@ impl Child {
         let new_run = self.new_run.lock().clone()?;
         let mut starts = false;
         self.lifecycle.send_modify(|lifecycle| {
-            // Checked under the lock: a concurrent `end` either is seen here, or sees that the
-            // actor is running.
+            // Checked under the lock, so either we see a concurrent `end` here, or `end` sees that
+            // the actor is running.
             starts = !*self.end.borrow();
             lifecycle.state = if starts { ActorState::Running } else { ActorState::Ended };
         });
@@ -477,8 +477,8 @@ impl Child {
         }
         let mut pause = None;
         self.lifecycle.send_modify(|lifecycle| {
-            // Checked under the lock: a concurrent `end` either is seen here, or sees that a
-            // restart is due.
+            // Checked under the lock, so either we see a concurrent `end` here, or `end` sees that
+            // a restart is due.
             if *self.end.borrow() {
                 lifecycle.state = ActorState::Ended;
             } else {

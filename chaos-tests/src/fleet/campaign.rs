@@ -36,7 +36,7 @@ const QUIET: Duration = Duration::from_secs(2);
 /// Upper bound on steps per second, which limits the length of a schedule. A step takes a few
 /// seconds.
 const STEPS_PER_SECOND: f64 = 0.5;
-/// Share of late events if history is to be moved to files.
+/// Percentage of late events in runs that must move history to files.
 const LATE_PERCENT: u8 = 50;
 /// All replicas must be equal within this time after the last write.
 const EQUAL_WITHIN: Duration = Duration::from_secs(30);
@@ -60,11 +60,13 @@ pub struct CampaignOptions {
     /// If set, the fleet starts with one node and grows before the first fault. The value is the
     /// mishap to inject while it grows.
     pub grows: Option<Mishap>,
-    /// A change of the cluster's settings during the run, as for `PUT /v1/settings`.
+    /// A change to the cluster's settings to make during the run, in the format of
+    /// `PUT /v1/settings`.
     pub asked_then: Option<Value>,
     /// Whether to kill all nodes at the end, and compare every answer again.
     pub power_cut_at_end: bool,
-    /// A ClickHouse to which the nodes export. It is killed repeatedly, and compared at the end.
+    /// A ClickHouse server to which the nodes export. It is killed repeatedly, and its data is
+    /// checked at the end.
     pub clickhouse: Option<Arc<ClickHouse>>,
     /// Whether history is kept in an object store, into which faults are injected too. The schedule
     /// needs this before the store exists.
@@ -102,7 +104,7 @@ impl CampaignOptions {
         }
     }
 
-    /// Adds a ClickHouse.
+    /// Adds a ClickHouse server to the campaign.
     ///
     /// # Errors
     /// ClickHouse is not installed.
@@ -204,7 +206,7 @@ pub async fn run_on(
             growth::grow(load, mishap).await?;
         }
         for step in options.schedule() {
-            // If a number of steps was requested, all are done, however slow the machine is.
+            // If a number of steps was requested, all of them run, however slow the machine is.
             if options.steps_max.is_none() && load.now_ms() > options.time.as_secs_f64() * 1e3 {
                 break;
             }
@@ -408,7 +410,7 @@ fn report(
     let material =
         Material { records: &records, faults, shards: options.fleet.shards, pace: &load.pace };
     let mut first = std::collections::BTreeSet::new();
-    // The first leader seen of a shard is not a change.
+    // The first leader that is seen for a shard does not count as a leader change.
     let changes: Vec<f64> = load
         .watch
         .changes()

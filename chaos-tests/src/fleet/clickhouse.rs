@@ -1,5 +1,5 @@
-//! A ClickHouse next to the fleet that is killed repeatedly. At the end it must have every event
-//! exactly once.
+//! A ClickHouse server that runs beside the fleet and is killed repeatedly. At the end it must have
+//! every event exactly once.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

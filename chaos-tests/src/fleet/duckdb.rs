@@ -53,7 +53,7 @@ const TABLES: [(&str, &str); 2] = [
     ),
 ];
 
-/// Python with DuckDB, and the bucket's keys as SQL.
+/// Runs DuckDB through Python, with the bucket's credentials as an SQL statement.
 #[derive(Debug)]
 pub struct DuckDb {
     program: PathBuf,
@@ -197,7 +197,7 @@ impl DuckDb {
     }
 }
 
-/// Reads the catalogue of a node.
+/// Reads a table's newest snapshot from a node's Iceberg catalogue.
 async fn snapshot(fleet: &Fleet, node: &Node, table: &str) -> Result<Snapshot, String> {
     let asked = fleet
         .http

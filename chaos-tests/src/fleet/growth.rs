@@ -16,7 +16,7 @@ use super::{FOUNDED_WITHIN, Fleet, FleetOptions};
 
 /// How long the first node runs alone.
 const ALONE: Duration = Duration::from_secs(2);
-/// Within this time after a node joined, a shard must be moving to it.
+/// A shard must start moving to a new node within this time after the node joins.
 const MOVES_WITHIN: Duration = Duration::from_secs(60);
 /// Duration of a fault.
 const HARMED_FOR: Duration = Duration::from_millis(1_500);
@@ -141,7 +141,7 @@ async fn copies_come(fleet: &Fleet) -> Result<()> {
     until.await.map(drop)
 }
 
-/// Causes the mishap and ends it; "first" and "last" refer to the numbers of the nodes.
+/// Injects the fault and then ends it. "First" and "last" refer to node numbers.
 ///
 /// # Errors
 /// A process cannot be controlled.

@@ -26,7 +26,8 @@ use ledger::{Ledger, Place};
 use pace::Pace;
 use stream::{Batch, Request, request};
 
-/// How long a writer waits for an ack. It is longer than a node tries (`ingest.append_timeout`).
+/// How long a writer waits for an ack. This is longer than a node keeps trying
+/// (`ingest.append_timeout`).
 pub const SEND_TIME_MAX: Duration = Duration::from_secs(12);
 /// Maximum number of distinct failure reasons that are counted.
 const REASONS_MAX: usize = 60;
@@ -172,7 +173,8 @@ impl Load {
         }
     }
 
-    /// The reasons with the times at which they occurred, in milliseconds since the start.
+    /// Returns the reasons for failures, each with its time in milliseconds since the start of the
+    /// run.
     pub fn told(&self) -> Vec<(f64, String)> {
         self.told.lock().clone()
     }

@@ -30,7 +30,7 @@ const MOVE_TIME_MAX: Duration = Duration::from_secs(90);
 const WHOLE_WITHIN: Duration = Duration::from_secs(90);
 /// Within this time, an audit must have started on all nodes.
 const AUDIT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Interval at which an operator checks a condition.
+/// Interval at which the simulated operator checks a condition.
 const OPERATOR_LOOK: Duration = Duration::from_millis(100);
 /// How long a node whose disk was rolled back runs before the others return.
 const HEAD_START: Duration = Duration::from_millis(300);
@@ -288,7 +288,8 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 fleet.terminate(victim).await?;
                 load.pause(step.lasts).await;
                 fleet.nodes[victim].start().await?;
-                // An operator or a rolling update waits for this before the next node.
+                // An operator or a rolling update also waits for this before moving on to the next
+                // node.
                 fleet.all_ready(HEALED_WITHIN).await?;
             }
         }
@@ -300,8 +301,8 @@ fn keeps_history(node: &Node) -> bool {
     node.history_files().is_ok_and(|files| !files.is_empty())
 }
 
-/// Waits until some node has a file with history. Clients produce it meanwhile; without one, there
-/// is nothing to damage.
+/// Waits until some node has a history file, since otherwise there is nothing to damage. The
+/// clients produce history in the meantime.
 async fn has_history(fleet: &Fleet) -> Result<()> {
     let until = fleet.until("a node has a file of history", WHOLE_WITHIN, async || {
         if fleet.nodes.iter().any(keeps_history) { Ok(()) } else { Err("none has".to_owned()) }

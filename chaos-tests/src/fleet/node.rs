@@ -42,7 +42,7 @@ pub struct StartOptions {
 pub struct Program {
     pub binary: PathBuf,
     pub args: Vec<OsString>,
-    /// Added to the environment of this process.
+    /// Environment variables to set, in addition to those of this process.
     pub environment: Vec<(String, String)>,
 }
 
@@ -159,7 +159,7 @@ impl Node {
         }
     }
 
-    /// The exit status if the process exited by itself. It then counts as down.
+    /// Returns the exit status if the process has exited by itself. The node then counts as down.
     pub async fn ended(&self) -> Option<ExitStatus> {
         let mut process = self.process.lock().await;
         let status = process.child.as_mut()?.try_wait().ok()??;
@@ -245,7 +245,7 @@ impl Node {
         Ok(())
     }
 
-    /// Files on its disk with history that is no longer held in memory.
+    /// Lists the files on the node's disk that hold history which is no longer in memory.
     ///
     /// # Errors
     /// Reading the directory failed.
@@ -305,13 +305,13 @@ impl Node {
             .with_context(|| self.kept_disk().display().to_string())
     }
 
-    /// CPU time of all its runs.
+    /// Returns the CPU time of all runs of the node, in seconds.
     pub async fn cpu_seconds(&self) -> f64 {
         let process = self.process.lock().await;
         process.cpu_seconds + process.child.as_ref().map_or(0.0, cpu_seconds)
     }
 
-    /// The end of its log.
+    /// Returns the end of the node's log.
     pub fn log_tail(&self) -> String {
         tail(&self.log).unwrap_or_else(|error| format!("{}: {error}", self.log.display()))
     }

@@ -25,7 +25,7 @@ use links::Links;
 /// The peer port of all nodes and of the proxy, which has a separate address for each node.
 pub const PEER_PORT: u16 = 7071;
 pub const HTTP_PORT: u16 = 7070;
-/// Host number of the first node, and of the first address that the proxy has for a node.
+/// Host numbers of the first node's own address, and of the proxy address that it advertises.
 const FIRST_NODE: u8 = 1;
 const FIRST_ADVERTISED: u8 = 101;
 pub const NODES_MAX: usize = 32;
@@ -215,7 +215,7 @@ async fn accept(
         source.set_port(0);
         let (target, links, counts) = (proxies.nodes[to], links.clone(), counts.clone());
         streams.spawn(async move {
-            // Nothing listens there: the client sees the stream close.
+            // If nothing listens at the target, the client just sees the stream close.
             let _ = streams::carry(stream, (from, to), target, source, &links, &counts).await;
         });
     }

@@ -181,7 +181,7 @@ impl Material<'_> {
         [blamed.len(), excused.len()]
     }
 
-    /// Whether the last operation before this time was a graceful one.
+    /// Whether the last fault that began by this time was a graceful one.
     pub fn is_graceful(&self, at_ms: f64) -> bool {
         let last = self
             .faults

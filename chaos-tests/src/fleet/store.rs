@@ -37,7 +37,7 @@ impl Drop for Server {
 #[derive(Debug)]
 pub struct Store {
     pub proxy: FaultProxy,
-    /// The keys of the bucket, as a statement for DuckDB.
+    /// A DuckDB statement that sets the bucket's credentials.
     pub duckdb_secret: String,
     /// Bucket and prefix.
     place: String,
@@ -140,9 +140,9 @@ impl Store {
         Ok(())
     }
 
-    /// Environment variables for these nodes.
+    /// Returns the environment variables for nodes that use this store.
     pub fn environment(&self) -> Vec<(String, String)> {
-        // For an existing server, the caller has set them.
+        // For an existing server, the caller has already set the credentials.
         let own = KEYS.map(|(name, value)| (name.to_owned(), value.to_owned()));
         if self.server.is_some() { own.to_vec() } else { Vec::new() }
     }

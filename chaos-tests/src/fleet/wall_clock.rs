@@ -5,7 +5,7 @@ pub fn wall_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-/// `12:34:56.789` in UTC, as in the logs of the nodes.
+/// Returns the current UTC time as `12:34:56.789`, the format of the nodes' logs.
 pub fn clock_time() -> String {
     jiff::Timestamp::now().strftime("%H:%M:%S.%3f").to_string()
 }

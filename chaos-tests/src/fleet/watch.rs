@@ -53,7 +53,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Times of changes are relative to `began`.
+    /// Creates a watcher. The times of leader changes are measured from `began`.
     pub fn new(fleet: Arc<Fleet>, findings: Findings, began: Instant) -> Self {
         let flags = |on| fleet.nodes.iter().map(|_| AtomicBool::new(on)).collect();
         let (ready, been_ready, down, shards) =
@@ -91,7 +91,8 @@ impl Watch {
         }
     }
 
-    /// Asks one node after the other, since each of them asks all others.
+    /// Polls the nodes for shard leaders, one at a time, because each node in turn asks all the
+    /// others.
     async fn look_who_leads(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(LEADERS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -171,8 +172,8 @@ impl Watch {
         choice[random.random_range(0..choice.len())]
     }
 
-    /// Nodes to use while none is ready: those that have been ready since their start, or all.
-    /// Empty while a node is ready.
+    /// Returns the nodes to use while none is ready: those that have been ready at some point since
+    /// they started, or else all nodes. Empty while any node is ready.
     fn last_resorts(&self) -> Vec<usize> {
         last_resorts(&read(&self.ready), &read(&self.been_ready))
     }

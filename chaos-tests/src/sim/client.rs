@@ -158,7 +158,7 @@ pub async fn resend(world: &Arc<World>) {
 
 type Answered = Result<(u64, PartialAnswer), String>;
 
-/// Reads behind a barrier. Returns the answer and the barrier's log index.
+/// Reads after a read barrier. Returns the answer and the barrier's log index.
 async fn read(running: Running, shard: ShardId, query: Arc<ShardQuery>) -> Answered {
     let replica = running.replicas.get(&shard).ok_or("no such shard")?;
     let barrier = replica.raft.read_barrier().map_err(|e| e.to_string()).await?;

@@ -194,7 +194,7 @@ pub fn query(name: usize, random: &mut Random) -> ShardQuery {
     }
 }
 
-/// A batch part that a client sends until it is acked.
+/// One shard's part of a batch, which a client sends until it is acked.
 #[derive(Clone)]
 pub struct Write {
     pub shard: ShardId,

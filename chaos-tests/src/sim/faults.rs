@@ -391,7 +391,7 @@ impl Faults {
         true
     }
 
-    /// No sync completes for a while.
+    /// Blocks all syncs of the node's disk for a while.
     fn hanging_disk(&mut self, node: &Arc<Node>) {
         let wait = self.random.millis(1_000, 12_000);
         self.world.note(format_args!("n{}: the disk hangs for {wait:?}", node.id));

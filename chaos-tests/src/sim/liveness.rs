@@ -8,7 +8,8 @@ use tallymesh_replica::replicator::Replicator;
 
 use super::world::World;
 
-/// Time limit after the last fault. A silently lost append delays a follower by 15 s.
+/// Time limit for recovery after the last fault. A silently lost append alone delays a follower by
+/// 15 s.
 pub const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether all members of all shards have applied the same log, and no membership change is in

@@ -45,7 +45,7 @@ struct State {
 }
 
 impl Fleet {
-    /// Starts the nodes and initializes the groups with them.
+    /// Starts the nodes and initializes the groups with them as members.
     pub async fn found(world: &Arc<World>) -> Arc<Self> {
         let wanted: BTreeSet<u64> = (1..=world.plan.nodes).collect();
         for id in &wanted {
@@ -121,7 +121,7 @@ impl Fleet {
         Some(new)
     }
 
-    /// The disk of this node is gone, so the node never returns under its id.
+    /// Records that this node's disk is gone, so the node never returns under the same id.
     pub fn forget(&self, id: u64) {
         self.state.lock().back_at.remove(&id);
     }
@@ -258,7 +258,7 @@ async fn guard(world: Arc<World>) {
     }
 }
 
-/// Sends time ticks to the shards, as a node's maintenance task does.
+/// Sends clock ticks to the shards, as a node's maintenance task does.
 async fn ticks(world: Arc<World>) {
     loop {
         sleep(Duration::from_secs(1)).await;

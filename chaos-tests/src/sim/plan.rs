@@ -75,8 +75,8 @@ pub struct Plan {
     /// Limit of distinct keys per metric and shard.
     pub keys_max: Option<u64>,
     pub lateness_ms: u64,
-    /// Probabilities per thousand that the power fails right after an answer to a vote, after an
-    /// answer to an append, or within 400 ms after a snapshot was announced.
+    /// Probabilities, per thousand, that the power fails right after a vote is answered, right
+    /// after an append is answered, or within 400 ms after a snapshot is announced.
     pub cut_after_vote: u64,
     pub cut_after_append: u64,
     pub cut_at_install: u64,

@@ -24,7 +24,7 @@ use super::random::Random;
 use net::Net;
 use node::Node;
 
-/// The scope of clients, faults and the network.
+/// The scope of tasks that belong to no node: clients, faults and the network.
 pub const OUTSIDE: Scope = 0;
 
 /// A hash of everything that happened, in order, with virtual timestamps.

@@ -16,7 +16,7 @@ use super::test_cluster::PATIENCE;
 
 const TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Receives a message. The returned connection is the one on which its sender waits for the
+/// Receives a message. Also returns the connection, on which the sender is still waiting for a
 /// response.
 async fn next(receiver: &TcpListener) -> Result<(Value, BufReader<TcpStream>)> {
     let read = async {
@@ -39,7 +39,7 @@ async fn next(receiver: &TcpListener) -> Result<(Value, BufReader<TcpStream>)> {
     tokio::time::timeout(PATIENCE, read).await.context("no message came")?
 }
 
-/// Receives a mail whose sender still waits for the confirmation.
+/// Receives an email without confirming it, so the sender is still waiting.
 async fn next_mail(receiver: &TcpListener) -> Result<(String, BufReader<TcpStream>)> {
     let read = async {
         let (mut stream, mut said, mut is_mail) =
@@ -221,7 +221,7 @@ async fn an_incident_is_one_also_when_its_messenger_dies_before_it_can_say_so() 
             && incidents["data"][0]["told"] == json!(to),
         "{incidents}"
     );
-    // The new leader of the rule has evaluated it a few more times by now.
+    // By now, the node that took over the rule has evaluated it a few more times.
     ensure!(!receivers.are_called().await, "somebody was told twice");
     Ok(())
 }

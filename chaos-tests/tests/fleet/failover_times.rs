@@ -20,7 +20,7 @@ const READ_P99_MS_MAX: f64 = 1_000.0;
 /// Interval of the probes of one shard through one node, for tests that measure short gaps.
 const FINE_PROBE: Duration = Duration::from_millis(50);
 
-/// Number of faults; it can be reduced for a quick check.
+/// Returns the number of faults to inject. `TALLYMESH_CHAOS_TIMES` can reduce it for a quick check.
 fn times(default: usize) -> usize {
     std::env::var("TALLYMESH_CHAOS_TIMES")
         .ok()

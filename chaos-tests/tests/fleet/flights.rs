@@ -39,8 +39,8 @@ fn examples() -> PathBuf {
     package.join("../ops/examples")
 }
 
-/// Bypasses the output capture of the test harness: the output must always name the data that was
-/// used.
+/// Prints a line, bypassing the test harness's output capture, because the output must always name
+/// the data that was used.
 fn say(line: &str) -> Result<()> {
     Ok(writeln!(std::io::stderr(), "{line}")?)
 }
@@ -96,7 +96,8 @@ impl Import {
         tokio::spawn(request.body(batch.join("\n")).send())
     }
 
-    /// Sends one batch until it is acked. Returns (counted, duplicates) of the ack.
+    /// Sends one batch until it is acked. Returns the numbers of counted and duplicate events from
+    /// the ack.
     async fn send(&self, batch: &[String]) -> Result<(u64, u64)> {
         for _ in 0..TRIES_MAX {
             if let Some(acked) = settled(self.post(batch).await?).await? {

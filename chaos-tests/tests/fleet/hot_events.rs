@@ -82,7 +82,7 @@ async fn counted(fleet: &Fleet, node: usize) -> Result<u64> {
     Ok(single(&fleet.http.get_ok(&fleet.nodes[node], "/v1/query", &asked).await?, "count")? as u64)
 }
 
-/// Load of the busiest shard relative to the average.
+/// Returns the load of the busiest shard relative to the average.
 fn hottest(now: &[f64], before: &[f64]) -> f64 {
     let new: Vec<f64> = now.iter().zip(before).map(|(now, before)| now - before).collect();
     new.iter().fold(0.0, |a: f64, b| a.max(*b)) * new.len() as f64 / new.iter().sum::<f64>()

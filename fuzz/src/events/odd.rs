@@ -104,7 +104,7 @@ fn is_one_broken_value(item: &[u8]) -> bool {
     if !b"{[\"".contains(first) {
         return *first != b':' && !item.iter().any(|b| b"{}[]\" \t\r\n".contains(b));
     }
-    // Each string becomes one character, so that the characters around it are next to it.
+    // Collapse each string to a single quote character, so that its neighbours are easy to check.
     let (mut plain, mut at) = (Vec::new(), 0);
     while let Some(&byte) = item.get(at) {
         if byte == b'"' {

@@ -76,7 +76,7 @@ pub(super) fn expect(format: BodyFormat, limits: BodyLimits, body: &[u8]) -> Exp
         BodyFormat::Text if is_lines(body, limits.event_bytes_max) => lines(body),
         BodyFormat::Json | BodyFormat::Text => match array(body) {
             Ok(items) => items,
-            // There may be too many items before the error.
+            // The item limit may be exceeded before the error is reached.
             Err(code) => return Expected::Refused(vec![code, ErrorCode::TooManyEvents]),
         },
     };

@@ -35,7 +35,7 @@ pub(super) fn run(mut input: Input<'_>) {
     check(&files);
 }
 
-/// Corrects checksums and positions. Independent of the product's code.
+/// Repairs the checksums and positions in a fuzzed segment file, without using the product's code.
 fn mend(bytes: &mut [u8], number: u64, flags: u8) {
     if flags & 1 == 1 && bytes.len() >= HEADER_BYTES {
         bytes[..8].copy_from_slice(b"TMWL\x01\0\0\0");
@@ -72,7 +72,7 @@ fn check(files: &BTreeMap<PathBuf, Vec<u8>>) {
     );
     let first = match opened {
         Ok(first) => first,
-        // Both errors are reported, and a log of an unknown version must not be changed.
+        // Both errors are acceptable, but a log of an unknown version must be left unchanged.
         Err(StorageError::Version { .. }) => return assert_eq!(&disk.files(), files),
         Err(StorageError::Invalid(_)) => return,
         Err(other) => panic!("{other}"),

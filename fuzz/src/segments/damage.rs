@@ -46,8 +46,8 @@ pub(super) fn run(mut input: Input<'_>) {
     }
     let mut files = disk.files();
     let marked = files.iter().next_back().filter(|_| is_marked).map(|(path, bytes)| {
-        // The mark may overwrite zeroes that were written ahead. There is no second mark if
-        // everything was marked before.
+        // The sync mark may overwrite preallocated zeroes. No new mark is written if everything was
+        // already marked as synced.
         let was = before.get(path).map_or(&[][..], Vec::as_slice);
         let same = was.iter().zip(bytes).take_while(|(was, is)| was == is).count();
         Marked { path: path.clone(), bytes: if same < bytes.len() { same / 16 * 16 } else { 0 } }
@@ -69,8 +69,8 @@ fn opened(disk: &SimDisk) -> Opened {
     open(disk).unwrap_or_else(|e| panic!("{e}"))
 }
 
-/// Whether a change left the mark and all lengths as they were. It then only affects data that the
-/// log knows to be synced.
+/// Whether a change left the sync mark and all file lengths as they were. Such a change only
+/// affects data that the log knows to be synced.
 fn is_within(before: &Files, after: &Files, marked: &Marked) -> bool {
     let behind = |files: &Files| {
         files.get(&marked.path).and_then(|bytes| bytes.get(marked.bytes..).map(<[u8]>::to_vec))

@@ -177,8 +177,8 @@ impl Workload {
         true
     }
 
-    /// Checks that every group has a state that it once had, no older than what was acknowledged.
-    /// Later states are forgotten.
+    /// Checks that every group is in a state that it had before, and no older than the last
+    /// acknowledged one. Then drops any later states from the history.
     pub fn check_and_restart(&mut self, wal: &Wal) {
         for (&group, history) in &mut self.groups {
             let found = Model::of(wal, group).unwrap_or_else(|e| panic!("group {group}: {e}"));

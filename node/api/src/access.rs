@@ -32,7 +32,7 @@ use Scope::{Admin, Ingest, Query, Sql};
 const TABLE: [(&str, &str, Access); 131] = [
     ("POST", "/v1/events", Tenant(Ingest)),
     ("POST", "/events", Tenant(Ingest)),
-    // These reveal individual people, so restricted keys cannot use them.
+    // These routes reveal data about individual people, so restricted keys cannot use them.
     ("GET", "/v1/events", Tenant(Query)),
     ("GET", "/v1/funnel", Tenant(Query)),
     ("GET", "/v1/funnel/explain", Tenant(Query)),
@@ -43,7 +43,7 @@ const TABLE: [(&str, &str, Access); 131] = [
     ("GET", "/v1/events/deletions", Tenant(Query)),
     ("DELETE", "/v1/users/{user}", Tenant(Admin)),
     ("POST", "/v1/events/forget", Tenant(Admin)),
-    // A file on a node's disk has events of all tenants.
+    // This needs a cluster admin, because a file on a node's disk holds events of all tenants.
     ("POST", "/v1/events/give-up", Cluster(Admin)),
     ("POST", "/v1/profiles", Tenant(Ingest)),
     ("PUT", "/v1/profiles/{user}", Tenant(Ingest)),
@@ -92,7 +92,7 @@ const TABLE: [(&str, &str, Access); 131] = [
     // Everybody who may query can also change dashboards and annotations. Earlier versions are
     // kept. Only admins can delete a dashboard, because that deletes all its versions.
     ("GET", "/v1/dashboards", Tenant(Query)),
-    // Also for keys that only show this dashboard; the handler checks that.
+    // Also open to keys that are restricted to this dashboard; the handler checks the name.
     ("GET", "/v1/dashboards/{name}", Filtered(Query)),
     ("PUT", "/v1/dashboards/{name}", Tenant(Query)),
     ("DELETE", "/v1/dashboards/{name}", Tenant(Admin)),

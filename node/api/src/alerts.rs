@@ -40,8 +40,8 @@ fn no_such(app: &App, caller: &Caller, (kind, what): (&str, &str), name: &str) -
         .did_you_mean(nearest(name, names))
 }
 
-/// The parameter `version`: the version that a change is based on. Without it, any version is
-/// replaced.
+/// Parses the parameter `version`, the version that a change is based on. Without it, the change
+/// replaces any version.
 ///
 /// # Errors
 /// 422 for another parameter, or an invalid number.

@@ -44,6 +44,8 @@ pub(crate) fn may_write(caller: &Caller) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Checks the name of a document.
+///
 /// # Errors
 /// 422 for a name that cannot be used in a URL and as a file name.
 pub(crate) fn check_name(name: &str) -> Result<(), Problem> {

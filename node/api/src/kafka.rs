@@ -47,8 +47,10 @@ pub struct Port {
 }
 
 impl Port {
+    /// Starts accepting Kafka connections on `listener`.
+    ///
     /// # Errors
-    /// The listener has no address any more.
+    /// The listener's address cannot be read.
     pub fn start(
         listener: TcpListener,
         tls: Option<Arc<ClientTls>>,
@@ -99,7 +101,7 @@ struct Shared {
     brokers: Vec<Broker>,
     /// The last offset that was assigned.
     offsets: AtomicI64,
-    /// The HTTP route with the same access rules.
+    /// The HTTP route whose access rules also apply to this listener.
     uri: Uri,
     protocol_errors: LogLimiter,
     failed_logins: LogLimiter,

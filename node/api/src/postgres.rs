@@ -41,7 +41,7 @@ const CONNECTIONS_MAX: usize = 200;
 const REFUSED_AT_ONCE: usize = 16;
 /// TCP keepalive: finds clients that vanished without closing.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// The HTTP route with the same access rules.
+/// The HTTP route whose access rules also apply to this listener.
 const PATH: &str = "/v1/sql";
 
 /// Appends a message to the output.
@@ -59,8 +59,10 @@ pub struct Port {
 }
 
 impl Port {
+    /// Starts accepting PostgreSQL connections on `listener`.
+    ///
     /// # Errors
-    /// The listener has no address.
+    /// The listener's address cannot be read.
     pub fn start(
         listener: TcpListener,
         tls: Option<Arc<ClientTls>>,

@@ -24,8 +24,8 @@ use super::problem::method_not_allowed;
 /// How long browsers may cache the result of a preflight request.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(3_600);
 
-/// Allows pages of the configured origins to read. `*` only lets every page send events; it does
-/// not let any read.
+/// Allows web pages from the configured origins to read data. The origin `*` lets every page send
+/// events, but lets no page read.
 pub(super) fn for_pages(
     router: OpenApiRouter<AppState>,
     origins: &[String],

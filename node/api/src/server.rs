@@ -68,8 +68,10 @@ impl Server {
         TcpListener::bind(addr).await
     }
 
+    /// Starts accepting HTTP connections on `listener`.
+    ///
     /// # Errors
-    /// The listener has no address any more.
+    /// The listener's address cannot be read.
     pub fn start(
         listener: TcpListener,
         tls: Option<Arc<ClientTls>>,
@@ -217,7 +219,7 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
                 tokio::time::sleep_until(until.unwrap_or_else(tokio::time::Instant::now)).await
             },
             if until.is_some() => {
-                // Accepts what arrived in the last moment.
+                // Accept the connections that arrived just before closing.
                 let Ok(listener) = listener.into_std() else { return };
                 while let (Ok((stream, peer)), Ok(permit)) = (
                     listener.accept(), connections.permits.clone().try_acquire_owned()

@@ -205,15 +205,15 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     if args.tls && args.nodes == 1 {
         return Err(CliError::Usage("--tls: a single node has no peers; use --nodes 3".to_owned()));
     }
-    // Growth is tested up to three replicas, so it needs three nodes. A single node does not start
-    // if more replicas are configured.
+    // The growth test goes up to three replicas, so it needs three nodes. It also needs `auto`
+    // replication, because a single node does not start if more replicas are configured.
     let can_grow = args.nodes >= 3 && args.replication == "auto";
     if args.grow && !can_grow {
         return Err(CliError::Usage(
             "--grow needs --nodes 3 or more, and --replication auto".to_owned(),
         ));
     }
-    // Test this very program.
+    // The nodes under test run this same executable.
     let binary = std::env::current_exe()
         .map_err(|e| CliError::Failed(format!("cannot find this program: {e}")))?;
     let seed = args.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));

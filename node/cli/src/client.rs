@@ -49,7 +49,7 @@ pub struct KeyArgs {
 }
 
 impl ServerArgs {
-    /// Options for an address, without a key.
+    /// Creates options for the node at `url`, without an API key.
     pub fn at(url: impl Into<String>) -> Self {
         Self::with(url, KeyArgs::default())
     }
@@ -102,13 +102,13 @@ pub fn in_path(text: &str) -> String {
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// Exit code 1.
+    /// The command failed: exit code 1.
     #[error("{0}")]
     Failed(String),
     /// Exit code 2: the arguments make no sense.
     #[error("{0}")]
     Usage(String),
-    /// Exit code 3.
+    /// The node is unreachable: exit code 3.
     #[error(
         "no node answers at {url}: {detail}\nStart one with `tallymesh serve` or `tallymesh \
          demo`, or choose another address with --url."
@@ -191,6 +191,8 @@ pub struct Client {
 }
 
 impl Client {
+    /// Creates a client for the node that `server` names.
+    ///
     /// # Errors
     /// The URL is invalid, or a file cannot be read.
     pub fn new(server: &ServerArgs) -> Result<Self, CliError> {
@@ -287,7 +289,7 @@ impl Client {
         })
     }
 
-    /// Converts an error in sending or receiving.
+    /// Converts a failure to send a request or receive its response into a `CliError`.
     pub fn transport_error(&self, error: &reqwest::Error) -> CliError {
         let mut detail = String::new();
         let mut cause: Option<&dyn std::error::Error> = Some(error);
@@ -302,7 +304,7 @@ impl Client {
             .unwrap_or_else(|| CliError::Unreachable { url: self.base.clone(), detail })
     }
 
-    /// Converts an answer with an error status.
+    /// Converts a response with an error status into a `CliError`.
     pub async fn refusal(&self, mut response: Response) -> CliError {
         let status = response.status();
         let mut body = Vec::new();

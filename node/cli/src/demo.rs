@@ -98,7 +98,8 @@ pub fn reachable(url: &str) -> String {
     url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
 }
 
-/// Sends the last day of events, prints the banner, and continues with live traffic until stopped.
+/// Sends the events of the past 24 hours, prints the banner, and continues with live traffic until
+/// stopped.
 ///
 /// # Errors
 /// The node does not accept the events.

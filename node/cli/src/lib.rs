@@ -1,9 +1,10 @@
 //! The commands of `tallymesh` that talk to a node over HTTP, like any other client, and the
-//! traffic that `seed`, `bench` and `demo` send. Each command has a file: [`read`], [`mod@write`]
-//! and [`admin`] group them as `node/api` does its handlers. Scripts can rely on the exit codes.
+//! traffic that `seed`, `bench` and `demo` send. Each command has its own file, and the modules
+//! [`read`], [`mod@write`] and [`admin`] group the commands in the same way as `node/api` groups
+//! its handlers. Scripts can rely on the exit codes.
 //!
 //! `node/src/cli.rs` has the list of all commands. The commands that run a node or read its files
-//! are next to it.
+//! are next to that file.
 
 pub mod admin;
 pub mod bench;

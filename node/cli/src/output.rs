@@ -192,7 +192,7 @@ fn program_at(own: &Path, here: &Path, search: &OsStr) -> String {
     }
 }
 
-/// Formats a size in its largest unit.
+/// Formats a byte count in the largest unit that fits.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);

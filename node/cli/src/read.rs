@@ -1,4 +1,4 @@
-//! Commands that ask a node for numbers and events.
+//! Commands that query a node for metrics and events.
 
 pub mod events;
 pub mod funnel;
@@ -10,8 +10,8 @@ pub mod tail;
 
 use tallymesh_protocol::query::request::Zone;
 
-/// Formats the start of a step of time in the time zone of the query, so that a day has its own
-/// date.
+/// Formats the start of a time bucket in the query's time zone, so that daily buckets show the
+/// right date.
 fn local_time(time: &str, tz: Option<&str>) -> String {
     let zone = tz.and_then(|tz| Zone::parse(tz).ok());
     match zone.zip(time.parse::<jiff::Timestamp>().ok()) {

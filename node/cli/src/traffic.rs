@@ -1,5 +1,5 @@
-//! Generated events: for benchmarks ([`bench`](mod@bench)), and events as a product's users would
-//! cause them ([`demo`]).
+//! Generates events: load for benchmarks ([`bench`](mod@bench)), and realistic traffic from a
+//! product's users ([`demo`]).
 
 pub mod bench;
 pub mod demo;

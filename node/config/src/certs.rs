@@ -22,7 +22,7 @@ use tallymesh_storage::clock::Clock;
 
 /// How long a new CA is valid.
 pub const CA_DAYS: u32 = 3_650;
-/// Certificates are valid from this long before now, because clocks differ.
+/// Certificates are backdated by this much, to allow for clock skew.
 const BEGINS_BEFORE: Duration = Duration::from_secs(24 * 3_600);
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const SECRET_BYTES: usize = 32;
@@ -89,7 +89,7 @@ pub struct CertsDir {
 }
 
 impl CertsDir {
-    /// Creates whatever is missing for these nodes.
+    /// Creates any missing certificates, keys and secrets for these nodes.
     ///
     /// # Errors
     /// A name is not allowed, or a file cannot be read or written.

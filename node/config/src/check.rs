@@ -1,5 +1,5 @@
-//! Checks values and how they fit together, once when the node starts. Each message says what to
-//! do.
+//! Validates the settings, individually and in combination, once when the node starts. Each error
+//! message says how to fix the problem.
 
 use std::net::ToSocketAddrs;
 use std::path::Path;
@@ -153,8 +153,8 @@ impl Config {
             );
         }
         if let OrAuto::Set(copies) = self.cluster.replication {
-            // A node that joins a cluster uses that cluster's value, so only founding nodes are
-            // checked.
+            // A node that joins a cluster uses that cluster's replication factor, so the factor is
+            // compared with the number of nodes only on founding nodes.
             let founds = self.cluster.bootstrap_expect > 0
                 || initial_members.is_empty()
                 || initial_members
@@ -460,7 +460,8 @@ impl Config {
 
 /// Maximum number of event names that may be sampled; every node keeps the list in memory.
 const SAMPLED_MAX: usize = 1_000;
-/// Prefixes of event names about money and accounts. Each of these events matters by itself.
+/// Name prefixes of events about money and accounts. These are never sampled, because every single
+/// event matters.
 const NEVER_SAMPLED: [&str; 6] =
     ["purchase", "signup", "payment", "checkout", "refund", "subscription"];
 

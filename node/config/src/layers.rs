@@ -29,7 +29,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Takes the environment of this process, and no other source.
+    /// Creates sources that contain only this process's environment variables.
     pub fn from_environment() -> Self {
         Self {
             env: std::env::vars().filter(|(name, _)| name.starts_with(ENV_PREFIX)).collect(),

@@ -88,8 +88,8 @@ impl Config {
         }
     }
 
-    /// The URL at which this machine reaches the node; `None` if the operating system chooses the
-    /// port.
+    /// The URL at which the node can be reached from this machine; `None` if the operating system
+    /// chooses the port.
     pub fn local_url(&self) -> Option<String> {
         let address = match self.http.addr.rsplit_once(':') {
             Some((_, "0")) => return None,
@@ -115,7 +115,7 @@ impl Config {
     pub fn cluster_options(&self) -> Result<Option<ClusterOptions>, ConfigError> {
         let Some(access) = self.peer.credentials()? else { return Ok(None) };
         let advertise = self.peer.advertised().to_owned();
-        // A node with a peer port and nobody to join founds a cluster by itself.
+        // A node with a peer port and no cluster to join starts a new cluster on its own.
         let join = if self.cluster.join.is_empty() {
             vec![advertise.clone()]
         } else {
@@ -145,8 +145,8 @@ impl Config {
     /// The settings that determine a shard's state. They are replicated through its log, so that
     /// all replicas apply the same settings.
     pub fn shard_settings(&self) -> ShardSettings {
-        // A shard serves all metrics and tenants, so it keeps everything for as long as the longest
-        // of their retentions.
+        // A shard serves all metrics and tenants, so it uses the longest of their retention
+        // periods.
         retention::to_cluster(&self.retention).longest().put_into(ShardSettings {
             lateness_ms: self.windows.lateness.as_ms(),
             dedup_horizon_ms: self.dedup.horizon.as_ms(),

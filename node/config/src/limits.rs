@@ -1,4 +1,4 @@
-//! Limits of the process that cannot be configured. The unit is the last word of a name.
+//! Limits of the process that cannot be configured. Each constant's name includes its unit.
 
 use std::time::Duration;
 
@@ -34,10 +34,10 @@ pub const PIECE_BYTES_MIN: usize = 4 << 10;
 /// Compressed bodies up to this size are decompressed on the thread that received them; larger ones
 /// on the blocking pool, because their decompressed size is not known in advance. In bytes.
 pub const INLINE_COMPRESSED_BYTES_MAX: usize = 1 << 10;
-/// Bodies up to this size as sent are kept until their request is answered, in bytes. If metrics
-/// are redefined meanwhile, the batches are encoded again from them. A larger body is decoded as it
-/// arrives and freed piece by piece, since it would otherwise hold on to the buffer of its
-/// connection; its sender is asked to retry.
+/// Bodies up to this size on the wire, in bytes, are kept until their request is answered, so that
+/// their batches can be re-encoded if metrics are redefined meanwhile. A larger body is decoded as
+/// it arrives and freed chunk by chunk, since it would otherwise hold on to its connection's
+/// buffer. If such a body needs re-encoding, its sender is asked to retry.
 pub const BODY_KEPT_BYTES_MAX: usize = 64 << 10;
 /// Maximum size, in bytes, of the events of one request that may wait for their users' profiles;
 /// further events are counted without a profile.
@@ -45,14 +45,14 @@ pub const WAITING_EVENTS_BYTES_MAX: usize = 16 << 20;
 /// Bodies of events up to this many bytes are decoded on the thread that received them; larger ones
 /// on the blocking pool.
 pub const INLINE_EVENTS_BYTES_MAX: usize = 64 << 10;
-/// Largest decompressed body with user profiles, in bytes.
+/// Maximum decompressed size of a body with user profiles, in bytes.
 pub const PROFILES_BODY_BYTES_MAX: usize = 16 << 20;
-/// Longest `Idempotency-Key`, in bytes.
+/// Maximum length of an `Idempotency-Key`, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
-/// Largest body of requests other than ingest, in bytes.
+/// Maximum body size of requests other than ingest, in bytes.
 pub const SMALL_BODY_BYTES_MAX: usize = 1 << 20;
-/// Longest request id that is accepted from a client, in bytes.
+/// Maximum length of a request id that is accepted from a client, in bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Read buffer of one HTTP/1 connection, in bytes. It also limits the head of a request and one
 /// chunk of a body.
@@ -70,17 +70,17 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of topics in one request of a Kafka client, and of partitions across those
 /// topics.
 pub const KAFKA_LIST_MAX: usize = 1_000;
-/// Largest request of a Kafka client that has not authenticated yet, in bytes.
+/// Maximum request size for a Kafka client that has not authenticated yet, in bytes.
 pub const KAFKA_UNAUTHENTICATED_BYTES_MAX: usize = 64 << 10;
 /// A request that exceeds the size limit but not this many bytes is read to its end and refused.
 /// For a larger one, the connection is closed.
 pub const KAFKA_REFUSED_BYTES_MAX: usize = 128 << 20;
-/// Size of the pieces in which a batch is ingested, in bytes, and how many partitions are ingested
-/// at the same time.
+/// Size of the chunks in which a Kafka batch is ingested, in bytes. The next constant is the number
+/// of partitions that are ingested concurrently.
 pub const KAFKA_PIECE_BYTES: usize = 1 << 20;
 pub const KAFKA_PARTS_AT_ONCE: usize = 8;
-/// A Kafka connection is closed after this much silence. Clients themselves close theirs after nine
-/// minutes.
+/// A Kafka connection is closed after being idle for this long. Clients close their own idle
+/// connections after nine minutes.
 pub const KAFKA_IDLE_MAX: Duration = Duration::from_secs(600);
 /// How long the node retries a batch itself before it asks the producer to retry. A producer waits
 /// 30 s for an answer.
@@ -99,7 +99,7 @@ pub const FILES_RESERVED: u64 = 1_024;
 pub const CLIENTS_TRACKED_MAX: usize = 65_536;
 /// Maximum number of proxy hops that are read from the headers of one request.
 pub const FORWARDED_HOPS_MAX: usize = 32;
-/// The burst that a client's rate allows, in seconds of that rate.
+/// The burst that a client's rate limit allows, as a number of seconds' worth of that rate.
 pub const RATE_BURST_S: f64 = 2.0;
 /// The burst that a tenant's event rate allows, in seconds of that rate. It is longer than a
 /// client's, because events from browsers and batch jobs come in waves.
@@ -111,7 +111,7 @@ pub const WRONG_KEYS_PER_S: u64 = 5;
 /// maximum number of event names sampled from one request.
 pub const SAMPLE_EVERY_MS: i64 = 50;
 pub const SAMPLED_NAMES_OF_REQUEST_MAX: usize = 16;
-/// Longest event that is kept as a sample, in bytes.
+/// Maximum size of an event that is kept as a sample, in bytes.
 pub const SAMPLE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of samples per event name, and of event names with samples.
 pub const SAMPLES_OF_NAME_MAX: usize = 100;
@@ -128,7 +128,8 @@ pub const CLIENT_CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// Maximum number of queries that one stream or WebSocket can subscribe to.
 pub const LIVE_QUERIES_MAX: usize = 64;
-/// Largest message of a WebSocket client, in bytes, and longest id that it may give a query.
+/// Maximum size of a message from a WebSocket client, in bytes. The next constant is the maximum
+/// length of the id that the client gives a query.
 pub const LIVE_SOCKET_MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub const LIVE_ID_BYTES_MAX: usize = 128;
 /// Maximum number of rows in one live answer. All of them are kept, compared at each evaluation and
@@ -197,19 +198,20 @@ pub const CHANNEL_GIVE_UP_AFTER_MS: i64 = 6 * 60 * 60 * 1_000;
 pub const DEAD_LETTERS_PAGE_DEFAULT: usize = 100;
 pub const DEAD_LETTERS_PAGE_MAX: usize = 1_000;
 
-/// `Retry-After` while the disk is nearly full, in milliseconds. It is long, because that takes
-/// time to change.
+/// `Retry-After` while the disk is nearly full, in milliseconds. It is long, because freeing disk
+/// space takes time.
 pub const RETRY_AFTER_DISK_MS: u64 = 10_000;
 
 const _: () = {
-    // A larger tolerance would accept events as belonging to another time.
+    // The tolerance must not exceed the clock skew that the spreading of hot events allows for.
     assert!(CLIENT_CLOCK_TOLERANCE_MS as i64 <= tallymesh_protocol::hot::CLIENT_AHEAD_MS);
     assert!(LETTER_EXCERPT_BYTES < PIECE_BYTES_MIN);
     assert!(PIECE_BYTES_MIN < CONNECTION_BUFFER_BYTES_MAX);
     assert!(BODY_KEPT_BYTES_MAX < CONNECTION_BUFFER_BYTES_MAX);
     assert!(BODY_RESERVED_FIRST_BYTES <= BODY_RESERVED_AHEAD_BYTES_MAX);
     assert!(KAFKA_UNAUTHENTICATED_BYTES_MAX <= KAFKA_PIECE_BYTES);
-    // A message is sent or given up before another node considers its sender gone.
+    // Sending a message succeeds or times out before the sender's claim on it expires and another
+    // node takes over.
     assert!((CHANNEL_TIMEOUT.as_millis() as i64) < tallymesh_cluster::meta::alerts::TAKEN_MS);
     assert!(DEAD_LETTERS_PAGE_DEFAULT <= DEAD_LETTERS_PAGE_MAX);
 };

@@ -23,6 +23,8 @@ pub struct Server {
 }
 
 impl Server {
+    /// Parses the URL of an SMTP server.
+    ///
     /// # Errors
     /// The URL is invalid; the message says how to write it.
     pub fn parse(text: &str) -> Result<Self, String> {

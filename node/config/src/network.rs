@@ -59,7 +59,8 @@ const PRIVATE: [&str; 8] = [
     "fe80::/10",
 ];
 
-/// The networks that a setting names: one, or all private ones for `private`.
+/// Parses a setting into networks: a single network, or all private networks for the value
+/// `private`.
 ///
 /// # Errors
 /// The text is neither an address nor a network.

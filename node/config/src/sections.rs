@@ -102,7 +102,8 @@ pub struct Lake {
     pub disk_max: Share,
     /// Storage classes in a bucket, by the age of the data in a file.
     pub storage_class: BTreeMap<Period, String>,
-    /// Open tables that are kept up to date even if no program reads them.
+    /// Tables in an open format, for other programs, that are kept up to date even if no program
+    /// reads them.
     pub tables: Vec<String>,
 }
 
@@ -159,8 +160,8 @@ impl Default for Cluster {
 pub struct Node {
     pub name: String,
     pub data_dir: String,
-    /// How long connections are still accepted after `/ready` has turned 503; `auto` means 0 s on a
-    /// single node.
+    /// How long connections are still accepted after `/ready` starts returning 503; `auto` means 0
+    /// s on a single node.
     pub shutdown_grace: OrAuto<Period>,
     /// Maximum wait for running requests at shutdown.
     pub drain_timeout: Period,
@@ -221,7 +222,8 @@ impl Http {
         if self.tls_cert.is_empty() { "http" } else { "https" }
     }
 
-    /// The address that users and other nodes are shown. Without a scheme, it means `http`.
+    /// Returns the address that is shown to users and other nodes. An address without a scheme
+    /// means `http`.
     pub fn shown(&self) -> String {
         if self.tls_cert.is_empty() { self.addr.clone() } else { format!("https://{}", self.addr) }
     }
@@ -269,12 +271,12 @@ pub struct Visitors {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bots {
-    /// They count like any other.
+    /// Bot events are counted like any others.
     #[default]
     Count,
-    /// They count, with `bot` as their device.
+    /// Bot events are counted, with `bot` as their device.
     Mark,
-    /// They are accepted but not counted.
+    /// Bot events are accepted but not counted.
     LeaveOut,
 }
 
@@ -324,7 +326,8 @@ impl Default for Ingest {
 pub struct Windows {
     /// A window closes this long after its end or its last write, whichever is later.
     pub lateness: Period,
-    /// How often a shard without writes is told the time, so that its windows can close.
+    /// How often the current time is sent to a shard that gets no writes, so that its windows can
+    /// close.
     pub tick: Period,
 }
 
@@ -388,14 +391,15 @@ impl From<&Cardinality> for CardinalityBudget {
     }
 }
 
-/// Shares of frequent events that are kept, by event name. Those kept are weighted, so that counts
-/// stay right.
+/// Sampling rates for frequent events, by event name. The events that are kept are weighted, so
+/// that counts stay correct.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Sampling {
-    /// Share of the events, chosen without regard to the person.
+    /// Fraction of the events to keep, chosen without regard to the person.
     pub events: BTreeMap<String, f64>,
-    /// Share of the people: either all of a person's events of that name are kept, or none.
+    /// Fraction of the people whose events are kept: either all of a person's events of that name
+    /// are kept, or none.
     pub people: BTreeMap<String, f64>,
 }
 
@@ -583,9 +587,9 @@ impl Default for Audit {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Live {
-    /// Shortest time between two evaluations of a live query.
+    /// Minimum time between two evaluations of a live query.
     pub interval: Period,
-    /// After this much silence, a stream sends a heartbeat.
+    /// A stream that has been idle for this long sends a heartbeat.
     pub heartbeat: Period,
     /// Maximum number of streams and WebSockets.
     pub subscribers_max: usize,

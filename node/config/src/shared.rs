@@ -65,7 +65,8 @@ pub const SHARED: [(&str, &str); 17] = [
 ];
 
 impl Config {
-    /// The cluster's settings in the form of a configuration. All others have their defaults.
+    /// Creates a configuration from the cluster's shared settings. All other settings have their
+    /// defaults.
     pub fn of_cluster(agreed: &Agreed) -> Self {
         let (settings, intake) = (agreed.settings(), agreed.intake());
         let mut config = Self::default();
@@ -112,8 +113,8 @@ impl Config {
         SHARED.iter().map(|(name, _)| (*name, text_of(&table, name))).collect()
     }
 
-    /// A warning if this configuration differs from the cluster's settings, with the command that
-    /// would change those. `None` if they agree.
+    /// Returns a warning if this configuration differs from the cluster's settings, including the
+    /// command that would change the cluster's settings. `None` if they match.
     pub fn drift(&self, agreed: &Agreed) -> Option<String> {
         let theirs = Self::of_cluster(agreed);
         let replication = |config: &Self| ("replication", config.cluster.replication.to_string());
@@ -154,7 +155,7 @@ fn text_of(table: &Table, name: &str) -> String {
     })
 }
 
-/// Quotes a word for the shell, if it needs that.
+/// Quotes a word for the shell if necessary.
 fn quoted(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._=-".contains(c));
     if is_plain { text.to_owned() } else { format!("'{text}'") }

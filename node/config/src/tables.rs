@@ -1,4 +1,4 @@
-//! The open tables that a node offers, and their names.
+//! The tables that a node offers to other programs in an open format, and their names.
 
 use std::str::FromStr;
 
@@ -31,7 +31,7 @@ impl TableName {
         TABLES.iter().find(|(_, of)| *of == self.of).map_or("", |(name, _)| name)
     }
 
-    /// The folder of its files. History is stored in the same one.
+    /// Returns the folder of the table's files. History files are stored in the same folder.
     pub fn folder(&self) -> String {
         format!("{}/{}", self.tenant, self.table())
     }

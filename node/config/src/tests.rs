@@ -229,7 +229,7 @@ fn certificates_are_tried_at_boot() {
     }
 }
 
-/// Loads a file that describes three nodes, as `node`.
+/// Loads a configuration file that describes three nodes, for the node named `node`.
 fn of_three(dir: &Path, node: Option<&str>, more: &str) -> Result<Config, ConfigError> {
     let (file, cookie) = (dir.join("cluster.toml"), dir.join("cookie"));
     std::fs::write(&cookie, "of a file and long enough").expect("written");

@@ -50,7 +50,8 @@ impl ByteSize {
         Self(n << 20)
     }
 
-    /// The size of a buffer in memory, limited to the address space.
+    /// Returns the size as a `usize` for an in-memory buffer, capped at the size of the address
+    /// space.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }

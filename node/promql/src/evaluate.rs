@@ -110,6 +110,8 @@ fn collect_grids(node: &Node, grid: &Grid, grids: &mut [Grid]) -> Result<(), Fai
     }
 }
 
+/// Evaluates an expression tree at every point of the grid.
+///
 /// # Errors
 /// 422: series cannot be matched or told apart, or a limit is exceeded.
 pub fn evaluate(node: &Node, grid: &Grid, context: &mut EvalContext) -> Result<Value, Failure> {

@@ -25,6 +25,8 @@ pub use grouping::{Aggregation, Labels};
 /// Maximum length of the part of an expression that is quoted in an error, in characters.
 const SHOWN_CHARS: usize = 120;
 
+/// Parses a PromQL expression and converts it to a plan.
+///
 /// # Errors
 /// 400: the text is not valid PromQL, or exceeds a limit. 422: a feature is not supported.
 pub fn plan(text: &str) -> Result<Plan, Failure> {
@@ -137,7 +139,7 @@ fn tokens(text: &str) -> usize {
     count
 }
 
-/// Counts regular expressions, except plain alternatives.
+/// Counts the regular expressions in a query, except plain alternations such as `a|b`.
 fn regexes(text: &str) -> usize {
     let (mut count, mut before, mut is_regex) = (0, ' ', false);
     for (first, token) in durations::tokens(text) {
@@ -163,7 +165,8 @@ fn is_plain_regex(string: &str, quote: char) -> bool {
     matches!(regex.as_str(), ".*" | ".+") || alternatives(&regex).is_some()
 }
 
-/// Returns the alternatives of `a|b` or `(a|b)`, if the regular expression is nothing more.
+/// Returns the alternatives of a regular expression of the form `a|b` or `(a|b)`, or `None` if it
+/// is more complex.
 pub fn alternatives(regex: &str) -> Option<Vec<String>> {
     let inner = regex.strip_prefix('(').and_then(|r| r.strip_suffix(')')).unwrap_or(regex);
     let mut texts = vec![String::new()];
@@ -171,7 +174,7 @@ pub fn alternatives(regex: &str) -> Option<Vec<String>> {
     while let Some(c) = chars.next() {
         let text = texts.last_mut()?;
         match c {
-            // An escaped sign such as `\.` is plain text, but `\d` is not.
+            // Escaped punctuation such as `\.` is plain text, but `\d` is not.
             '\\' => text.push(chars.next().filter(char::is_ascii_punctuation)?),
             '|' => texts.push(String::new()),
             '.' | '+' | '*' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '^' | '$' => return None,

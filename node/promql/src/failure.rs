@@ -1,4 +1,4 @@
-//! Errors of expressions, and notes on their results.
+//! Errors from evaluating expressions, and notes on the results.
 
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::RETRY_AFTER_MS;
@@ -54,7 +54,7 @@ impl From<Problem> for Failure {
 }
 
 impl From<Failure> for Problem {
-    /// For callers that do not use the Prometheus API.
+    /// Converts the error for callers that do not use the Prometheus API.
     fn from(Failure { status, kind, detail, retry_after_ms }: Failure) -> Self {
         let code = match (status, kind) {
             (503, "timeout") => ErrorCode::QueryTimeout,

@@ -186,7 +186,8 @@ fn counts(cells: &Cells<'_>, runs: &[BucketRange]) -> Vec<Option<f64>> {
     runs.iter().map(|run| run.map(count)).collect()
 }
 
-/// Returns `None` if the limit of merges is exceeded.
+/// Merges the cells of each bucket range into one value. Returns `None` if the merge limit is
+/// exceeded.
 fn merged_values(
     aggregate: &Aggregate,
     cells: &Cells<'_>,

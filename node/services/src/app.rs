@@ -52,7 +52,7 @@ pub struct App {
     pub quotas: Arc<Quotas>,
     /// The export to ClickHouse; `None` unless configured.
     pub clickhouse: Option<Arc<Export>>,
-    /// Open tables, which other programs read.
+    /// Tables in an open format, which other programs read.
     pub tables: Arc<Tables>,
     pub backups: Arc<Backups>,
     pub sql: Arc<Sql>,
@@ -63,7 +63,8 @@ pub struct App {
 pub type AppState = Arc<App>;
 
 impl App {
-    /// `admin_key` is the configured key itself, read from wherever the configuration says.
+    /// Builds all services of the node. `admin_key` is the configured key itself, already read from
+    /// its setting or file.
     ///
     /// # Errors
     /// The operating system provides no random numbers.
@@ -77,8 +78,8 @@ impl App {
         admin_key: &str,
     ) -> Result<AppState, rand::rand_core::OsError> {
         let thresholds = config.disk.thresholds();
-        // The cluster's agreed clock replaces this machine's: nodes must judge events and resolve
-        // relative time ranges alike.
+        // The cluster's agreed clock replaces this machine's, because all nodes must validate
+        // events and resolve relative time ranges in the same way.
         let machine = Machine { clock: router.clock(), ..machine };
         let ids = Arc::new(IdGenerator::new()?);
         let services = SharedServices {
@@ -178,7 +179,7 @@ impl App {
         self.machine.clock.wall_ms()
     }
 
-    /// Monotonic clock, since an arbitrary point of this process.
+    /// Returns the monotonic time, measured from an arbitrary point in this process.
     pub fn monotonic(&self) -> Duration {
         self.machine.clock.monotonic()
     }

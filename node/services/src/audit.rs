@@ -28,8 +28,8 @@ use crate::lake::tables::Tables;
 const TIME_MAX: Duration = Duration::from_secs(3_600);
 /// How long after its start a node runs the first scheduled audit.
 const FIRST_AFTER: Duration = Duration::from_secs(3_600);
-/// If the last audit before a restart found differences, another one runs this long after it: the
-/// restart may have fixed them.
+/// If the last audit before a restart found differences, another audit runs this long after the
+/// restart, which may have fixed them.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// How often to check the schedule.
 const SCHEDULE_TICK: Duration = Duration::from_secs(1);
@@ -223,7 +223,7 @@ impl Auditor {
         }
         let (disk, dir, kept) = (self.disk.clone(), self.data_dir.clone(), found.clone());
         if self.router.audits().done(found) {
-            // A panic has been logged. The next audit writes the file again.
+            // Ignore a panic: it has been logged, and the next audit writes the file again.
             let _ =
                 tokio::task::spawn_blocking(move || saved_audit::write(&*disk, &dir, kept)).await;
         }

@@ -37,7 +37,7 @@ use writer::{BackupWriter, Progress, take_all};
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// Pause after a failed scheduled backup.
 const RETRY_MS: i64 = 600_000;
-/// Name of the duty that selects the node for scheduled backups.
+/// Name of the task for which one node is chosen to make the scheduled backups.
 const DUTY: &str = "backups";
 
 /// A request for a backup.
@@ -46,7 +46,7 @@ pub struct Order {
     pub url: String,
     /// How many backups of the cluster to keep; 0 keeps all.
     pub keep: u32,
-    /// Only determines the size.
+    /// Whether to only compute the backup's size, without making it.
     pub dry_run: bool,
 }
 
@@ -55,7 +55,7 @@ pub struct Order {
 pub struct Outcome {
     pub number: u64,
     pub dry_run: bool,
-    /// The id is empty for dry runs.
+    /// The backup, or why it failed. Its id is empty for dry runs.
     pub made: Result<Made, String>,
     /// Number of old backups that were removed.
     pub removed: usize,
@@ -166,10 +166,10 @@ impl Backups {
         Ok(number)
     }
 
-    /// Cancels the running backup. The next one reuses what was copied.
+    /// Cancels the running backup. The next backup reuses the data that was already copied.
     pub fn cancel(&self) {
         let cancel = self.jobs.lock().running.as_mut().and_then(|running| running.cancel.take());
-        // It may just have ended.
+        // The backup may have just ended.
         let _ = cancel.map(|cancel| cancel.send(()));
     }
 
@@ -277,8 +277,8 @@ impl Backups {
         !has_rest && record.last.is_none_or(|last| now_ms - last.made_ms >= every_ms)
     }
 
-    /// Returns the backup, the number of old ones that were removed, and any problem with removing
-    /// them.
+    /// Makes a backup. Returns it, the number of old backups that were removed, and any problem
+    /// with removing them.
     async fn carry_out(
         &self,
         order: &Order,

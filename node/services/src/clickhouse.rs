@@ -1,5 +1,5 @@
 //! Exports rollups to ClickHouse. [`Flusher`] decides what to write next for the shards that this
-//! node leads; this module does it.
+//! node leads; this module performs the writes.
 
 pub mod audit;
 mod compare;
@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(500);
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for history files.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
-/// If ClickHouse gets another shard, it is used from the start of a month that is at least this far
+/// A shard that is added to ClickHouse is used from the start of a month that is at least this far
 /// away, so that every node knows of it by then.
 const SPREAD_AFTER_MS: i64 = 2 * DAY_MS;
 
@@ -75,7 +75,7 @@ pub struct Export {
     bytes: Counter,
     withdrawn: Counter,
     events: Counter,
-    /// Why raw events are not being accepted; `None` if they are.
+    /// Why ClickHouse is refusing raw events; `None` if it accepts them.
     events_failure: Mutex<Option<Failure>>,
 }
 
@@ -227,7 +227,7 @@ impl Export {
         input
     }
 
-    /// The epoch for everything that is read from now on.
+    /// Returns the epoch for rows that are read from the shards from now on.
     fn epoch(&self) -> u32 {
         self.router.agreed().state().epoch.saturating_add(self.taken_over.load(Ordering::Relaxed))
     }
@@ -282,7 +282,8 @@ impl Export {
         };
         self.router.decide(command).await.map_err(refused)?;
         if self.spreads().over() != Some(over) {
-            // Without the agreement, all rows would go to the first shard.
+            // Until this node knows the agreed distribution, all rows would go to ClickHouse's
+            // first shard.
             return Err(Failure {
                 passes: true,
                 code: None,
@@ -332,7 +333,7 @@ impl Export {
 
     async fn changes(&self, shard: ShardId, since: u64) -> Option<Changes> {
         let changes = self.router.changes_since(shard, since, SHARD_TIMEOUT).await.ok()?;
-        // Rows of replaced windows have to be found and withdrawn.
+        // Rows of replaced windows have to be found and marked as deleted.
         let swapped = read::look(&self.router, shard, |state| state.swapped_index()).await?;
         let hours = changes.hours.iter().map(|hour| Wanted {
             hour: MetricHour { metric: hour.metric, hour_ms: hour.hour_ms },
@@ -397,8 +398,8 @@ impl Export {
             "When this node last wrote to ClickHouse; 0 if it has not since the export started.",
             unix_s(progress.written_ms),
         );
-        let help = "Start of the last complete comparison with ClickHouse, for the shard where it \
-                    is longest ago. Unix time, 0 for none.";
+        let help = "Start of the oldest of the shards' last complete comparisons. Until a shard has \
+                    had one, the time when this node began to export it. 0 if it leads none.";
         out.single(
             "tallymesh_clickhouse_last_comparison_timestamp_seconds",
             Gauge,
@@ -437,8 +438,8 @@ impl Export {
             help,
             status.repaired as f64,
         );
-        let help = "Rows marked as gone in ClickHouse, because the restored cluster does not have \
-                    their windows.";
+        let help = "Rows marked as gone in ClickHouse, because their windows no longer exist after \
+                    a restore, a replay or a deletion.";
         out.single(
             "tallymesh_clickhouse_withdrawn_rows_total",
             Counter,

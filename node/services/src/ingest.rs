@@ -503,6 +503,8 @@ fn merge(outcomes: Vec<ShardOutcome>) -> Result<AppendTotals, (AppendTotals, Pro
     Err((appended, problem.retry_after_ms(RETRY_AFTER_MS)))
 }
 
+/// Returns the encoded events unchanged, unless their shard assignment is still undecided.
+///
 /// # Errors
 /// The cluster is about to spread these events over more shards, and this node does not know the
 /// decision yet.

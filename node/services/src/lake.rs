@@ -72,8 +72,8 @@ pub struct History {
     classes: Vec<(i64, String)>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
-    /// Files of which no node has an intact copy, with the time of the next attempt, UTC
-    /// milliseconds. They must not be put into the store, where all nodes would read them.
+    /// Files of which no node has an intact copy, with the time of the next attempt in UTC
+    /// milliseconds. They must not be uploaded to the store, where all nodes would read them.
     damaged: Mutex<HashMap<String, i64>>,
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
@@ -220,7 +220,8 @@ impl History {
             return true;
         }
         if self.is_due(shard, KEYS, now_ms) {
-            // Old windows are moved out first, so that keys only have to be searched once.
+            // Move old windows to files first, so that the search for unused keys only has to run
+            // once.
             if self.offload_windows(router, shard, ShardState::leaving_for_keys).await {
                 self.recheck_at(shard, KEYS, 0);
                 return true;
@@ -283,7 +284,7 @@ impl History {
                 );
                 return false;
             }
-            // A panic, which has been logged.
+            // The task panicked, and the panic has been logged.
             Err(_) => return false,
         };
         let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
@@ -400,7 +401,8 @@ impl History {
             }
             content => content?,
         };
-        // Uploaded to the standard class first, from which it can be read back for verification.
+        // Upload to the standard storage class first, from which the file can be read back for
+        // verification.
         if !kept.is_stored() || class.is_none() {
             store.put(&kept.file, content.clone(), None).await?;
         }
@@ -418,7 +420,8 @@ impl History {
             return Ok(Vec::new());
         }
         let listed = store.list(shard).await?;
-        // Read after the listing, so that files added meanwhile are never deleted.
+        // Read the shard's file names after listing the store, so that files added in between are
+        // never deleted.
         let named = look(router, shard, |state| {
             state.kept_files().map(|kept| kept.file.name.clone()).collect::<BTreeSet<String>>()
         })
@@ -469,7 +472,7 @@ impl History {
         }
     }
 
-    /// Opens a file of windows, wherever it is.
+    /// Opens a file of windows, from this node or from the store.
     async fn read(
         &self,
         others: &dyn OtherCopies,
@@ -511,7 +514,7 @@ fn led(router: &ShardRouter) -> Vec<ShardId> {
         .collect()
 }
 
-/// Passes the metric definitions of each tenant that has some to `see`. A shard knows only those of
+/// Calls `see` with the metric definitions of each tenant that has any. A shard knows only those of
 /// the default tenant.
 fn each_tenant(router: &ShardRouter, mut see: impl FnMut(&str, &[MetricDefinition])) {
     let agreed = router.agreed();

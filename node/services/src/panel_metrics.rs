@@ -26,7 +26,7 @@ use crate::App;
 use crate::replay::begin::define_with_past;
 use crate::request::caller::Caller;
 
-/// Kind of documents that record which metrics were defined here.
+/// The document kind that records which metrics this module has defined.
 pub const PANEL_METRICS: &str = "kept";
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -40,7 +40,8 @@ const SAVED_ROUNDS: u32 = 10;
 const GROUPS_MAX: usize = 1_000;
 /// Maximum number of panel metrics per tenant.
 const METRICS_MAX: usize = 10;
-/// Rounds until a metric that was not worth defining is considered again: a day.
+/// Number of rounds (one day's worth) before a metric that was not worth defining is considered
+/// again.
 const RETRY_ROUNDS: u32 = 1_440;
 
 /// A tenant, and one of its queries or metrics.
@@ -49,7 +50,7 @@ type Key = (Tenant, String);
 #[derive(Default)]
 pub struct PanelMetrics {
     rounds: u32,
-    /// For how many rounds queries have been open.
+    /// For each query, the number of rounds for which it has been open.
     open: HashMap<Key, u32>,
     /// Names of metrics that were not defined, and the round in which that was decided.
     rejected: HashMap<Key, u32>,
@@ -65,7 +66,8 @@ pub async fn run(app: Arc<App>, mut context: Context) {
 }
 
 impl PanelMetrics {
-    /// Checks once what dashboards show.
+    /// Runs one round: checks which queries the dashboards show, and defines metrics for them where
+    /// needed.
     pub async fn run_once(&mut self, app: &App) {
         let agreed = app.router.agreed();
         if !agreed.settings().keeps_raw() || !app.router.knows_replays() {
@@ -120,8 +122,8 @@ impl PanelMetrics {
         let alone = DefinitionSet::compile(0, vec![definition.clone()]);
         let is_of_use = alone.is_ok_and(|alone| prepared.counted(&alone).is_some());
         let key = (tenant.clone(), definition.name.clone());
-        // A metric with more dimensions would have served this query as well. If it was removed,
-        // this one is not wanted either.
+        // A metric with more dimensions would have served this query as well. If somebody removed
+        // such a metric, this one is not wanted either.
         let made = state
             .documents
             .of(tenant.as_str(), PANEL_METRICS)
@@ -174,8 +176,8 @@ impl PanelMetrics {
             by,
             at_ms,
         };
-        // Record the metric before it is defined. If metrics could not be recorded, their number
-        // would not be limited.
+        // Record the metric before defining it. Otherwise, if recording failed, the number of such
+        // metrics would not be limited.
         if let Err(why) =
             app.router.change(&caller.author(), MetaCommand::Document(note.clone())).await
         {

@@ -53,7 +53,7 @@ use crate::request::caller::quota::{Gates, TenantQueryPermit};
 use crate::request::caller::{Caller, Scope};
 use crate::request::clients::ClientPermit;
 
-/// Shards get the query's own timeout. If they overrun it, the query is aborted after this grace
+/// Shards are given the query's timeout. If they exceed it, the query is aborted after this grace
 /// period.
 const OVERTIME: Duration = Duration::from_millis(500);
 /// Cache kind of an answer to a single query. Composite answers have kinds of their own.
@@ -134,7 +134,8 @@ impl QueryService {
         self.admit_client(caller)
     }
 
-    /// Like [`Self::admit`], for callers that were authorized differently.
+    /// Like [`Self::admit`], but only checks the client's and the tenant's limits, for callers that
+    /// were authorized in another way.
     ///
     /// # Errors
     /// 429 with the limit that was reached.
@@ -146,6 +147,8 @@ impl QueryService {
         Ok((clients.admit_query(&caller.client)?, quotas.admit_query(&caller.tenant)?))
     }
 
+    /// Plans and runs a metric query. Returns the plan and the answer.
+    ///
     /// # Errors
     /// Any problem that `PreparedQuery` finds; 429 if the node is busy; 504 on timeout; 409 if the
     /// query was cancelled.
@@ -169,8 +172,8 @@ impl QueryService {
     ) -> Result<(Arc<PreparedQuery>, Answer), Problem> {
         let _own_place = self.admit(caller)?;
         let started = self.shared.clock.monotonic();
-        // Read before planning, so that an answer is never cached under settings newer than those
-        // it was planned with.
+        // Read the settings before planning, so that an answer is never cached under settings newer
+        // than those it was planned with.
         let agreed = self.agreed();
         let prepared = self.prepare(caller, query, now_ms)?;
         let timeout = self.timeout_of(&prepared);
@@ -203,15 +206,14 @@ impl QueryService {
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
         let started = self.shared.clock.monotonic();
-        // Read before planning, so that an answer is never cached under settings newer than those
-        // it was planned with.
+        // Read the settings before planning, so that an answer is never cached under settings newer
+        // than those it was planned with.
         let agreed = self.agreed();
         let prepared = self.prepare(caller, query, now_ms)?;
         if !may_be_cached(&prepared) {
             return evaluate.await;
         }
-        // This only checks the limits. The queries it is composed of count against them when they
-        // run.
+        // This only checks the limits. The component queries count against them when they run.
         drop(self.admit(caller)?);
         let answered = self.cached(caller, kind, &prepared, &agreed, now_ms, evaluate).await;
         let mut answer = answered.map_err(|problem| caller.redact(problem))?;
@@ -252,9 +254,9 @@ impl QueryService {
         }
         let (agreed, query) = (self.agreed(), caller.narrowed(query)?);
         let definitions = agreed.definitions_of(&caller.tenant);
-        // Raw events reveal who the users are, so a key restricted to part of the data only gets
-        // what metrics count. Dashboards are exempt, because their author has chosen what they
-        // show.
+        // Raw events reveal who the users are, so a key that is restricted to part of the data only
+        // gets results from metrics. Dashboards are exempt, because their author has chosen what
+        // they show.
         let may_read_events = !caller.is_narrowed() || caller.shows_dashboards();
         let kept = match &query.formula {
             None => agreed.retention_of(&caller.tenant, &query.metric),

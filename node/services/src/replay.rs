@@ -1,9 +1,9 @@
-//! Replays: recomputes windows of a new or corrected metric from stored raw events.
+//! Replays: recomputes the windows of a new or corrected metric from stored raw events.
 //!
-//! A request ([`begin`]) creates an order ([`order`]), which every node knows, for those days that
-//! have all their events ([`days`]). Each shard's leader reads the events (`read`) and has the
-//! shard build new windows beside the old ones ([`worker`]). When all shards are ready, each swaps
-//! its windows with a single log entry.
+//! A request ([`begin`]) creates a job, called an order ([`order`]), that is visible to every node.
+//! It covers the days whose raw events are complete ([`days`]). Each shard's leader reads the
+//! events (`read`) and has the shard build new windows beside the old ones ([`worker`]). When all
+//! shards are ready, each swaps its windows with a single log entry.
 
 pub mod begin;
 pub mod days;

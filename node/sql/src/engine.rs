@@ -113,8 +113,10 @@ fn config() -> SessionConfig {
 }
 
 impl Engine {
+    /// Creates the engine and registers its functions.
+    ///
     /// # Errors
-    /// The spill directory cannot be used.
+    /// Fails if the spill directory cannot be used.
     pub fn new(node: Node, setup: Setup) -> Result<Self> {
         let (text, json) = (
             Arc::new(ScalarUDF::from(JsonText::new(false))),
@@ -280,8 +282,8 @@ impl Engine {
         Ok(Planned { plan, output, state, scans, names, shape })
     }
 
-    /// Plans within [`PLAN_TIME_MAX`]. A plan that never ends cannot be stopped, so the process
-    /// exits, after the client has been told.
+    /// Plans a statement within [`PLAN_TIME_MAX`]. Planning cannot be interrupted, so on a timeout
+    /// the client gets an error and the process then exits.
     async fn plan_in_time(self: Arc<Self>, asked: Arc<SqlStatement>) -> Result<Planned, Problem> {
         let plan = tokio::task::spawn_blocking(move || self.plan(&asked));
         // The timeout runs in a separate task, so that it also applies if the client has
@@ -315,16 +317,20 @@ impl Engine {
             .unwrap_or_else(|error| Err(Problem::new(ErrorCode::Internal, error.to_string())))
     }
 
+    /// Returns a JSON description of the tables and functions.
+    ///
     /// # Errors
-    /// The node uses columns that this build does not know.
+    /// Fails if the node uses columns that this build does not know.
     pub fn describe(&self, tables: &[Table]) -> Result<Vec<u8>, Problem> {
         let described = describe::all(tables, &self.base)
             .map_err(|error| problem(&error, &self.names(tables)))?;
         Ok(described.to_string().into_bytes())
     }
 
+    /// Plans and runs a statement, and returns the encoded result.
+    ///
     /// # Errors
-    /// The statement is invalid, or exceeds a limit.
+    /// Fails if the statement is invalid, or exceeds a limit.
     pub async fn answer(self: Arc<Self>, asked: SqlStatement) -> Result<Vec<u8>, Problem> {
         let until = Instant::now() + Duration::from_millis(asked.time_ms);
         let asked = Arc::new(asked);

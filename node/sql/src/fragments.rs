@@ -41,8 +41,8 @@ use crate::plan::scans::Scans;
 use transfer::Remote;
 pub use transfer::encode;
 
-/// Version of the states of our own aggregate functions. Nodes that differ in it run no fragments
-/// for each other.
+/// Format version of the partial states of our own aggregate functions. Nodes with different
+/// versions do not run fragments for each other.
 const STATES_VERSION: u32 = 1;
 
 type Plan = Arc<dyn ExecutionPlan>;
@@ -51,9 +51,9 @@ type Plan = Arc<dyn ExecutionPlan>;
 #[derive(Debug)]
 pub struct Scattered {
     pub table: String,
-    /// Reads all files.
+    /// The plan that reads all files.
     pub whole: Plan,
-    /// Reads the files of this node.
+    /// The plan that reads only this node's files.
     pub local: Plan,
     /// Names of the other files, by the member that has them.
     pub remote: BTreeMap<u64, Vec<String>>,
@@ -118,8 +118,8 @@ fn scan_below(partial: &Plan) -> Option<&Scattered> {
     as_scattered(step)
 }
 
-/// Whether a step is the limit of `select distinct … limit 100`. One node stops reading when it has
-/// enough values, while fragments would read everything.
+/// Whether a step is the limit in a query such as `select distinct … limit 100`. A single node
+/// stops reading when it has enough values, while fragments would read everything.
 fn ends_distinct_early(step: &Plan) -> bool {
     let is_distinct = |input: &&Plan| {
         input.downcast_ref::<AggregateExec>().is_some_and(|found| found.aggr_expr().is_empty())
@@ -128,7 +128,7 @@ fn ends_distinct_early(step: &Plan) -> bool {
         && step.children().iter().any(is_distinct)
 }
 
-/// Replaces the placeholders of a plan.
+/// Replaces each scan placeholder in a plan with the plan that `choose` picks for it.
 fn resolve(plan: Plan, choose: fn(&Scattered) -> &Plan) -> Result<Plan> {
     plan.transform_up(|step| match as_scattered(&step) {
         Some(scan) => Ok(Transformed::yes(choose(scan).clone())),
@@ -144,8 +144,8 @@ fn describe(partial: &Plan) -> String {
     format!("DataFusion {DATAFUSION_VERSION}, states {STATES_VERSION}\n{steps}")
 }
 
-/// The rule that hands fragments to other nodes. It must come before all others, which change a
-/// plan in ways that depend on the node.
+/// The optimiser rule that hands fragments to other nodes. It must run before all other rules,
+/// because those may change a plan differently on each node.
 #[derive(Debug)]
 pub struct Split;
 

@@ -38,7 +38,8 @@ use node::Node;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Planning is recursive and needs a large stack. It takes memory only as far as it is used.
+/// Stack size of a thread. Planning is recursive and needs a large stack, but only the part in use
+/// takes up memory.
 const STACK_BYTES: usize = 64 << 20;
 /// Maximum number of threads for planning. Planning that never finishes occupies one until the
 /// process exits.
@@ -46,7 +47,8 @@ const PLANNERS_MAX: usize = 16;
 /// Memory in addition to that of queries and stacks: plans, answers being sent, and whatever the
 /// memory pool does not count.
 const BESIDES_BYTES: u64 = 2 << 30;
-/// Other processes take precedence: for CPU time, and if memory runs out.
+/// Scheduling priority and out-of-memory score. Other processes get CPU time first, and are killed
+/// later if memory runs out.
 const NICE: i32 = 10;
 const OOM_SCORE: &str = "1000";
 
@@ -84,7 +86,7 @@ fn run() -> Result<(), Box<dyn Error>> {
         let node = Node::connect(tokio::net::UnixStream::from_std(asks)?).await?;
         let engine = Arc::new(Engine::new(node, setup)?);
         let asked = tokio::net::UnixStream::from_std(asked)?;
-        // This needs a thread of the runtime, because those have large stacks.
+        // Spawn this on a runtime thread, because those have large stacks.
         tokio::spawn(serve::serve(asked, engine)).await?.map_err(Box::<dyn Error>::from)
     });
     // Do not wait for threads that may never end.

@@ -50,7 +50,7 @@ impl QueryPlanner for Planner {
         if !Settings::of(session.config_options()).metric_engine {
             return self.0.create_physical_plan(plan, session).await;
         }
-        // If that fails for any reason, the files can still answer the query.
+        // If the rewrite fails for any reason, the query can still be answered from files.
         match counted(plan) {
             Ok(made) if made.transformed => {
                 match self.0.create_physical_plan(&made.data, session).await {
@@ -73,7 +73,7 @@ fn name_of(table: &dyn TableProvider) -> String {
     table.downcast_ref::<Files>().map(|files| files.name.clone()).unwrap_or_default()
 }
 
-/// Whether a plan reads a table only once. Otherwise all reads must see the same moment, which only
+/// Whether a plan reads a table only once. Several reads must all see the same snapshot, which only
 /// files guarantee.
 fn is_read_once(plan: &LogicalPlan, name: &str) -> Result<bool> {
     let mut scans = 0;
@@ -84,7 +84,7 @@ fn is_read_once(plan: &LogicalPlan, name: &str) -> Result<bool> {
     Ok(scans == 1)
 }
 
-/// Replaces tables of which only sums are needed.
+/// Rewrites a plan so that tables that are only aggregated are read through the metric engine.
 fn counted(plan: &LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     plan.clone().transform_down_with_subqueries(|node| {
         let LogicalPlan::Aggregate(aggregate) = &node else { return Ok(Transformed::no(node)) };
@@ -106,7 +106,7 @@ fn counted(plan: &LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     })
 }
 
-/// A table of which only sums are needed.
+/// A table that a query only aggregates, so that the shards can compute the sums.
 struct Counted {
     files: Arc<dyn TableProvider>,
     need: Need,

@@ -39,8 +39,10 @@ fn gone(error: impl fmt::Display) -> Problem {
 }
 
 impl Node {
+    /// Opens an HTTP/2 connection to the node over a socket.
+    ///
     /// # Errors
-    /// Nothing listens at the other end.
+    /// Fails if nothing listens at the other end.
     pub async fn connect(stream: UnixStream) -> Result<Self, hyper::Error> {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
@@ -51,15 +53,19 @@ impl Node {
         Ok(Self(sender))
     }
 
+    /// Asks the node for the files of a table. `number` identifies the query.
+    ///
     /// # Errors
-    /// The node's reason why the table cannot be read now.
+    /// Returns the node's error if the table cannot be read now.
     pub async fn find(&self, number: u64, table: &str) -> Result<Found, Problem> {
         let found = self.ask(FIND, &Find { number, table: table.to_owned() }).await?;
         serde_json::from_slice(&found).map_err(gone)
     }
 
+    /// Reads a byte range of a file through the node. `number` identifies the query.
+    ///
     /// # Errors
-    /// The node's reason why the file cannot be read now.
+    /// Returns the node's error if the file cannot be read now.
     pub async fn read(&self, number: u64, name: &str, range: Range<u64>) -> Result<Bytes, Problem> {
         let read = self
             .ask(READ, &Read { number, name: name.to_owned(), from: range.start, to: range.end })

@@ -1,4 +1,4 @@
-//! What the steps of a plan have in common, whether they read files, the metric engine or another
+//! Code shared by the steps of a plan, whether they read from files, the metric engine or another
 //! node.
 
 pub mod leaf;

@@ -48,7 +48,7 @@ use rows::Rows;
 const PUBLIC: &str = "public";
 const UTC: &str = "UTC";
 
-/// What a result needs besides its plan.
+/// The column names and parameter types of a statement, which are needed in addition to its plan.
 #[derive(Debug, Default)]
 pub struct Shape {
     /// Column names as in PostgreSQL; `None` if the query selects `*`.
@@ -204,8 +204,10 @@ pub fn explained(lines: &RecordBatch, client: &PgClient) -> Result<Vec<u8>> {
     Ok(rows.finish(false))
 }
 
+/// Runs a plan and encodes its rows in PostgreSQL's wire format.
+///
 /// # Errors
-/// The query fails, or a value cannot be encoded.
+/// Fails if the query fails, or a value cannot be encoded.
 pub async fn answered(
     plan: Arc<dyn ExecutionPlan>,
     state: &SessionState,

@@ -56,7 +56,7 @@ fn missing(kind: &str, name: &str, names: &[String]) -> Problem {
         .or_else(|| nearest(&lower, names.iter().map(String::as_str)));
     let detail = format!("there is no {kind} {name}");
     let detail = match &guess {
-        // Names without quotes are converted to lower case.
+        // Unquoted names are converted to lower case, so a name like this has to be quoted.
         Some(guess)
             if guess.chars().any(|c| c.is_uppercase() || !(c.is_alphanumeric() || c == '_')) =>
         {
@@ -120,7 +120,7 @@ fn of_root(error: &DataFusionError, names: &Names) -> Problem {
     }
 }
 
-/// Rewrites the most frequent errors, and says what to do.
+/// Rewrites the most frequent errors in plain language, with advice on how to fix them.
 fn plain_problem(text: &str) -> Problem {
     let has = |part: &str| text.contains(part);
     // If the footer of a file cannot be read, DataFusion keeps only the text of the node's problem.
@@ -179,7 +179,7 @@ fn plain_problem(text: &str) -> Problem {
     bad(lower_first(text))
 }
 
-/// Finds a problem of the node that was passed through DataFusion.
+/// Finds the node's original problem inside a DataFusion error, if there is one.
 fn found(error: &DataFusionError) -> Option<Problem> {
     let mut error: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(inner) = error {
@@ -208,7 +208,7 @@ fn lower_first(text: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Removes what the library adds to its messages.
+/// Returns the message of an error, without the text that DataFusion adds to it.
 fn plain(error: &DataFusionError) -> String {
     let text = error.strip_backtrace();
     let text = text.split("\n\nbacktrace:").next().unwrap_or_default();

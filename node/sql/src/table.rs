@@ -1,5 +1,5 @@
-//! Tables made of files: their [`columns`], the [`files`] that a query has to read, and how columns
-//! that differ between files become those of the table ([`adapt`]).
+//! Tables backed by files: their [`columns`], the [`files`] that a query has to read, and how the
+//! differing columns of files are mapped to those of the table ([`adapt`]).
 
 mod adapt;
 pub mod cache;

@@ -11,7 +11,7 @@ use datafusion::common::Result;
 /// Marks a text column that contains JSON.
 pub const JSON: &str = "tallymesh.json";
 
-/// The fields of sketches. Answers show a number in their place.
+/// The field names of sketches. In answers, a sketch is shown as a number.
 pub const IDENTITIES: [&str; 2] = ["coupons", "registers"];
 pub const VALUES: [&str; 7] =
     ["bins", "counts", "weighted_bins", "weights", "least", "most", "only"];

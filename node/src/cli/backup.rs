@@ -100,8 +100,10 @@ pub struct KeyArgs {
 }
 
 impl KeyArgs {
+    /// Reads the encryption key for backups from the key file, if one was given.
+    ///
     /// # Errors
-    /// The file cannot be read, or contains no key.
+    /// Fails if the file cannot be read, or contains no key.
     pub fn seal(&self) -> Result<Option<Seal>, CliError> {
         Seal::read(self.key_file.as_deref().unwrap_or_default()).map_err(CliError::Usage)
     }
@@ -131,8 +133,10 @@ pub fn open(url: &str) -> Result<Place, CliError> {
 }
 
 impl WhichArgs {
+    /// Finds the newest backup that matches the arguments.
+    ///
     /// # Errors
-    /// There is no such backup, or there are backups of several clusters.
+    /// Fails if there is no such backup, or there are backups of several clusters.
     pub async fn find(&self, place: &Place) -> Result<Listed, CliError> {
         let mut all = list(place).await.map_err(CliError::Failed)?;
         let name = place.name();

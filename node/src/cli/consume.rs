@@ -263,8 +263,8 @@ fn keep(source: &Source, read: &HashMap<(String, i32), i64>) {
         let noted = offsets
             .add_partition_offset(topic, *partition, Offset::Offset(*next))
             .and_then(|()| source.store_offsets(&offsets));
-        // This fails if the partition has moved to another member of the group. That one reads
-        // these events again, and they are not counted twice.
+        // This fails if the partition has moved to another member of the group. That member reads
+        // these events again, but they are not counted twice.
         drop(noted);
     }
 }

@@ -33,8 +33,8 @@ async fn run_one(args: DemoArgs) -> Result<(), CliError> {
         ));
     }
     let mut config = config(&args)?;
-    // The traffic has a key of its own, so that it goes on when somebody who tries the product
-    // creates keys, also after a restart.
+    // The demo traffic uses its own key, so that it keeps flowing when the user creates keys, even
+    // after a restart.
     let mut key = args.key.clone();
     if !key.is_given() {
         let random = IdGenerator::new().map_err(|e| {

@@ -1,5 +1,5 @@
-//! `tallymesh restore`: creates a data directory from a backup, with which a node then starts as
-//! usual.
+//! `tallymesh restore`: creates a data directory from a backup. A node can then start from that
+//! directory as usual.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;

@@ -114,7 +114,7 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
 fn end_with(parent: u32) -> Result<(), CliError> {
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|e| CliError::Failed(format!("cannot follow process {parent}: {e}")))?;
-    // The parent may have exited before the signal was set.
+    // The parent may have exited before the parent-death signal was set up.
     match rustix::process::getppid() {
         Some(pid) if u32::try_from(pid.as_raw_nonzero().get()) == Ok(parent) => Ok(()),
         _ => Err(CliError::Failed(format!("the parent process {parent} has exited"))),

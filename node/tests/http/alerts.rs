@@ -139,7 +139,7 @@ async fn until(node: &TestNode, name: &str, state: &str) -> Value {
     .await
 }
 
-/// Waits until the latest notification of the newest incident has reached this state.
+/// Waits until the latest notification of the newest incident has the given state.
 async fn until_told(node: &TestNode, state: &str) -> Value {
     in_time(state, async {
         loop {
@@ -390,7 +390,7 @@ async fn what_is_unusual_is_told_without_a_number_to_compare_with() {
             .await
             .is_ok()
     );
-    // 1 800 in the last day are 75 per hour, and none came in the last hour.
+    // 1 800 events in the last day make 75 per hour, but none arrived in the last hour.
     send(&node, "purchase", 70..130, 30).await;
     let rule = json!({
         "query": {"metric": "purchase", "tz": "Europe/Berlin"}, "when": "unusual", "to": "ops"
@@ -515,7 +515,7 @@ async fn what_cannot_be_judged_yet_says_until_when_and_is_not_well() {
     assert!(saved["warnings"].to_string().contains("it needs a day of history"), "{saved}");
     let alert = until(&node, "dropped", "unknown").await;
     assert_eq!(alert["judged_from"], tried.body["young"]["judged_from"], "{alert}");
-    // One day and two hours after the first events.
+    // The rule is first judged one day and two hours after the first events.
     let from: jiff::Timestamp =
         alert["judged_from"].as_str().expect("a time").parse().expect("a time");
     let hours = (from.as_millisecond() - node.node().app().now_ms()) as f64 / 3_600_000.0;
@@ -591,7 +591,7 @@ async fn the_cause_is_found_from_before_the_alert_noticed_and_kept_for_all() {
         }
     }
     assert!(node.post_ndjson(lines).await.is_ok());
-    // The rule looks at one hour, so it starts when the condition is already true.
+    // The rule covers one hour, so its condition is already true when it is created.
     save(&node, "few", json!({"query": {"metric": "signup", "over": "1h"}, "when": "< 185"})).await;
     until(&node, "few", "firing").await;
     let incident = node.get("/v1/incidents").await.body["data"][0].clone();

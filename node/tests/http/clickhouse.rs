@@ -44,7 +44,7 @@ fn events_at(from: i64, to: i64, time_of: fn(i64) -> i64) -> String {
 
 type Numbers = BTreeMap<(String, String, String), [f64; 4]>;
 
-/// By day, event and country: events, count, users and sum.
+/// Returns the node's events, count, users and sum, by day, event and country.
 async fn of_the_node(node: &TestNode) -> Numbers {
     let mut numbers = of_range(node, RANGE).await;
     numbers.extend(of_range(node, LONG_AGO).await);
@@ -102,7 +102,7 @@ async fn until_equal(node: &TestNode, server: &Server, when: &str) {
     }
 }
 
-/// Compares continuously, and writes open windows soon.
+/// Configures the node to export open windows and compare with ClickHouse at short intervals.
 fn often(url: String) -> impl FnOnce(&mut Config) {
     |config| {
         config.clickhouse.url = url;
@@ -141,7 +141,7 @@ async fn clickhouse_has_what_the_node_answers_through_late_events_outages_and_de
     clickhouse.restart().await;
     until_equal(&node, &server, "after an outage").await;
 
-    // The connection between them fails in every way, one after the other, while events for a past
+    // The connection to ClickHouse fails in every possible way in turn, while events for a past
     // month arrive.
     proxy.harm(&[
         Harm::LoseAnswer,
@@ -359,7 +359,7 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
     node.restart_with(|_| {}).await;
     clickhouse.restart().await;
     until(31_000).await;
-    // The next leader of the shards does not send them again either.
+    // Deleted events must not be exported again, not even by the next leader of the shards.
     let begun = node
         .post_json("/v1/events/delete", &serde_json::json!({"event": "buy", "from": "2026-01-01"}))
         .await;
@@ -391,7 +391,7 @@ async fn rollups_follow_when_events_are_taken_back() {
     let which = serde_json::json!({
         "event": "buy", "from": "2026-01-01", "to": "2026-01-02", "filter": ["country_code:GB"]
     });
-    // Every 15th of the 240 events of that day.
+    // This deletes every 15th of that day's 240 events.
     assert_eq!(node.take_back("/v1/events/delete", which).await["events"], 16);
     let left: f64 = of_the_node(&node).await.values().map(|[events, ..]| events).sum();
     assert_eq!(left, 584.0);
@@ -464,7 +464,7 @@ async fn a_node_with_older_data_writes_nothing_until_somebody_says_that_it_shall
             && String::from_utf8_lossy(&output.stdout).contains("replace those in analytics"),
         "{output:?}"
     );
-    // A running node would notice it within a minute.
+    // Restart the node, which would otherwise take up to a minute to notice the loss.
     node.restart_with(|_| {}).await;
     until_equal(&node, &server, "after the loss").await;
     let hidden: Vec<(u64,)> = server
@@ -513,7 +513,8 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
     })
     .await;
 
-    // The same events as raw rows, as in an existing installation, then ten of them twice.
+    // Store the same events as raw rows, as an existing installation would, and later duplicate ten
+    // of them.
     let rows =
         "SELECT toDateTime('2026-01-01 12:00:00', 'UTC') AS time, 'page_view' AS name FROM numbers";
     server

@@ -189,7 +189,7 @@ impl TestNode {
     }
 }
 
-/// A client that does not load the system's certificates, because that takes time.
+/// Returns an HTTP client that skips loading the system's certificates, which is slow.
 pub fn client() -> reqwest::Client {
     reqwest::Client::builder().tls_certs_only([]).build().expect("a client")
 }

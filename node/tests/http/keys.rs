@@ -110,7 +110,7 @@ async fn key_of_the_process_itself_works_before_and_after_there_are_others() {
     let node = TestNode::start_with(|config| config.auth.own_key = OWN.to_owned().into()).await;
     let send =
         || with(OWN, node.request(Method::POST, "/v1/events").json(&json!({"event": "buy"})));
-    // As long as this is the only key, other requests need none.
+    // As long as this is the only key, other requests do not need a key.
     assert!(node.get("/v1/keys").await.is_ok() && send().await.is_ok());
     assert!(node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.is_ok());
     assert_eq!(node.get(COUNT).await.problem(), (401, "unauthorized"));

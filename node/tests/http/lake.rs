@@ -88,7 +88,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// One shard that keeps hardly anything in memory.
+/// Configures a single shard that keeps hardly anything in memory.
 pub fn crowded(config: &mut Config) {
     config.cluster.shards = 1;
     config.windows.lateness = Period::ms(100);

@@ -9,11 +9,11 @@ use serde_json::{Map, Value, json};
 
 use super::harness::{TestNode, answer, in_time};
 
-/// Part of every name that such keys must not see.
+/// A marker contained in every name that restricted keys must not see.
 const NAME: &str = "zebra";
-/// A source that such keys must not see.
+/// A source that restricted keys must not see.
 const SOURCE: &str = "lion";
-/// Weight of each of the two events from that source.
+/// Weight of each of the two events from the hidden source.
 const WEIGHT: u64 = 864_209;
 
 /// Public routes, with the same answer for everyone.
@@ -58,8 +58,8 @@ fn encoded(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// Requests to send to a route that such a key may use: addresses, with bodies where the route
-/// takes one.
+/// Returns the requests to send to a route that a restricted key may use: URLs, with bodies where
+/// the route takes one.
 fn asked(method: &str, path: &str, now_s: i64) -> Option<Vec<(String, Option<Value>)>> {
     let of = |queries: Vec<String>| {
         Some(queries.into_iter().map(|query| (format!("{path}?{query}"), None)).collect())

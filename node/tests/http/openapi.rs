@@ -14,7 +14,7 @@ use super::harness::{TestNode, lines};
 
 /// Streams and WebSockets, whose answers never end.
 const ENDLESS: [&str; 3] = ["/v1/tail", "/v1/live", "/v1/ws"];
-/// No query is running when this is tested.
+/// Needs a running query, and there is none during this test.
 const RUNNING: [&str; 1] = ["/v1/queries/{id}"];
 /// Needs a deletion that waits for a lost file; tested in `admin/deletions.rs`.
 const OF_LOST_FILES: [&str; 1] = ["/v1/events/give-up"];

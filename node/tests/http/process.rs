@@ -165,8 +165,8 @@ fn first_answer(mut stream: &TcpStream) -> String {
 #[test]
 fn five_thousand_idle_connections_cost_little_and_the_node_goes_on() {
     const IDLE: usize = 5_000;
-    // Most shells and service managers start it with a limit of open files below the number of
-    // connections; the node raises the limit itself.
+    // Most shells and service managers set an open-file limit that is too low for the number of
+    // connections, so the node raises the limit itself.
     tallymesh_node::config::open_files::raise_limit();
     let dir = tempfile::tempdir().expect("temporary directory");
     let mut program = Command::new("sh");

@@ -76,7 +76,7 @@ async fn nothing_of_a_tenant_comes_out_to_another() {
     assert_eq!(told(&in_time("a snapshot", live_other.next()).await), (Kind::Snapshot, 0.into()));
     in_time("a snapshot", live.next()).await;
 
-    // Over HTTP without a key.
+    // Send events over HTTP without a key.
     let sent = node
         .post_json(
             "/v1/events",
@@ -111,7 +111,7 @@ async fn nothing_of_a_tenant_comes_out_to_another() {
     assert_eq!(node.get("/v1/query?metric=*&range=1h").await.body["data"][0]["values"]["count"], 2);
 }
 
-/// Part of every name and value of the other tenant.
+/// A marker contained in every name and value of the other tenant.
 const MARK: &str = "zebra";
 
 async fn get(node: &TestNode, key: &str, path: &str) -> Answer {

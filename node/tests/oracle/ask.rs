@@ -51,7 +51,8 @@ pub struct Ask {
     pub from: i64,
     pub to: i64,
     pub step: Step,
-    /// The parameter, the name in the answer, and the field.
+    /// For each grouping: its spelling in the query, its name in the answer, and the field it
+    /// reads.
     pub groups: Vec<(String, String, Field)>,
     pub conditions: Vec<Condition<Field>>,
     pub order: &'static str,
@@ -74,7 +75,7 @@ pub struct Leg<'m> {
     pub width: Option<Width>,
     /// The coarsest window size that fits into a step.
     pub grain: &'static str,
-    /// Before this time, nothing is guaranteed.
+    /// Data before this time may have expired, so nothing is guaranteed about it.
     pub kept_from: i64,
 }
 
@@ -198,8 +199,10 @@ impl Ask {
         Value::Object(body)
     }
 
+    /// Computes the expected answer from the model.
+    ///
     /// # Errors
-    /// The error code, if an error is the right answer.
+    /// Returns the error code if the query is expected to fail.
     pub fn expect<'m>(&self, model: &'m Model, now: i64) -> Result<Expected<'m>, &'static str> {
         let kept = Kept { from: model.kept_from(now), now };
         let both = |step: Step| -> Result<_, &'static str> {
@@ -316,8 +319,8 @@ fn range(
             ("80d", 80 * DAY),
         ]);
         params.push(("range", text.to_owned()));
-        // This many minutes including the current one. A range that has hardly begun is used as it
-        // is.
+        // The range covers whole minutes, including the current one. A range of less than two
+        // minutes starts exactly `ms` ago instead.
         let end = now + (-now).rem_euclid(MINUTE);
         return (if ms < 2 * MINUTE { now - ms } else { end - ms }, end);
     }

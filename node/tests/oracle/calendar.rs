@@ -30,7 +30,7 @@ fn last(weekday_wanted: i64, until: i64) -> i64 {
 
 /// `YYYY-MM-DD` of a day since 1970.
 pub fn date_text(day: i64) -> String {
-    // This estimate is never too late, because no year is longer.
+    // Start with an estimate that is never too late, because no year has more than 366 days.
     let (mut year, mut month) = (1970 + day / 366, 1);
     while days(year + 1, 1, 1) <= day {
         year += 1;
@@ -93,8 +93,8 @@ impl Zone {
                     first(0, days(y, 4, 1)) * DAY - 9 * HOUR,
                 ]
             }),
-            // Changes at local midnight, so that a day begins at 01:00: on the first Sunday from
-            // September 2 on and the first from April 2 on (24:00 of Saturday).
+            // The clocks change at local midnight, so one day begins at 01:00. They change on the
+            // first Sundays on or after September 2 and April 2 (24:00 on Saturday).
             Self::new("America/Santiago", -4 * HOUR, -3 * HOUR, |y| {
                 let begin = if y == 2022 { days(y, 9, 11) } else { first(0, days(y, 9, 2)) };
                 [begin * DAY + 4 * HOUR, first(0, days(y, 4, 2)) * DAY + 3 * HOUR]
@@ -107,8 +107,8 @@ impl Zone {
         self.changes[i - 1].1
     }
 
-    /// The instant of a local time. Of two possible instants, the earlier one; a time skipped by a
-    /// clock change is moved forward by the length of the gap.
+    /// Converts a local time to an instant. If the time is ambiguous, the earlier instant is used.
+    /// A time skipped by a clock change is moved forward by the length of the gap.
     pub fn instant(&self, local: i64) -> i64 {
         let offsets = || self.changes.iter().map(|(_, offset)| *offset);
         let real = offsets().map(|o| local - o).filter(|at| at + self.offset(*at) == local).min();
@@ -151,7 +151,7 @@ impl Zone {
     /// also starts a step.
     pub fn steps(&self, from: i64, to: i64, width: Width) -> Vec<i64> {
         if width > Width::Day {
-            // Days, reduced to those that start a new week or month.
+            // List the days, then keep those that start a new week or month.
             let all = self.steps(from - 32 * DAY, to, Width::Day);
             let number = |start: i64| {
                 let day = (start + self.offset(start)).div_euclid(DAY);

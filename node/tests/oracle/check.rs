@@ -263,8 +263,7 @@ impl<'a, 'm> Checker<'a, 'm> {
         for aggregate in self.ask.aggregates.clone() {
             let error = receipt["error"].get(&aggregate).and_then(Value::as_f64);
             let right = match aggregate.as_str() {
-                // Up to 1 024 users of a window are counted exactly; users outside of any window
-                // always are.
+                // Up to 1 024 users are counted exactly. Larger counts may be estimates.
                 "users" => error.is_some_and(|e| {
                     if users <= 1_024 { e == 0.0 } else { (0.0..0.03).contains(&e) }
                 }),
@@ -284,7 +283,8 @@ impl<'a, 'm> Checker<'a, 'm> {
         }
     }
 
-    /// Checks the order by the answer's own values: ties by time, then by group, null last.
+    /// Checks that the rows are sorted by their own values, with ties broken by time and then by
+    /// group, and nulls last.
     fn order(&mut self, rows: &[Value]) {
         let first = &self.ask.aggregates[0];
         let time = |row: &Value| row["time"].as_str().map(str::to_owned);

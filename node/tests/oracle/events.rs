@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use super::calendar::{DAY, HOUR, MINUTE};
 use super::random::Random;
 
-/// A scalar, or a value treated as one, as text and as a number if it has these forms.
+/// A scalar, or a value treated as one. Holds its text form and its numeric form, where these
+/// exist.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scalar {
     pub text: Option<String>,
@@ -258,8 +259,8 @@ impl Maker {
         let mut refused = None;
         self.next_id += 1;
         if !random.one_in(12) {
-            // A few ids are reused often: with the same name, source, device and country it is the
-            // same event.
+            // Reuse a few ids often. Events with the same id, name, source, device and country are
+            // duplicates.
             fact.id = Some(if random.one_in(6) {
                 format!("again {}", random.below(20))
             } else {

@@ -94,7 +94,7 @@ impl<D> Condition<D> {
         Self { dimension, negated: random.one_in(3), values, like: None }
     }
 
-    /// Replaces the values by parts of them and matches on these.
+    /// Turns the filter into a random text match, using substrings of its values as patterns.
     pub fn go_by_parts(&mut self, random: &mut Random) {
         let sign = *random.pick(&["*=", "^=", "$=", ":"]);
         let piece = |text: String, random: &mut Random| {
@@ -168,7 +168,7 @@ pub struct Metric {
 
 impl Metric {
     pub fn random(random: &mut Random, number: usize) -> Self {
-        // One metric has the name of an event and hides it.
+        // One metric has the same name as an event, and so shadows that event.
         let name =
             if number == 0 { "page_view".to_owned() } else { format!("metric {number} – ü") };
         let events: Vec<&str> = (0..1 + random.below(3)).map(|_| *random.pick(&NAMES)).collect();

@@ -22,7 +22,7 @@ impl Kept {
         }
     }
 
-    /// Start of that window.
+    /// Returns the start of the finest window that is kept for this time.
     pub fn window(&self, at: i64) -> i64 {
         at - at.rem_euclid(self.unit(at))
     }
@@ -49,8 +49,8 @@ pub struct Reading {
     pub from: i64,
     pub to: i64,
     pub rounded: bool,
-    /// By step: its start in local time, and the range that is read. Without steps, a single one
-    /// that starts with the range.
+    /// For each step: its start in local time, and the range that is read. A query without steps
+    /// has a single entry, which begins at the start of the range.
     pub steps: Vec<(i64, Option<(i64, i64)>)>,
 }
 
@@ -107,7 +107,8 @@ impl Reading {
         Ok(reading)
     }
 
-    /// The range to compare with `current`, for which `from` to `to` was read.
+    /// Returns the earlier range that `current` is compared with. `from` and `to` are the bounds
+    /// from which `current` was computed.
     pub fn earlier(
         kept: Kept,
         zone: &Zone,
@@ -196,7 +197,8 @@ enum Back {
 }
 
 impl Back {
-    /// The range just before this one: whole calendar days, or for shorter ranges the same length.
+    /// Returns how far back the immediately preceding range lies: in whole calendar months or days
+    /// where they fit, otherwise by the length of the range.
     fn before(zone: &Zone, from: i64, to: i64, width: Option<Width>, now: i64) -> Self {
         if width == Some(Width::Month) {
             // As many months as the range touches, from the first day of the first one.
@@ -236,7 +238,8 @@ impl Back {
         }
     }
 
-    /// `None` if a clock change skips that hour.
+    /// Returns the start of the earlier step that corresponds to `start`. `None` if there is none,
+    /// for example because a clock change skips that hour.
     fn step(&self, zone: &Zone, start: i64, width: Width) -> Option<i64> {
         let there = self.moment(zone, start);
         if matches!(self, Self::Months(months) if zone.months_before(start, *months).1) {

@@ -27,7 +27,8 @@ fn count(answer: &Answer) -> &Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_that_does_not_answer_fails_the_query_or_is_flagged_and_is_never_zero() {
     let mut node = TestNode::start_with(|config| config.cluster.shards = 16).await;
-    // Each source is one home key, so all its events are in one shard.
+    // Events are routed by a key that includes the source, so all events of one source go to the
+    // same shard.
     let events: Vec<Value> = (0..SOURCES * 3)
         .map(|i| {
             json!({
@@ -75,7 +76,7 @@ async fn a_shard_that_does_not_answer_fails_the_query_or_is_flagged_and_is_never
     assert!(rows.iter().all(|row| row["values"]["count"] == 3), "what is there is whole: {rows:?}");
     let sum = node.get("/v1/query?metric=view&range=1h&partial=allow").await;
     assert_eq!(*count(&sum), rows.len() * 3);
-    // If the missing shard could contain events, there must be no zero.
+    // If the missing shard could contain events, the answer must not report a count of zero.
     let missing = (0..SOURCES)
         .map(|i| format!("s{i}"))
         .find(|s| rows.iter().all(|row| row["group"]["source"] != **s))

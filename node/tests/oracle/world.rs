@@ -24,7 +24,8 @@ use crate::http::harness::{Answer, TestNode, answer, in_time};
 const HISTORY: usize = 12;
 /// Approximate number of pages into which an answer is split.
 const PAGES: usize = 4;
-/// How often an answer is read again in its other formats before a difference counts.
+/// Number of attempts to read an answer in its other formats before a difference counts as a
+/// failure.
 const FORMS_TRIED: usize = 4;
 /// Maximum number of rows per answer: running more queries finds more bugs than reading longer
 /// answers.
@@ -46,7 +47,7 @@ pub struct World {
 pub async fn turned_node(clock: &TestClock, change: impl FnOnce(&mut Config)) -> TestNode {
     let machine = Machine { disk: Arc::new(RealDisk), clock: Arc::new(clock.clone()) };
     TestNode::start_on(machine, |config| {
-        // The clock stands still between turns, so shards must be told quickly when it has moved.
+        // The test clock only moves when the test moves it, so shards must notice that quickly.
         config.windows.tick = Period::ms(5);
         change(config);
     })
@@ -73,7 +74,7 @@ pub async fn settle(node: &TestNode, clock: &TestClock, horizon: i64) {
 impl World {
     pub async fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        // Near clock changes and the ends of months and years.
+        // Start near a clock change, or near the end of a month or year.
         let (year, month, day) = *random.pick(&[
             (2026, 3, 29),
             (2026, 3, 30),
@@ -133,8 +134,11 @@ impl World {
         }
     }
 
+    /// Performs `turns` random actions, such as sending events or advancing the clock, and checks
+    /// the node's answers against the model.
+    ///
     /// # Errors
-    /// The first difference between the node and the plain count.
+    /// Returns the first difference between the node and the model.
     pub async fn live(&mut self, turns: usize) -> Result<(), String> {
         for _ in 0..turns {
             match self.random.below(10) {
@@ -195,8 +199,8 @@ impl World {
         }
         let mut batch = self.random.pick(&self.history).clone();
         for sent in &mut batch {
-            // With another device the same id is another event; with another time or value it is
-            // the same.
+            // An event with the same id but another device is a new event. With only another time
+            // or value, it is a duplicate.
             match self.random.below(8) {
                 0 => sent.json = sent.json.replacen('{', "{\"ignored\": 1, ", 1),
                 _ => continue,

@@ -28,10 +28,11 @@ const QUESTIONS_KEPT: u64 = 100;
 
 struct Block {
     members: Vec<Weak<Run>>,
-    /// For each kind of the merged run: the index of a member, and the kind's number there.
+    /// Maps each row kind of the merged run to the index of the original run and the kind's number
+    /// in that run.
     kinds: Vec<(u32, u32)>,
     run: Arc<Run>,
-    /// The last query that used it.
+    /// The number of the last query that used this block.
     used: AtomicU64,
 }
 
@@ -64,8 +65,8 @@ impl Blocks {
         self.lock().iter().map(|block| block.bytes()).sum()
     }
 
-    /// Replaces runs by blocks that overlap the time range. `sources` are all runs of the tenant,
-    /// also those outside the range.
+    /// Substitutes cached blocks that overlap the time range for the runs that they were merged
+    /// from. `sources` are all runs of the tenant, including those outside the range.
     pub fn stand_in(
         &self,
         sources: Vec<Source>,
@@ -133,7 +134,8 @@ impl Blocks {
         for group in groups {
             let expected: usize = group.iter().map(|source| source.run.bytes()).sum();
             let question = self.questions.load(Ordering::Relaxed);
-            // Otherwise frequent queries would evict each other's blocks again and again.
+            // Keep recently used blocks. Otherwise frequent queries would keep evicting each
+            // other's blocks.
             let is_needed =
                 |block: &Block| block.used.load(Ordering::Relaxed) + QUESTIONS_KEPT >= question;
             if self.drop_until(expected, bytes_max, &is_needed) {
@@ -220,7 +222,7 @@ impl Block {
             HashMap::new(),
         );
         for (member, source) in group.iter().enumerate() {
-            // Runs of one shard share their kinds.
+            // Runs of the same shard share one table of row kinds.
             let table = source.meanings.as_ptr();
             let mut number = |kind: u32| {
                 Some(*numbers.entry((table, kind)).or_insert_with(|| {

@@ -18,7 +18,7 @@ pub struct Places<'q> {
 
 struct ByPlace<'q> {
     places: Places<'q>,
-    /// Cells of the current person.
+    /// The (group, step) pairs in which the current person appears.
     own: Vec<(u32, u32)>,
     all: HashMap<(u32, u32), u64>,
 }

@@ -42,31 +42,32 @@ pub enum Order {
 /// Which event determines the group of a person.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Touch {
-    /// The first event of the way.
+    /// The event with which the person entered the funnel.
     #[default]
     Entry,
-    /// The person's first event with a value for the groups.
+    /// The person's first event that has a value for the grouping dimensions.
     First,
-    /// The last event with a value for the groups, up to the end of the way.
+    /// The last event that has a value for the grouping dimensions, up to the last step reached.
     Last,
 }
 
 /// The unit that a funnel counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Count {
-    /// Each person once, with the way that led furthest.
+    /// Counts each person once, by the attempt that got furthest.
     #[default]
     People,
-    /// Each entry, with how far it led. Only the order of the steps and one window are considered.
+    /// Counts each entry into the funnel, by how far it got. Only the order of the steps and one
+    /// time window are considered.
     Entries,
-    /// Each visit with an entry, with its best way.
+    /// Counts each visit that entered the funnel, by its best attempt.
     Visits,
 }
 
 /// A funnel query. Steps are numbered from 0; transition `n` leads from step `n` to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Funnel {
-    /// 2 to [`STEPS_MAX`].
+    /// Number of steps, from 2 to [`STEPS_MAX`].
     pub steps: usize,
     pub order: Order,
     /// Maximum time from the first event to the last.
@@ -79,7 +80,7 @@ pub struct Funnel {
     /// A step may be this much earlier than the step before it, because clocks differ. Not used for
     /// people with an event that matches two steps.
     pub grace_ms: i64,
-    /// Time range of the first events, UTC milliseconds.
+    /// The time range in which people must enter the funnel, in UTC milliseconds.
     pub entries: Range<i64>,
     /// All events before this time are known. People whose window had not ended by then count as
     /// open.
@@ -90,7 +91,7 @@ pub struct Funnel {
     pub visit_gap_ms: Option<i64>,
 }
 
-/// How a way ended.
+/// How an attempt at the funnel ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Converted,
@@ -110,7 +111,8 @@ pub struct Found {
 }
 
 impl Funnel {
-    /// Whether a person whose rows together [fit](Row::fits) these steps can have entered.
+    /// Whether a person can have entered the funnel. `fits` has a bit for each step that any of the
+    /// person's rows [matches](Row::fits).
     const fn may_enter(&self, fits: u32) -> bool {
         fits & if matches!(self.order, Order::Any) { STEP_BITS } else { 1 } != 0
     }
@@ -192,8 +194,8 @@ impl<'f> Walker<'f> {
         &self.way
     }
 
-    /// The best way of a person. `rows` are the person's rows, as passed by [`crate::People`].
-    /// `None` if the person never entered.
+    /// Finds the sequence of events with which a person got furthest. `rows` are the person's rows,
+    /// as passed by [`crate::People`]. `None` if the person never entered.
     pub fn walk(&mut self, rows: &[Row]) -> Option<Found> {
         let funnel = self.funnel;
         if !funnel.is_quick() {
@@ -285,8 +287,8 @@ impl<'f> Walker<'f> {
     }
 
     fn walk_slowly(&mut self, rows: &[Row], entries: Range<i64>, settled_ms: i64) -> Option<Found> {
-        // An event can only be one step of a way. If some match two steps, the order of the rows
-        // decides.
+        // An event can only count for one step of an attempt. If some events match two steps, the
+        // order of the rows decides.
         let (funnel, is_repeated) = (self.funnel, self.is_repeated);
         let furthest = self.cells.find(funnel, rows, entries.clone(), is_repeated, true)?;
         self.cells.trace(rows.len(), furthest, &mut self.way);
@@ -308,7 +310,7 @@ impl<'f> Walker<'f> {
     }
 }
 
-/// Splits the rows of a person into visits, which end with a longer pause.
+/// Splits the rows of a person into visits. A pause longer than `gap_ms` ends a visit.
 fn visits(rows: &[Row], gap_ms: Option<i64>) -> impl Iterator<Item = &[Row]> {
     rows.chunk_by(move |a, b| b.time_ms - a.time_ms <= gap_ms.unwrap_or(i64::MAX))
 }

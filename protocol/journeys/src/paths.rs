@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 
 use crate::{People, Row, Stop, Tally};
 
-/// Bit of the rows that a path may begin with.
+/// The bit that marks the rows with which a path may begin.
 pub const START: usize = 0;
 
 struct ByPath<'q> {

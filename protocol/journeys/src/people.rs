@@ -1,8 +1,8 @@
-//! Rows of many runs, person by person.
+//! Reads the rows of many runs, one person at a time.
 //!
-//! Every run is divided into the same parts and sorted by person. The large runs are merged by
-//! person while they are read. The rows of the small runs are collected for each part and sorted in
-//! the processor's cache. Cores take one part after the other.
+//! Every run is split into the same partitions ("parts") and sorted by person. The large runs are
+//! merged by person while they are read. The rows of the small runs are collected for each part and
+//! sorted in the CPU cache. Each core processes one part at a time.
 
 mod joined;
 mod person;
@@ -33,14 +33,15 @@ pub const PERSON_ROWS_MAX: usize = 100_000;
 const PERSON_ROWS_LONG: usize = 1 << 12;
 /// Up to this many rows, a single core is used: it finishes before other cores would have started.
 const ROWS_ALONE_MAX: usize = 1 << 15;
-/// Runs with at least this many rows are merged while they are read; at most `LARGE_MAX`, the
-/// largest first.
+/// Runs with at least this many rows count as large, and are merged while they are read. Only the
+/// `LARGE_MAX` largest runs are treated this way.
 pub(crate) const LARGE_ROWS: usize = 1 << 17;
 const LARGE_MAX: usize = 32;
 /// Bits for the kinds of rows in one query. If there are more kinds, groups are not distinguished.
 const KIND_BITS: u32 = 22;
 const KINDS_MAX: usize = (1 << KIND_BITS) - 1;
-/// The other bits are for the time since the first relevant event: 139 years.
+/// Maximum time since the first relevant event that fits in the remaining bits of a key: 139 years,
+/// in milliseconds.
 const SPAN_MAX: u64 = (1 << (u64::BITS - KIND_BITS)) - 1;
 const NO_KIND: u32 = u32::MAX;
 
@@ -48,7 +49,7 @@ const NO_KIND: u32 = u32::MAX;
 /// `None` if it is not relevant.
 pub type Meaning = Option<(u32, u32)>;
 
-/// A run, and what its kinds mean.
+/// A run of rows, with the meaning that each of its row kinds has for the query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Source {
     pub run: Arc<Run>,
@@ -105,7 +106,8 @@ impl Source {
 
 /// A result that is computed person by person, on several cores.
 pub trait Tally: Send {
-    /// Whether to look at a person whose rows together [fit](Row::fits) these parts of the query.
+    /// Whether a person needs to be processed. `fits` has a bit for each part of the query that any
+    /// of the person's rows [matches](Row::fits).
     fn wants(&self, _fits: u32) -> bool {
         true
     }
@@ -116,11 +118,11 @@ pub trait Tally: Send {
     }
     /// Adds the rows of one person, in order.
     fn add(&mut self, rows: &[Row]);
-    /// Adds the result for other people.
+    /// Merges in a result that was computed for other people.
     fn merge(&mut self, other: Self);
 }
 
-/// A run, and the numbers that its kinds have in this query.
+/// A run, with a mapping from its row kinds to the kind numbers of this query.
 #[derive(Debug)]
 struct Chosen {
     run: Arc<Run>,
@@ -155,10 +157,10 @@ pub struct People {
     /// The large runs first, sorted by time.
     sources: Vec<Chosen>,
     large: usize,
-    /// What each kind matches, and its group. Of rows with the same time, those for earlier steps
-    /// come first.
+    /// For each row kind: the parts of the query that it matches, and its group. Kinds are ordered
+    /// so that, among rows with the same time, those for earlier steps come first.
     kinds: Vec<(u32, u32)>,
-    /// First and last relevant time, since the year 1.
+    /// The first and last relevant time, in milliseconds since the year 1.
     from: u64,
     to: u64,
     joined: Joined,
@@ -177,7 +179,8 @@ impl People {
         Self::reading(sources, from_ms, to_ms, LARGE_ROWS)
     }
 
-    /// Runs with fewer than `large_rows` count as small.
+    /// Prepares to read the runs that overlap a time range. Runs with fewer than `large_rows` rows
+    /// count as small.
     fn reading(sources: Vec<Source>, from_ms: i64, to_ms: i64, large_rows: usize) -> Self {
         let (kinds, mut sources) =
             choose(sources.into_iter().filter(|source| source.run.is_of(from_ms, to_ms)).collect());
@@ -187,7 +190,7 @@ impl People {
             .take(LARGE_MAX)
             .take_while(|source| source.run.rows() >= large_rows)
             .count();
-        // The rows of most people are then sorted already.
+        // With the runs in time order, the rows of most people come out already sorted.
         sources[..large].sort_by_key(|source| source.run.times().1);
         let times = || sources.iter().map(|source| source.run.times());
         let from =
@@ -206,7 +209,7 @@ impl People {
         Self { parts: 0..PARTS / so_many.clamp(1, PARTS).next_power_of_two(), ..self }
     }
 
-    /// One in this many people is read.
+    /// Returns the sampling factor: one in this many people is read.
     pub fn so_many(&self) -> u64 {
         (PARTS / self.parts.len().max(1)) as u64
     }
@@ -267,7 +270,7 @@ impl People {
         self.cut.load(Ordering::Relaxed)
     }
 
-    /// Number of matching rows that belong to nobody in particular.
+    /// Number of matching rows that are not attributed to any person.
     pub fn nameless(&self) -> u64 {
         self.nameless.load(Ordering::Relaxed)
     }
@@ -312,7 +315,8 @@ impl People {
         })
     }
 
-    /// Passes the events of each person of a part to `see`. Returns false if `see` did.
+    /// Calls `see` with the events of each person in a part. Stops and returns false as soon as
+    /// `see` returns false.
     fn part(&self, part: usize, desk: &mut Desk, mut see: impl FnMut(Packed<'_>) -> bool) -> bool {
         self.gather(part, desk);
         let Desk { staged, placed, decoded, keys, seen, .. } = desk;
@@ -436,7 +440,8 @@ impl People {
     }
 }
 
-/// Numbers the meanings of the kinds of all runs.
+/// Gives each distinct meaning of a row kind a number that is shared by all runs. Returns the
+/// meanings, and the runs with their kinds mapped to these numbers.
 fn choose(sources: Vec<Source>) -> (Vec<(u32, u32)>, Vec<Chosen>) {
     // Runs of one shard share their meanings.
     let mut shared: HashMap<*const Meaning, Arc<[Meaning]>> = HashMap::new();

@@ -2,7 +2,7 @@
 
 use crate::{People, Row, Stop, Tally};
 
-/// Bits of rows: an event that starts a cohort, and one that counts as coming back.
+/// The bits that mark a row as starting a cohort, and as a return.
 pub const START: usize = 0;
 pub const RETURN: usize = 1;
 
@@ -79,8 +79,9 @@ impl Tally for ByCohort<'_> {
 }
 
 impl Retention {
-    /// People by cohort and period. Period 0 has the whole cohort. The last number is how many came
-    /// back within the period of their start. `None` if the query was cancelled.
+    /// Counts people by cohort and period. Period 0 holds the whole cohort. The last number of each
+    /// cohort is how many people came back within the period in which they started. `None` if the
+    /// query was cancelled.
     pub fn tally(&self, people: &People, should_stop: Stop<'_>) -> Option<Vec<Vec<u64>>> {
         let none = || ByCohort {
             retention: self,
@@ -112,7 +113,8 @@ mod tests {
     use super::*;
     use crate::Source;
 
-    /// `s` starts, `r` comes back; numbers are hours, a period is 10 of them.
+    /// Computes retention for people described as text: `s` is a start, `r` is a return, and
+    /// numbers are hours. A period is 10 hours.
     fn tally(people: &[&str], change: impl FnOnce(&mut Retention)) -> Vec<Vec<u64>> {
         let row = |person: usize, event: &str| {
             let (kind, hour) = event.split_at(1);

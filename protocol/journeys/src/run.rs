@@ -17,7 +17,7 @@ pub(crate) use cursor::{Cursor, DecodedPart, NOBODY};
 const PERSON_BITS: u32 = 48;
 const PART_BITS: u32 = 10;
 pub(crate) const PARTS: usize = 1 << PART_BITS;
-/// Bits of a person's number that do not follow from the part.
+/// Number of bits in a person's number that are not implied by the part.
 pub(crate) const REST_BITS: u32 = PERSON_BITS - PART_BITS;
 /// Bytes per stored person: the `REST_BITS`, and one bit that says whether a link may resolve the
 /// id to a user.
@@ -27,12 +27,13 @@ const _: () = assert!(REST_BITS < 8 * PERSON_BYTES as u32);
 /// that, or later than the year 9999.
 const BEGIN_MS: i64 = -62_135_596_800_000;
 const TIME_BITS: u32 = 49;
-/// A run has fewer kinds of rows than this.
+/// Exclusive upper limit for the number of row kinds in a run.
 pub const RUN_KINDS_MAX: usize = 1 << 18;
-/// Zeroes after the people and after the rows, so that each can be read with one load.
+/// Number of zero bytes after the people and after the rows, so that every entry can be read with a
+/// single load.
 const PADDING: usize = 8;
 
-/// The number of a person, from the hash of an id. 0 stands for nobody in particular.
+/// Derives a person's number from the hash of an id. 0 means that there is no person.
 pub const fn person_of(hash: u64) -> u64 {
     let person = hash >> (u64::BITS - PERSON_BITS);
     if person == 0 && hash != 0 { 1 } else { person }
@@ -42,7 +43,7 @@ pub(crate) const fn part_of(person: u64) -> usize {
     (person >> REST_BITS) as usize & (PARTS - 1)
 }
 
-/// Time since the year 1.
+/// Converts UTC milliseconds to milliseconds since the year 1.
 pub(crate) fn since_begin(time_ms: i64) -> u64 {
     (time_ms.saturating_sub(BEGIN_MS).max(0) as u64).min(mask(TIME_BITS))
 }
@@ -81,9 +82,9 @@ pub struct Run {
     ends: Vec<[u32; 3]>,
     people: Vec<u8>,
     rows: Vec<u8>,
-    /// In the order of their ids.
+    /// The links, sorted by id.
     links: Vec<KeptLink>,
-    /// The first moment and the last, since the year 1, in milliseconds.
+    /// The times of the first and last event, in milliseconds since the year 1.
     base: u64,
     last: u64,
     kind_bits: u32,
@@ -110,7 +111,7 @@ impl Run {
             + size_of_val(&self.links[..])
     }
 
-    /// The first moment and the last, UTC milliseconds.
+    /// Returns the times of the first and last event, in UTC milliseconds.
     pub fn times(&self) -> (i64, i64) {
         (from_begin(self.base), from_begin(self.last))
     }
@@ -146,8 +147,8 @@ impl Run {
         (end(part.checked_sub(1)), end(Some(part)))
     }
 
-    /// Passes each row of a part to `see`: the person, whether a link may resolve it to a user, the
-    /// time since the year 1, and the kind.
+    /// Calls `see` for each row of a part with: the person, whether that is an anonymous id that a
+    /// link may resolve to a user, the time since the year 1, and the kind.
     #[inline(always)]
     pub(crate) fn each(&self, part: usize, mut see: impl FnMut(u64, bool, u64, u32)) {
         let ([mut person_at, row_at, _], [_, row_end, _]) = self.bounds(part);
@@ -216,8 +217,8 @@ impl Run {
     }
 }
 
-/// An event had both a user and another id, of a device or a session. What was done under that id
-/// without a login then belongs to the user.
+/// Records that an event had both a user id and a device or session id. Events sent under the
+/// latter without a login then belong to that user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
     pub id: u64,

@@ -23,7 +23,7 @@ pub struct Visits {
     pub engaged: u64,
     pub long: u64,
     lasted_ms: Vec<i64>,
-    /// Number of the person who was last counted in `people`, from 1.
+    /// The sequence number, from 1, of the person who was last counted in `people`.
     last: usize,
 }
 

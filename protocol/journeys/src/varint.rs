@@ -1,5 +1,5 @@
-//! Unsigned integers of variable length (LEB128): seven bits in each byte, the lowest first. It is
-//! in this crate because all others depend on it.
+//! Unsigned integers of variable length (LEB128): seven bits in each byte, the lowest first. This
+//! module is in this crate because all other crates depend on it.
 
 /// Appends a number.
 #[inline]

@@ -12,25 +12,25 @@ use serde::{Deserialize, Serialize};
 use super::Terms;
 use super::condition::{Comparison, Condition, Way};
 
-/// Minimum deviation of a share, in standard errors. Chance does not reach it even among thousands
-/// of values and moments.
+/// Minimum deviation of a share, in standard errors. Random variation stays below this even across
+/// thousands of values and points in time.
 const OFF_MIN: f64 = 5.0;
-/// Minimum number of events of a value, on the side where it has more. Below it the statistics are
-/// not reliable.
+/// Minimum number of events that a value must have before or after the change, whichever is more.
+/// With fewer, the statistics are not reliable.
 const SEEN_MIN: f64 = 10.0;
-/// Minimum relative change of a share right at the moment.
+/// Minimum relative change of a share at the change point itself.
 const CHANGE_MIN: f64 = 0.33;
 /// Minimum relative change while there is no previous day to compare with. It is higher because the
 /// shares of countries change from hour to hour.
 const CHANGE_MIN_AT_FIRST: f64 = 0.6;
 /// Minimum number of steps for fitting a trend line. With fewer, their mean is used.
 const LINE_STEPS_MIN: usize = 6;
-/// Factor for the deviation at the moment itself: at its end, a fitted line is half as certain as
-/// the mean.
+/// Factor for the deviation at the change point itself. A fitted line is only half as certain at
+/// its end as the mean is.
 const AT_MOMENT: f64 = 2.0;
 /// Factor for the deviation from the previous day, which is based on twice as many events.
 const BY_DAY: f64 = 1.4;
-/// Deviation, in standard errors, that chance stays below in nine of ten cases.
+/// The deviation, in standard errors, that random variation stays below nine times out of ten.
 const USUAL: f64 = 1.65;
 
 /// The result of the search. It is stored with the incident, so that everybody sees it.
@@ -88,8 +88,9 @@ pub struct Shares {
     pub all: Vec<f64>,
 }
 
-/// How to search: the number of steps on both sides of a moment, and, if steps are shorter than a
-/// day, the number of steps in a day, to compare with the same hours of the previous day.
+/// Search parameters: the number of steps on each side of a change point and, if steps are shorter
+/// than a day, the number of steps in a day. The latter is used to compare with the same hours of
+/// the previous day.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchSpan {
     pub width: usize,
@@ -105,7 +106,8 @@ pub struct Outlier {
     pub step: usize,
     /// Deviation in standard errors.
     pub off: f64,
-    /// Number of events since then, and the expected number if it had changed like all others.
+    /// The value's number of events since that step, and the number expected if it had changed like
+    /// all other values.
     pub now: f64,
     pub expected: f64,
 }
@@ -182,9 +184,9 @@ impl ShareSeries<'_> {
             .then(|| (self.sign * (after / all_after - before / all_before) / error, variance))
     }
 
-    /// The share right at a moment according to a line fitted to some steps on one side of it, and
-    /// its uncertainty. If a share only drifts, like that of a country from hour to hour, the lines
-    /// of both sides meet.
+    /// Estimates the share at `moment` from a line fitted to `steps`, which lie on one side of it.
+    /// Returns the estimate and its uncertainty. If a share only drifts, as a country's does from
+    /// hour to hour, the lines from both sides meet.
     fn edge(&self, steps: Range<usize>, moment: usize) -> Option<(f64, f64)> {
         let (mut weight, mut x, mut xx, mut y, mut xy, mut count) = (0.0, 0.0, 0.0, 0.0, 0.0, 0);
         for step in steps {
@@ -251,8 +253,9 @@ impl ShareSeries<'_> {
         sure.filter(|(_, off)| *off >= OFF_MIN).max_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
-    /// Number of events since a step, and the expected number if it had changed like all others.
-    /// `None` if the share was normal again before the incident, because then it is not the cause.
+    /// Returns the value's number of events since a step, and the number expected if it had changed
+    /// like all other values. `None` if its share was back to normal before the incident, because
+    /// then it is not the cause.
     fn since(&self, step: usize, noticed: usize) -> Option<(f64, f64)> {
         let steps = self.steps();
         let length = (steps - step).min(step - self.first);
@@ -267,7 +270,8 @@ impl ShareSeries<'_> {
     }
 }
 
-/// How much more the share fluctuates at other moments than chance explains.
+/// Returns the factor (at least 1) by which the share fluctuates more than chance would explain,
+/// measured away from `moment`.
 fn unrest(moments: &[(usize, f64)], moment: usize, width: usize) -> f64 {
     let mut others: Vec<f64> = moments
         .iter()
@@ -338,7 +342,8 @@ mod tests {
                 5,
             )
         };
-        // Three hours ago, noticed two hours later; also without a previous day.
+        // The change happened three hours ago and was noticed two hours later. Test it with and
+        // without a previous day of data.
         for steps in [204, 100] {
             let found = of(steps, 1.0, steps - 12)
                 .outlier(Side::Less, QUARTERS, steps - 4)
@@ -352,7 +357,7 @@ mod tests {
                 "{found:?}"
             );
         }
-        // Five days ago, for a rule that only knows the last day.
+        // The change happened five days ago, but the rule only covers the last day.
         let found = of(200, 0.5, 75).outlier(Side::Less, HOURS, 176).expect("it stands out");
         assert!(found.value == 0 && found.step.abs_diff(75) <= 1, "{found:?}");
     }

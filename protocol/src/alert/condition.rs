@@ -50,11 +50,11 @@ pub enum Against {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Condition {
-    /// `> 100`, `< 2%`
+    /// A comparison with a limit, such as `> 100` or `< 2%`.
     Compare { is: Comparison, limit: f64 },
-    /// `dropped > 20% hour`
+    /// A relative change, such as `dropped > 20% hour`.
     Change { way: Way, by: f64, against: Against },
-    /// `absent`
+    /// No events arrived, written as `absent`.
     Absent,
     /// `unusual`: the deviation exceeds this multiple of the usual deviation.
     Unusual { limit: f64 },
@@ -70,17 +70,17 @@ pub enum Part {
     Per,
 }
 
-/// A time range relative to the end of each judged minute.
+/// A time range to read, relative to the end of the minute that is being evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Look {
     pub of: Part,
-    /// How long before that end the range begins and ends.
+    /// How long before the end of the minute the range begins and ends, in milliseconds.
     pub from_ms: i64,
     pub to_ms: i64,
 }
 
-/// The data in a [`Look`]. Only complete answers are used, because missing data must not look like
-/// zero.
+/// The data read for one time range ([`Look`]). Only complete answers are used, because missing
+/// data must not be mistaken for zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Seen {
     /// `None` if there is no value, like the mean of nothing.
@@ -187,7 +187,7 @@ impl Condition {
     }
 }
 
-/// `100`, `2.5`, `2%`
+/// Parses a number such as `100`, `2.5` or `2%`.
 pub(super) fn number(text: &str) -> Option<f64> {
     let (digits, scale) = text.strip_suffix('%').map_or((text, 1.0), |digits| (digits, 100.0));
     let is_plain = !digits.is_empty()
@@ -232,7 +232,7 @@ impl fmt::Display for Against {
 }
 
 impl Terms {
-    /// The data that has to be read for the end of each minute.
+    /// Returns the time ranges that have to be read to evaluate the rule at the end of a minute.
     pub fn looks(&self) -> Vec<Look> {
         let metric = |from_ms, to_ms| Look { of: Part::Metric, from_ms, to_ms };
         let mut looks = match self.condition {
@@ -248,9 +248,9 @@ impl Terms {
                 let span = against.ms();
                 let mut looks = vec![metric(span, 0), metric(2 * span, span)];
                 for ago in against.usual() {
-                    // The same two ranges, and whether there were events before them. Without any,
-                    // the first range may cover only a part of its time, and nothing can be
-                    // compared.
+                    // Read the same two ranges in the earlier period, and the day before them. If
+                    // that day has no events, the data may begin partway through the older range,
+                    // and no comparison is possible.
                     looks.extend([
                         metric(ago + span, *ago),
                         metric(ago + 2 * span, ago + span),
@@ -272,7 +272,7 @@ impl Terms {
         looks
     }
 
-    /// Judges one group by the data for each of [`Self::looks`].
+    /// Evaluates the rule for one group. `seen` holds the data for each range in [`Self::looks`].
     pub fn judge(&self, seen: &[Seen]) -> Finding {
         let at = |look: usize| seen.get(look).copied().unwrap_or_default();
         let now = at(0);
@@ -321,8 +321,8 @@ impl Terms {
         }
     }
 
-    /// The value of a formula from the data for each of its operands. Without a formula, the data
-    /// itself.
+    /// Computes the value of the formula from the data for each operand. If the rule has no
+    /// formula, returns the data unchanged.
     pub fn reckoned(&self, figures: &[Seen]) -> Seen {
         let Some(formula) = &self.query.formula else {
             return figures.first().copied().unwrap_or_default();
@@ -449,8 +449,8 @@ impl Terms {
         })
     }
 
-    /// Whether the running minute can already be judged, because more events can only confirm the
-    /// condition.
+    /// Whether the current minute can be evaluated before it is over, because more events can only
+    /// confirm the condition.
     pub fn can_only_rise(&self) -> bool {
         let rises = matches!(
             self.condition,

@@ -77,7 +77,7 @@ impl fmt::Display for Fact {
     }
 }
 
-/// A parsed rule of this kind.
+/// A parsed rule about the cluster itself.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FleetTerms {
     pub fact: Fact,

@@ -15,10 +15,10 @@ pub struct GroupState {
     firing_since_ms: Option<i64>,
 }
 
-/// A change that a minute caused.
+/// A change in a group's state, caused by evaluating a minute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
-    /// An incident has begun, with the start of its first minute.
+    /// An incident has begun. `since_ms` is the start of its first minute.
     Began { since_ms: i64 },
     /// The incident is over.
     Ended,
@@ -30,7 +30,8 @@ impl GroupState {
         Self { firing_since_ms, ..Self::default() }
     }
 
-    /// Adds a minute. A minute that was not judged neither continues nor interrupts anything.
+    /// Records the verdict for a minute. A minute that could not be evaluated neither extends nor
+    /// breaks a streak.
     pub fn pass(&mut self, start_ms: i64, verdict: Verdict) {
         match verdict {
             Verdict::NotJudged => {}
@@ -68,7 +69,8 @@ impl GroupState {
         self.firing_since_ms.is_some()
     }
 
-    /// Since when the condition has held, while that is not long enough for an incident.
+    /// Returns when the condition began to hold, if it has not yet held long enough for an
+    /// incident.
     pub fn pending_since_ms(&self) -> Option<i64> {
         self.held_since_ms.filter(|_| !self.is_firing())
     }

@@ -31,7 +31,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// Creates a message. `says` describes a group.
+    /// Creates a message. `says` returns the sentence that describes an affected group.
     pub fn new(
         kind: Kind,
         (tenant, name): (&str, &str),
@@ -164,7 +164,8 @@ impl Rule {
 }
 
 impl Terms {
-    /// `DE: error_occurred is 3.1% of page_view`
+    /// Describes an affected group in one sentence, such as `country_code = DE: error_occurred is
+    /// 3.1% of page_view`.
     pub fn says(&self, affected: &Affected) -> String {
         let said = self.says_of(affected.value, affected.expected);
         if affected.group.is_empty() { said } else { format!("{}: {said}", named(&affected.group)) }

@@ -12,7 +12,8 @@ use crate::error::Problem;
 use crate::query::request::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, MINUTE_MS};
 
-/// Limit for `over`, `for` and `keep`, because that much data is read for every minute.
+/// Maximum for `over`, `for` and `keep`, in milliseconds. Evaluating each minute reads that much
+/// data.
 const STRETCH_MS_MAX: i64 = DAY_MS;
 /// Minimum interval between two messages about the same incident.
 const REPEAT_MS_MIN: i64 = 5 * MINUTE_MS;
@@ -367,8 +368,9 @@ impl Rule {
 }
 
 impl Terms {
-    /// Number of minutes to read before the first one that is judged. There are more of them if
-    /// some minutes may not be judged, because those do not count for `for` and `keep`.
+    /// Returns the number of minutes to read before the first one that is evaluated. More are
+    /// needed if some minutes may have no verdict, because those do not count towards `for` and
+    /// `keep`.
     pub fn warm_up_minutes(&self) -> u32 {
         let counted = self.lasts_minutes.max(self.keep_minutes);
         let is_always_judged = match self.condition {

@@ -28,13 +28,13 @@ const DAYS: [(&str, Weekday); 7] = [
 pub struct Silence {
     /// A rule, or `*` for all of them.
     pub rule: String,
-    /// Only groups with these values.
+    /// The silence only applies to groups with these values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// End of the silence, UTC milliseconds. `None` if it lasts until somebody lifts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
-    /// Only in these hours.
+    /// If set, the silence only applies during these hours of the week.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weekly: Option<Weekly>,
     /// The reason for the silence, as free text.

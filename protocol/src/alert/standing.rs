@@ -10,19 +10,19 @@ use super::rule::{Rule, Unknown};
 use super::{Group, Terms};
 use crate::time::MINUTE_MS;
 
-/// Limits for the groups of an incident that are stored individually, in number and in bytes.
-/// Beyond them only their number is known.
+/// Maximum number and total size in bytes of the groups that an incident stores individually.
+/// Further groups are only counted.
 const GROUPS_MAX: usize = 100;
 const GROUPS_BYTES_MAX: usize = 16 << 10;
-/// Number of past incidents that a rule remembers, and of the groups of each.
+/// Maximum number of past incidents that a rule keeps, and of groups kept for each.
 const PAST_MAX: usize = 20;
 const PAST_GROUPS_MAX: usize = 5;
 /// Minimum interval between messages about more groups joining an incident.
 const MORE_EVERY_MS: i64 = 5 * MINUTE_MS;
 /// Maximum length of the reason why a rule cannot be judged, in characters.
 const WHY_CHARS_MAX: usize = 300;
-/// If data is missing for a shorter time, nobody is alerted: nodes restart, and shards change their
-/// leader.
+/// Minimum time for which data must be missing before anybody is alerted. Shorter gaps are normal
+/// when nodes restart or shards change their leader.
 const UNKNOWN_MS_MIN: i64 = 5 * MINUTE_MS;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct Standing {
     /// End of the last judged minute when this state was stored, UTC milliseconds.
     #[serde(default)]
     pub judged_ms: i64,
-    /// Since when the condition has held for some group, while that is not long enough for an
+    /// When the condition began to hold for some group, if it has not yet held long enough for an
     /// incident.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_since_ms: Option<i64>,
@@ -41,7 +41,7 @@ pub struct Standing {
     pub unjudged: Option<Unjudged>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open: Option<Incident>,
-    /// The deviation that is unusual for this rule, once it was determined.
+    /// The limit for the condition `unusual`, once it has been determined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<f64>,
     /// Past incidents, newest first.
@@ -49,7 +49,7 @@ pub struct Standing {
     pub past: Vec<Incident>,
 }
 
-/// The rule cannot be judged.
+/// Describes why a rule cannot be evaluated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unjudged {
     pub since_ms: i64,
@@ -77,7 +77,7 @@ pub struct Incident {
     /// `None` if nobody was notified, because the incident is older than the rule or silenced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<Told>,
-    /// The reason why the rule could not be judged, if that is the incident.
+    /// Set if the incident is that the rule could not be evaluated. Contains the reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
     /// The cause, if somebody requested a search for it.
@@ -93,7 +93,8 @@ pub struct Incident {
 pub struct Affected {
     pub group: Group,
     pub from_ms: i64,
-    /// Like `from_ms`, or the time when the group joined the incident again.
+    /// Equal to `from_ms`, unless the group has rejoined the incident; then it is the time when it
+    /// did so.
     #[serde(default)]
     pub since_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -286,11 +287,11 @@ impl Standing {
         serde_json::to_string(&less).ok()
     }
 
-    /// The messages to send now. The beginning and the end of an incident are each reported once;
-    /// in between, that more groups joined or that it continues. A channel that is added to the
-    /// rule later is told about the beginning then, and so is one that was reconfigured after
-    /// refusing a message ([`Self::forget_told`]). While an incident is silenced, nothing is
-    /// reported about it.
+    /// Returns the messages to send now. The beginning and the end of an incident are each reported
+    /// once. In between, messages report that more groups have joined, or that the incident
+    /// continues. A channel that is added to the rule later is notified of the beginning when it is
+    /// added. So is a channel that was reconfigured after refusing a message
+    /// ([`Self::forget_told`]). Nothing is reported while an incident is silenced.
     pub fn tell(
         &mut self,
         rule: &Rule,
@@ -351,7 +352,7 @@ impl Standing {
         incident.told = Some(Told { to, ..told.clone() });
     }
 
-    /// Another system takes over the notifications for the existing incidents.
+    /// Records that another system takes over the notifications for the existing incidents.
     pub fn told_elsewhere(&mut self) {
         self.open.iter_mut().for_each(|incident| incident.told = None);
         self.past

@@ -111,8 +111,8 @@ fn one_error_in_three_requests_alerts_nobody() {
     );
 }
 
-/// The data for each look of `dropped > 20% hour`, if events arrive at a rate that depends on the
-/// hour.
+/// Returns the data for each time range that `dropped > 20% hour` reads, for events whose rate
+/// depends on the hour.
 fn looked(terms: &Terms, at_ms: i64, rate: impl Fn(i64) -> f64) -> Vec<Seen> {
     let total = |look: Look| {
         let minutes = (at_ms - look.from_ms..at_ms - look.to_ms).step_by(MINUTE_MS as usize);
@@ -460,7 +460,7 @@ fn messages_say_what_is_wrong() {
 }
 
 proptest! {
-    /// The oracle looks back from every minute.
+    /// Compares with a reference implementation that looks back from every minute.
     #[test]
     fn an_incident_begins_after_for_and_ends_after_keep(
         numbers in proptest::collection::vec(0u8..3, 1..80), lasts in 0u32..5, keep in 0u32..5

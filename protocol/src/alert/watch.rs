@@ -1,5 +1,5 @@
-//! Runs a rule over consecutive minutes and turns the data into incidents. Used for the last
-//! minutes, for the day before a new rule, and for trials over months.
+//! Runs a rule over consecutive minutes and turns the data into incidents. This is used for the
+//! most recent minutes, for the day before a new rule was created, and for backtests over months.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::standing::Standing;
 use super::{Group, Terms};
 use crate::time::MINUTE_MS;
 
-/// The data of one group: for each minute, the result of each look.
+/// The data of one group: for each minute, the result for each time range that the rule reads.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Series {
     pub group: Group,
@@ -36,7 +36,7 @@ pub struct Watch<'a> {
     pub is_young: bool,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
-    /// Until this time there are events, but not enough to fill the time window of the rule.
+    /// Before this time, the events do not go back far enough to fill the rule's time window.
     whole_from_ms: i64,
 }
 
@@ -85,8 +85,8 @@ impl<'a> Watch<'a> {
         }
         standing.unjudged = None;
         let nothing = vec![terms.nothing(); looks];
-        // The group belongs to an earlier version of the rule. It ends like one that has
-        // disappeared.
+        // A group with other dimensions belongs to an earlier version of the rule. It is treated
+        // like a group that has disappeared.
         let has_its_names = |group: &Group| {
             group.len() == terms.group_by.len()
                 && terms.group_by.iter().all(|name| group.contains_key(name))

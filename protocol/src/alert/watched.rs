@@ -179,7 +179,8 @@ impl Watched {
         if matches!(condition, Condition::Compare { .. })
             && query.formula.as_ref().is_some_and(|formula| formula.is_share())
         {
-            // For a plain share the confidence interval is known best, so it is treated as one.
+            // Treat a formula that is a plain ratio of counts as a share, because shares have the
+            // best confidence interval.
             let figures = query.figures();
             if let [part, whole] = figures.as_slice()
                 && figures

@@ -125,8 +125,10 @@ impl Narrowing {
         !(self.metrics.is_empty() && self.queries.is_empty() && self.filter.is_empty())
     }
 
+    /// Validates the restrictions of a key.
+    ///
     /// # Errors
-    /// 422 naming the list, and what may be in it.
+    /// 422 naming the invalid list and what it may contain.
     pub fn check(&self) -> Result<(), Problem> {
         let bad = |field: &str, detail: String| {
             Err(Problem::new(ErrorCode::BadParameter, detail).field(field))

@@ -21,7 +21,7 @@ impl Tenant {
     }
 }
 
-/// The only tenant until API keys exist.
+/// The default tenant, which is the only one until API keys exist.
 impl Default for Tenant {
     fn default() -> Self {
         static DEFAULT: LazyLock<Tenant> = LazyLock::new(|| Tenant::new(DEFAULT_TENANT));

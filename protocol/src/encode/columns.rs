@@ -12,13 +12,13 @@ use crate::event::raw::RawColumns;
 use crate::event::visitor::Visitor;
 use crate::weight::{WEIGHT_ONE, Weight};
 
-/// Encoded size of an event row, of a derived row, and of a dictionary entry without its key, in
-/// bytes.
+/// Encoded sizes in bytes: an event row (this constant), then a derived row and a dictionary entry
+/// without its key (the next two).
 const EVENT_BYTES: usize = 4 + 8 + 16 + 8 + 8 + 8;
 const DERIVED_BYTES: usize = 4 + 4 + 8;
 const ENTRY_BYTES: usize = 16 + 4;
 
-/// Initial capacity in rows. A request of some hundred events has about this many for each shard.
+/// Initial capacity in rows. A request with a few hundred events has about this many per shard.
 const ROWS_FIRST: usize = 16;
 /// Length of a typical key, in bytes.
 const KEY_BYTES_FIRST: usize = 48;
@@ -27,7 +27,8 @@ pub(super) struct ShardColumns {
     batch: ShardBatch,
     /// The raw events, if they are stored.
     raw: RawColumns,
-    /// Index in the dictionary by key hash. As in the shard, the 128-bit hash identifies the key.
+    /// Maps a key's hash to its index in the dictionary. As in the shard, the 128-bit hash
+    /// identifies the key.
     dictionary: HashTable<u32>,
     /// Encoded size of the columns.
     bytes: usize,
@@ -39,8 +40,8 @@ pub(super) struct ShardColumns {
 type Spare = Box<ShardColumns>;
 
 thread_local! {
-    /// Empty columns for reuse by this thread, because consecutive requests need about the same
-    /// number and size.
+    /// Empty columns that this thread can reuse. Consecutive requests need about as many columns,
+    /// of about the same size.
     static SPARE: RefCell<Vec<Spare>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -162,7 +163,7 @@ impl ShardColumns {
         drop(left.and_then(|left| Shared::with(|shared| shared.give(left))));
     }
 
-    /// Begins a row. The caller fills the columns after the key.
+    /// Starts the row of an event by writing its key. The caller fills in the other columns.
     #[inline]
     pub fn event(&mut self, key_hash: u128, key: &[u8]) -> &mut ShardBatch {
         let key = self.key(key_hash, key);
@@ -218,8 +219,8 @@ impl ShardColumns {
     #[inline]
     fn key(&mut self, key_hash: u128, key: &[u8]) -> u32 {
         let hashes = &mut self.batch.key_hashes;
-        // The lower half of the hash. The upper half selected the shard and is therefore similar
-        // for all keys here.
+        // Uses the lower half of the hash. The upper half selected the shard and is therefore
+        // similar for all keys here.
         if let Some(&index) =
             self.dictionary.find(key_hash as u64, |&i| hashes[i as usize] == key_hash)
         {

@@ -65,8 +65,8 @@ pub(super) fn text<'p>(profile: &'p Profile, name: &str) -> Option<&'p str> {
     profile.get(name.strip_prefix(PREFIX)?).and_then(Value::text)
 }
 
-/// The event's properties, extended by these properties of the user's profile. This is stored, so
-/// that the raw event shows how it was counted. Empty if the profile adds nothing.
+/// Returns the event's properties as JSON, with the profile properties in `names` added. The result
+/// is stored, so that the raw event shows how it was counted. Empty if the profile adds nothing.
 pub(super) fn joined<'n>(
     event: &Event<'_>,
     names: impl Iterator<Item = &'n String>,

@@ -21,7 +21,7 @@ pub struct Recounter {
     definitions: DefinitionSet,
     /// The definitions that are used.
     defined: BTreeSet<String>,
-    /// Event names whose default metrics are computed too.
+    /// Event names whose default metrics are recomputed too.
     plain: BTreeSet<String>,
     identities: IdentityKeys,
     properties: PropertyReader,
@@ -30,7 +30,7 @@ pub struct Recounter {
 }
 
 impl Recounter {
-    /// Uses a single definition.
+    /// Prepares a recount for a single metric definition.
     ///
     /// # Errors
     /// As [`DefinitionSet::compile`].
@@ -43,7 +43,8 @@ impl Recounter {
         Self::by_all(tenant, vec![definition], defined, BTreeSet::new(), identities)
     }
 
-    /// Uses some of the definitions, and the default metrics of some event names.
+    /// Prepares a recount for several metric definitions, and for the default metrics of some event
+    /// names.
     ///
     /// # Errors
     /// As [`DefinitionSet::compile`].

@@ -435,7 +435,7 @@ fn data_about_a_visitor_fills_dimensions_but_does_not_choose_the_shard() {
         [place(&nobody); 2],
         "a resend over another network is the same event"
     );
-    // The event's own content takes precedence.
+    // Values in the event take precedence over the visitor's.
     assert_eq!(rows(&at_home).1[0].0, "0 m|GB|Leeds|Plan 9|-");
     let own = raw.replace(r#""source""#, r#""country":"DE","device":"mobile","source""#);
     assert_eq!(key(&sent_by(Some(known("GB")), &own)), "e|web|mobile|DE");

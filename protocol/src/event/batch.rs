@@ -20,7 +20,8 @@ const HEADER_BYTES: usize = 16;
 /// Alignment that an encoded batch needs in memory, in bytes.
 pub const BATCH_ALIGN: usize = 16;
 
-/// Stands for "no value" in a value column. Accepted values are finite, so there is no conflict.
+/// Stands for "no value" in a value column. Accepted values are finite, so none can be mistaken for
+/// it.
 pub const NO_VALUE: f64 = f64::NAN;
 /// Stands for "no user" or "no session" in an identity column.
 pub const NO_IDENTITY: u64 = 0;
@@ -151,7 +152,8 @@ pub fn check_but_keys(bytes: &[u8]) -> Result<&ArchivedShardBatch, BatchError> {
     Ok(batch)
 }
 
-/// The archive and the raw events. The latter are empty if they are not stored.
+/// Splits an encoded batch into the archive and the raw events. The second part is empty if raw
+/// events are not stored.
 fn sections(bytes: &[u8]) -> Result<(&[u8], &[u8]), BatchError> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(BatchError::Magic)?;
     if header[..4] != BATCH_MAGIC {
@@ -250,7 +252,8 @@ impl ArchivedShardBatch {
         self.weights.get(event).map_or(WEIGHT_ONE, |w| w.to_native())
     }
 
-    /// The encoded key `index`, which is in range after [`check_but_keys`].
+    /// Returns the encoded key at `index`. All key indexes in a batch are in range once it has
+    /// passed [`check_but_keys`].
     pub fn key(&self, index: usize) -> &[u8] {
         let start = if index == 0 { 0 } else { self.key_ends[index - 1].to_native() as usize };
         &self.key_bytes[start..self.key_ends[index].to_native() as usize]

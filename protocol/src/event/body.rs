@@ -1,9 +1,9 @@
-//! Splits a request body into events, piece by piece while it is decompressed, so that it is never
-//! completely in memory.
+//! Splits a request body into events, chunk by chunk as it is decompressed, so that the whole body
+//! is never in memory.
 //!
-//! Items within one piece are parsed in place. An item that spans several pieces is collected in a
+//! Items within one chunk are parsed in place. An item that spans several chunks is collected in a
 //! buffer, whose size is bounded by the limit for one event. Larger items are rejected and skipped.
-//! The result does not depend on where the pieces are cut.
+//! The result does not depend on where the chunks are split.
 
 mod array;
 mod extent;
@@ -49,14 +49,14 @@ pub trait EventSink {
     /// Called once for each invalid value that had to be repaired, before the repaired event is
     /// delivered.
     fn repaired(&mut self, _index: u32, _detail: &'static str) {}
-    /// Called for a rejected item. `raw` is the item as sent; if it was too large, its first
-    /// [`REJECTED_BYTES_KEPT`] bytes.
+    /// Called for a rejected item. `raw` is the item as it was sent, or only its first
+    /// [`REJECTED_BYTES_KEPT`] bytes if it was too large.
     fn reject(&mut self, index: u32, rejection: Rejection, raw: &[u8]);
 }
 
 const BOM: &[u8] = b"\xEF\xBB\xBF";
 
-/// The likely reason if a file of events arrives as a single line.
+/// Hint for the sender: the likely reason why a file of events arrived as a single line.
 const ON_ONE_LINE: &str =
     "several events are on one line: `curl -d` takes line ends out, `--data-binary` keeps them";
 
@@ -68,7 +68,7 @@ enum Splitter {
     Ended,
 }
 
-/// Splits one body. Pass every piece to [`Self::feed`], then call [`Self::finish`].
+/// Splits one body into events. Pass every chunk to [`Self::feed`], then call [`Self::finish`].
 pub struct BodyParser {
     splitter: Splitter,
     limits: BodyLimits,
@@ -90,11 +90,11 @@ impl BodyParser {
         Self { splitter, limits, fed_bytes: 0, mark: Some(0), start: ([0; GUESS_BYTES], 0) }
     }
 
-    /// Processes the next piece, of any size.
+    /// Processes the next chunk of the body, which can have any size.
     ///
     /// # Errors
-    /// The whole body is refused: `body_too_large`, `too_many_events`, and except for NDJSON
-    /// `bad_json`. Discard what was passed to the sink, and do not use the parser again.
+    /// `body_too_large`, `too_many_events`, or `bad_json` (not for NDJSON). The whole body is then
+    /// refused: discard what was passed to the sink, and do not use the parser again.
     pub fn feed(&mut self, chunk: &[u8], sink: &mut impl EventSink) -> Result<(), Problem> {
         self.fed_bytes += chunk.len() as u64;
         let limit = self.limits.decoded_bytes_max;
@@ -188,7 +188,7 @@ impl BodyParser {
         }
     }
 
-    /// Continues with the format that was determined.
+    /// Continues parsing in the format that was detected.
     fn set_format(&mut self, form: text::Form, sink: &mut impl EventSink) -> Result<(), Problem> {
         let Splitter::Text(first) = &mut self.splitter else { return Ok(()) };
         let (held, skipped) = (std::mem::take(&mut first.held), first.skipped);
@@ -234,7 +234,7 @@ struct Items {
 }
 
 impl Items {
-    /// Index of the next item.
+    /// Starts the next item and returns its index.
     fn begin(&mut self) -> Result<u32, Problem> {
         let limit = self.limits.events_max;
         if self.next >= limit {
@@ -249,7 +249,8 @@ impl Items {
         bytes > self.limits.event_bytes_max
     }
 
-    /// Rejects an item. `raw` is at least its beginning, and longer than the limit.
+    /// Rejects an item as too large. `raw` is the item or its beginning, and is longer than the
+    /// limit.
     fn reject_too_large(&self, index: u32, raw: &[u8], sink: &mut impl EventSink) {
         let limit = self.limits.event_bytes_max;
         let detail = format!("the event is over {limit} bytes");

@@ -54,8 +54,8 @@ pub fn parse_event(raw: &str) -> Result<Event<'_>, Rejection> {
     parse_event_within(raw, JSON_DEPTH_MAX)
 }
 
-/// Like [`parse_event`], with at most `levels` of nesting, including the event's own object. More
-/// than [`JSON_DEPTH_MAX`] is treated as that.
+/// Like [`parse_event`], but allows at most `levels` of nesting, including the event's own object.
+/// `levels` is capped at [`JSON_DEPTH_MAX`].
 ///
 /// # Errors
 /// As [`parse_event`].
@@ -63,8 +63,8 @@ pub fn parse_event_within(raw: &str, levels: usize) -> Result<Event<'_>, Rejecti
     parse_event_like(raw, levels, &mut KeyOrder::default())
 }
 
-/// Like [`parse_event_within`], for one of several events, which usually have their keys in the
-/// same order.
+/// Like [`parse_event_within`], but optimised for a series of events, which usually have their keys
+/// in the same order.
 #[inline]
 pub(crate) fn parse_event_like<'a>(
     raw: &'a str,
@@ -81,7 +81,7 @@ pub(crate) fn parse_event_like<'a>(
 }
 
 /// Parses the event at the start of `text`, if the fast parser accepts it. Returns the result and
-/// the number of bytes.
+/// the number of bytes consumed.
 pub(crate) fn parse_leading_event<'a>(
     text: &'a str,
     levels: usize,
@@ -120,7 +120,7 @@ fn fast_fields(
     None
 }
 
-/// Processes a member whose key is not one of the known ones in their usual spelling.
+/// Processes a member whose key is unknown, or is known but not written in the usual way.
 fn odd_member(scanner: &mut Scanner<'_>, levels: usize, fields: &mut Fields) -> Option<()> {
     let key = scanner.key()?;
     if key.kind() != token::Kind::Text {
@@ -135,7 +135,7 @@ fn odd_member(scanner: &mut Scanner<'_>, levels: usize, fields: &mut Fields) -> 
     Some(())
 }
 
-/// The fields of an object within an event that was already validated.
+/// Locates the fields of an object nested in an event that has already been validated.
 fn checked_fields(object: &str) -> Result<Fields, Rejection> {
     let mut fields = Fields::default();
     match fast_fields(object, JSON_DEPTH_MAX, &mut fields, &mut KeyOrder::default()) {
@@ -144,7 +144,7 @@ fn checked_fields(object: &str) -> Result<Fields, Rejection> {
     }
 }
 
-/// Parses a time as in events, from its JSON, to UTC milliseconds.
+/// Parses a JSON value as an event timestamp, and returns it in UTC milliseconds.
 pub(crate) fn time_of(json: &str) -> Option<i64> {
     match serde_json::from_str::<String>(json) {
         Ok(text) => timestamp::from_text(&text),
@@ -161,8 +161,8 @@ fn is_space(bytes: &[u8]) -> bool {
 
 /// Reads a field as a dimension. Strings are used as they are, numbers and booleans as their JSON
 /// text; null, arrays, objects and missing fields are `None`. Texts longer than
-/// [`DIMENSION_BYTES_MAX`] become [`OTHER`]. For several properties of one event a
-/// [`PropertyReader`] needs a single pass.
+/// [`DIMENSION_BYTES_MAX`] become [`OTHER`]. To read several properties of one event in a single
+/// pass, use a [`PropertyReader`].
 pub fn dimension_text<'e>(event: &'e Event<'_>, field: &FieldRef) -> Option<Cow<'e, str>> {
     let text = match field {
         FieldRef::Property(name) | FieldRef::Profile(name) => {

@@ -39,7 +39,7 @@ const TEXTS_BYTES_MAX: usize = 2 * PART_BYTES_MAX;
 
 const _: () = assert!(PART_BYTES_MAX + RAW_PROPERTIES_BYTES_MAX <= TEXTS_BYTES_MAX);
 
-/// Offset for the lengths of properties. Lower values mean "none" and "left out".
+/// Added to the length of the properties when it is stored. Lower values mean "none" and "omitted".
 const LENGTHS_FROM: usize = 2;
 const LEFT_OUT: usize = 1;
 
@@ -65,7 +65,7 @@ impl RawColumns {
         self.push_of(event, None, has_room);
     }
 
-    /// Like [`Self::push`], including what is known about the sender.
+    /// Like [`Self::push`], but also stores the data about the visitor.
     pub fn push_of(&mut self, event: &Event<'_>, visitor: Option<&Visitor>, has_room: bool) {
         for text in [
             &event.event_id,
@@ -173,7 +173,8 @@ pub struct RawRow<'a> {
     pub is_cut: bool,
 }
 
-/// The lengths of fields, compressed texts and texts, and the rest of the section.
+/// Parses the header of a section. Returns the lengths of the fields, the compressed texts and the
+/// uncompressed texts, and the bytes after the header.
 fn lengths(bytes: &[u8]) -> Option<([usize; 3], &[u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let length = |at: usize| {

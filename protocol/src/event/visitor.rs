@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::definition::FieldRef;
 use crate::event::Event;
 
-/// The device type of bots, if they are marked.
+/// The device type given to bots, if marking of bots is enabled.
 pub const BOT: &str = "bot";
-/// Property of events that belong to an import.
+/// Name of the property that labels the events of an import.
 pub const IMPORT_LABEL: &str = "import_label";
 const PROPERTIES: [&str; 6] = ["region", "city", "os", "browser", "bot", IMPORT_LABEL];
 
 type Known = Option<Cow<'static, str>>;
 
-/// The visitor of one request. The event's own content takes precedence.
+/// Data about the sender of one request. Values in the event itself take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Visitor {
@@ -36,7 +36,7 @@ pub struct Visitor {
     /// Label of the import that the request belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub import_label: Known,
-    /// `None` if it was not determined.
+    /// Whether the visitor is a bot. `None` if this was not checked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_bot: Option<bool>,
     /// Whether the device type is set to [`BOT`] whatever the events say, because a page that a bot

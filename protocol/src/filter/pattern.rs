@@ -34,7 +34,7 @@ impl Likeness {
     pub const ALL: [Self; 5] =
         [Self::Is, Self::Contains, Self::BeginsWith, Self::EndsWith, Self::Matches];
 
-    /// The sign between a dimension and its values.
+    /// Returns the operator that is written between a dimension and its values.
     pub const fn sign(self) -> &'static str {
         match self {
             Self::Is => ":",
@@ -82,7 +82,8 @@ impl Pattern {
 
     /// Whether a text matches.
     pub fn is_in(&self, text: &str) -> bool {
-        // The only possible error is a byte at which the automaton gives up, and it has none.
+        // A search can only fail on a byte that makes the automaton quit, and this automaton has no
+        // such bytes.
         self.automaton
             .try_search_fwd(&Input::new(text).earliest(true))
             .is_ok_and(|found| found.is_some())
@@ -100,7 +101,8 @@ impl TryFrom<Said> for Pattern {
         let expressions: Vec<String> =
             said.texts.iter().map(|text| said.how.expression(text)).collect();
         for expression in &expressions {
-            // The other expressions are generated, and therefore valid.
+            // Only regular expressions from the user need checking. Those for the other kinds of
+            // pattern are generated, and therefore valid.
             if said.how == Likeness::Matches
                 && let Err(error) = syntax::parse(expression)
             {
@@ -170,7 +172,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
 
-        /// Characters with a meaning in regular expressions stand for themselves in a text.
+        /// In a literal text, regular expression metacharacters must match themselves.
         #[test]
         fn patterns_match_like_plain_code(
             text in "[ab.*(A\\\\ß]{0,6}", wanted in "[ab.*(A\\\\ß]{1,3}", other in "[abé]{1,2}"

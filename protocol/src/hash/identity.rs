@@ -67,7 +67,8 @@ impl Key {
             take(&mut state, u64::from_le_bytes(*word));
         }
         let tail = match bytes.last_chunk::<8>() {
-            // The remaining bytes, read together with some that were already processed.
+            // Read the remaining bytes as part of the last full word, and shift out those already
+            // processed.
             Some(last) => (u64::from_le_bytes(*last) >> 8) >> (56 - 8 * tail.len()),
             None => tail.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)),
         };

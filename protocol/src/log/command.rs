@@ -34,19 +34,20 @@ const ALIGN: usize = 16;
 #[derive(Clone, Debug, PartialEq)]
 pub enum CommandBody<'a> {
     Batches(Vec<PartView<'a>>),
-    /// Advances the time.
+    /// Advances the log time.
     Tick,
     Configure(ShardSettings),
-    /// An entry, with the contents of its files one after the other.
+    /// A history entry, and the concatenated contents of its files.
     History(HistoryEntry, &'a [u8]),
-    /// An entry, with a batch of rows if it has one. The batch is 16-aligned if the command is.
+    /// A replay entry, with a batch of rows if it has one. The batch is 16-aligned if the command
+    /// is.
     Replay(ReplayEntry, &'a [u8]),
 }
 
 /// One request's part of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartView<'a> {
-    /// Number of the request, which is the same for every attempt. 0 if it will not be repeated.
+    /// Request number, which stays the same across retries. 0 if the request will not be retried.
     pub request: u64,
     /// An encoded [`crate::event::batch::ShardBatch`], 16-aligned if the command is; or changes of
     /// profiles.
@@ -82,7 +83,7 @@ fn header(version: u16, kind: u16, log_time_ms: i64, capacity: usize) -> Aligned
     out
 }
 
-/// Like [`encode_requests`], for parts that will not be repeated.
+/// Like [`encode_requests`], for parts that will not be retried.
 pub fn encode_batches<P: AsRef<[u8]>>(log_time_ms: i64, parts: &[P]) -> Bytes {
     encode(log_time_ms, parts.iter().map(|part| (0, part.as_ref())))
 }
@@ -270,7 +271,7 @@ fn history(json: &[u8], contents: &[u8]) -> Result<HistoryEntry, CommandError> {
     Ok(entry)
 }
 
-/// Reads a 32-bit number, and the 64-bit number at the end of the same 16 bytes.
+/// Consumes a 16-byte header, and returns the `u32` at its start and the `u64` at its end.
 fn take_head(rest: &mut &[u8]) -> Option<(u32, u64)> {
     let (head, tail) = rest.split_first_chunk::<16>()?;
     *rest = tail;

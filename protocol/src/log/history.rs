@@ -21,7 +21,7 @@ pub struct HistoryFile {
     /// Range of the window starts, UTC milliseconds. The end is exclusive.
     pub from_ms: i64,
     pub to_ms: i64,
-    /// Path in the object store, relative to that of the cluster.
+    /// Path in the object store, relative to the cluster's prefix.
     pub name: String,
     pub bytes: u64,
     /// SHA-256 of the file, in hexadecimal.
@@ -31,7 +31,7 @@ pub struct HistoryFile {
     /// Number of times that its windows were merged from several files.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub merges: u8,
-    /// Only set for files of raw events: arrival of the last event, UTC milliseconds.
+    /// Arrival time of the last event, in UTC milliseconds. Only set for files of raw events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived_ms: Option<i64>,
 }
@@ -47,7 +47,7 @@ fn is_zero(merges: &u8) -> bool {
     *merges == 0
 }
 
-/// The first blocks of a partition.
+/// The first blocks of a partition, which are being moved from memory to history files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeavingBlocks {
     /// Start of the partition, UTC milliseconds.
@@ -86,13 +86,13 @@ pub enum Move {
     /// Removes unused keys, so that their ids can be reused. From this entry on, the shard records
     /// which keys are used, in preparation for the next removal.
     Forget { keys: Vec<u32> },
-    /// Replaces the raw events below this number by these files. Events that were deleted or have
-    /// expired are left out.
+    /// Replaces the raw events with numbers less than `below` by these files. Events that were
+    /// deleted or have expired are left out.
     LeaveRaw { below: u64, files: Vec<HistoryFile> },
     /// Deletes raw events that arrived before this time, because the disk is full.
     GiveUpRaw { before_ms: i64 },
-    /// Deletes windows of metrics that are past their own retention: those of a grain in partitions
-    /// that end by this time.
+    /// Deletes windows of metrics whose retention override has expired. Affects the windows of
+    /// `grain` in partitions that end by `before_ms`.
     Expire { grain: Grain, before_ms: i64, metrics: Vec<OfMetric> },
     /// Sets the retention of raw events by name and tenant.
     KeepRaw { own: OwnRetention },
@@ -113,7 +113,7 @@ pub enum Move {
 /// A history entry. It has no effect if another history entry was applied after it was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    /// Number of earlier entries.
+    /// Sequence number of the entry: the number of history entries before it.
     pub number: u64,
     pub what: Move,
 }

@@ -1,8 +1,8 @@
 //! The formats of log entries, each named after what it introduced. A cluster uses one only when
 //! all its nodes can read it.
 
-/// 3: parts have request numbers, by which a shard recognises a repeated request. Written if there
-/// are any. The sender must make sure that all replicas can read this format.
+/// 3: parts have request numbers, by which a shard recognises a retried request. Used for entries
+/// that contain such a number. The sender must make sure that all replicas can read this format.
 pub const FORMAT_NUMBERED: u16 = 3;
 /// 4: no new entries for shards, but the settings of a cluster can change while it runs, which
 /// older builds would ignore.
@@ -10,7 +10,8 @@ pub const FORMAT_SETTINGS: u16 = 4;
 /// 5: batches with weights, keyed identity hashes, and ids that contain routing bits. Builds that
 /// only read older formats cannot join a cluster that uses them.
 pub const FORMAT_WEIGHTS: u16 = 5;
-/// 6: windows can be moved to history files. Only proposed if the builds of all members know it.
+/// 6: windows can be moved to history files. Only proposed if all members run a build that supports
+/// it.
 pub const FORMAT_HISTORY: u16 = 6;
 /// 7: no new entries for shards, but a cluster can have API keys, limits of tenants and an audit
 /// log, which older builds would not know.
@@ -19,10 +20,10 @@ pub const FORMAT_KEYS: u16 = 7;
 /// older builds would not know.
 pub const FORMAT_INTAKE: u16 = 8;
 /// 9: batches with raw events, the setting for their retention, and entries about them. Only
-/// written if the builds of all members know it.
+/// written if all members run a build that supports it.
 pub const FORMAT_RAW: u16 = 9;
 /// 10: parts that change profiles ([`crate::profile::ProfileChanges`]), and metrics that use
-/// profiles. Only written if the builds of all members know them.
+/// profiles. Only written if all members run a build that supports it.
 pub const FORMAT_PROFILES: u16 = 10;
 /// 11: no new entries for shards, but events of one name may be spread over several shards, and
 /// older builds would send them elsewhere.
@@ -30,19 +31,19 @@ pub const FORMAT_HOT: u16 = 11;
 /// 12: no new entries for shards, but a cluster can store dashboards and alert rules, which older
 /// builds would not know.
 pub const FORMAT_DOCUMENTS: u16 = 12;
-/// 13: windows of a metric can be recomputed from raw events. Only proposed if the builds of all
-/// members know it.
+/// 13: windows of a metric can be recomputed from raw events. Only proposed if all members run a
+/// build that supports it.
 pub const FORMAT_REPLAY: u16 = 13;
-/// 14: single metrics and tenants can have a shorter retention. Only proposed if the builds of all
-/// members know it.
+/// 14: individual metrics and tenants can have a shorter retention. Only proposed if all members
+/// run a build that supports it.
 pub const FORMAT_OWN_RETENTION: u16 = 14;
-/// 15: windows in history files can be recomputed too. Only proposed if the builds of all members
-/// know it.
+/// 15: windows in history files can be recomputed too. Only proposed if all members run a build
+/// that supports it.
 pub const FORMAT_ANEW: u16 = 15;
-/// 16: history files of raw events have property columns. Only written if the builds of all members
-/// know them.
+/// 16: history files of raw events have property columns. Only written if all members run a build
+/// that supports it.
 pub const FORMAT_COLUMNS: u16 = 16;
-/// 17: events can be deleted. Only proposed if the builds of all members know it.
+/// 17: events can be deleted. Only proposed if all members run a build that supports it.
 pub const FORMAT_TAKEN: u16 = 17;
 /// 18: an unreadable file of raw events can be abandoned, and deleting a dashboard also ends the
 /// links to it. Only used once the builds of all members know it.

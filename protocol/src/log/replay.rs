@@ -93,8 +93,8 @@ impl ReplayOf {
         }]
     }
 
-    /// Whether the ranges are valid: whole days in order. A window of any grain is then either
-    /// inside or outside.
+    /// Whether the ranges are valid: they consist of whole days and are in order. A window of any
+    /// grain is then either completely inside a range or completely outside.
     pub fn is_sound(&self) -> bool {
         let is_whole = |days: &Days| {
             days.from_ms < days.to_ms && days.from_ms % DAY_MS == 0 && days.to_ms % DAY_MS == 0
@@ -110,21 +110,21 @@ impl ReplayOf {
 #[serde(rename_all = "snake_case")]
 pub enum ReplayStep {
     Begin(ReplayOf),
-    /// Adds rows of earlier events. They follow the entry as an encoded
-    /// [`crate::event::batch::ShardBatch`]. The pieces are numbered from 0, so that a repeated one
-    /// is ignored.
+    /// Adds rows computed from earlier events. They follow the entry as an encoded
+    /// [`crate::event::batch::ShardBatch`]. The entries that carry a replay's data (its pieces) are
+    /// numbered from 0, so that a duplicate can be ignored.
     Count {
         piece: u64,
     },
-    /// Lists earlier events to be deleted, as [`deleted::DeletedEvents`] after the entry. Numbered
-    /// together with the other pieces.
+    /// Lists earlier events to be deleted, as [`deleted::DeletedEvents`] after the entry. Shares
+    /// its sequence of piece numbers with `Count`.
     Take {
         piece: u64,
         /// The days of these events. The first piece lists the days of all pieces.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         days: Vec<Days>,
     },
-    /// All pieces were sent.
+    /// All `Count` and `Take` entries have been sent.
     Whole {
         pieces: u64,
     },
@@ -134,10 +134,10 @@ pub enum ReplayStep {
         tenant: String,
         metric: String,
         moves: u64,
-        /// History files that only have replaced windows, and can be dropped.
+        /// History files that contain only replaced windows, and can be dropped.
         files: Vec<String>,
-        /// History files that also have other windows. The replaced ones stop counting, and
-        /// disappear when the file is rewritten.
+        /// History files that also contain other windows. The replaced windows are ignored from now
+        /// on, and are removed when the file is rewritten.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         parts: Vec<String>,
         /// See [`ReplayOf::metrics`].

@@ -173,7 +173,8 @@ impl Accumulator {
         }
     }
 
-    /// Merges sets that are shared with others into one; see [`Distinct::join_shared`].
+    /// Merges the shared sets of users into one, and likewise those of sessions; see
+    /// [`Distinct::join_shared`].
     pub fn join_shared(&mut self, join_lasting: impl Fn(&[Arc<IdentitySet>]) -> Arc<IdentitySet>) {
         self.users.join_shared(&join_lasting);
         self.sessions.join_shared(&join_lasting);
@@ -185,8 +186,8 @@ impl Accumulator {
         self.sessions.materialize();
     }
 
-    /// Interpolates linearly between the closest ranks. The smallest and the largest value are
-    /// exact.
+    /// Returns the quantile `q` of the values, interpolating linearly between the closest ranks.
+    /// The smallest and the largest value are exact.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         self.quantiles.quantile_within(q, self.min, self.max, self.value_count)
     }

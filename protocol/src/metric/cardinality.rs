@@ -46,8 +46,8 @@ pub struct MetricBudget {
 pub struct KeyBudget {
     /// Maximum number of keys of all metrics together, not counting `__other__` keys.
     pub keys: u64,
-    /// Number of keys that a metric gets even if `keys` are used up, so that one metric cannot
-    /// starve the others.
+    /// Number of keys that each metric may have even after the total limit `keys` is reached, so
+    /// that one metric cannot starve the others.
     pub reserved: u64,
     pub event_names: u64,
     /// Limit for a metric that is not in `metrics`.
@@ -64,16 +64,16 @@ impl CardinalityBudget {
         self.metrics.get(metric).copied().unwrap_or(self.keys_per_metric)
     }
 
-    /// The budget of one of `shards` shards.
+    /// Returns the budget of one shard in a cluster of `shards` shards.
     ///
-    /// For the metric of an event name, events are routed by the metric key, so its keys are spread
-    /// evenly by their hash. A shard gets an even share plus four standard deviations; if the
-    /// metric stays within its budget, a shard overflows with a chance of about 1 in 30 000.
+    /// For a default metric, events are routed by the metric key, so its keys are spread evenly by
+    /// their hash. A shard gets an even share plus four standard deviations; if the metric stays
+    /// within its budget, a shard overflows with a chance of about 1 in 30 000.
     ///
     /// The keys of a defined metric are in the shards of their events, possibly all in one, and so
-    /// are event names. There every shard gets the whole budget. The total of all metrics is
-    /// limited by `keys`, which is divided in the same way, but is at least as large as the budget
-    /// of one metric.
+    /// are event names. For these, every shard gets the whole budget. The total of all metrics is
+    /// limited by `keys`, which is divided among the shards like the budget of a default metric,
+    /// but is at least as large as the budget of one metric.
     ///
     /// Dimensions that a node fills in for a visitor do not influence routing: keys that only
     /// differ in these share the budget of one shard.

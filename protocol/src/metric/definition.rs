@@ -39,7 +39,7 @@ fn default_value() -> String {
 pub const DEFAULT_URL: &str = "http://127.0.0.1:7070";
 
 impl MetricDefinition {
-    /// A shell command that defines the metric at the node with [`DEFAULT_URL`].
+    /// Returns a `curl` command that creates this definition on the node at [`DEFAULT_URL`].
     pub fn curl(&self) -> String {
         let mut body = serde_json::json!({
             "name": self.name, "event": self.event, "dimensions": self.dimensions
@@ -88,8 +88,8 @@ pub enum FieldRef {
     SchemaVersion,
     /// A key of `properties`, or an unknown top-level field.
     Property(String),
-    /// A property of the event with this full name (`user.plan`), otherwise of the user's profile
-    /// (`plan`).
+    /// A profile property such as `user.plan`. It is read from the event under that full name if
+    /// present, otherwise from the user's profile as `plan`.
     Profile(String),
 }
 
@@ -174,8 +174,8 @@ pub struct DefinitionSet {
     definitions: Vec<CompiledDefinition>,
     own: usize,
     by_event: hashbrown::HashMap<String, EventPlan>,
-    /// One bit for the length of each name, modulo 64. Most events belong to no definition, and
-    /// this rules them out without a lookup.
+    /// A bitmap of the lengths (modulo 64) of the event names that have definitions. Most events
+    /// have no definition, and this rules them out without a lookup.
     lengths: u64,
     uses_profiles: bool,
 }
@@ -328,7 +328,7 @@ impl DefinitionSet {
         self.definitions[..self.own].iter()
     }
 
-    /// The built-in definition, unless its name is taken.
+    /// Returns the built-in definition, unless another definition already uses its name.
     pub fn ready_made(&self) -> Option<&CompiledDefinition> {
         self.definitions.get(self.own)
     }
@@ -347,7 +347,7 @@ impl DefinitionSet {
         if self.lengths & length_bit(event) == 0 { None } else { self.by_event.get(event) }
     }
 
-    /// The definitions of a plan from this set.
+    /// Returns the definitions in a plan. The plan must come from this set.
     pub fn of_plan<'s>(
         &'s self,
         plan: &'s EventPlan,

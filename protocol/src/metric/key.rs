@@ -36,7 +36,7 @@ pub fn encode_key<'a>(
     end_key(out, metric, dimensions);
 }
 
-/// Appends the beginning that all keys of a tenant and kind share.
+/// Appends the prefix that all keys of a tenant and kind share.
 pub fn begin_key(out: &mut Vec<u8>, kind: MetricKind, tenant: &str) {
     out.push(kind as u8);
     push_text(out, tenant.len() as u16, tenant);
@@ -79,7 +79,7 @@ fn push_text(out: &mut Vec<u8>, head: u16, text: &str) {
     out.truncate(end);
 }
 
-/// A text of up to 14 bytes as a word, first byte lowest.
+/// Loads a text of up to 14 bytes into a little-endian integer.
 #[inline]
 fn short_word(bytes: &[u8]) -> Option<u128> {
     let length = bytes.len();

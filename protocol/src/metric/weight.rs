@@ -1,8 +1,8 @@
-//! Event weights: how many events a single one stands for, because others were sampled out, or
-//! because it is a sum that somebody else has counted.
+//! Event weights: how many events a single one stands for, either because the others were dropped
+//! by sampling, or because the sender has already aggregated them.
 //!
 //! Weights are integers in millionths, so that their sum does not depend on the order of additions,
-//! and replicas agree bit by bit.
+//! and replicas agree bit for bit.
 
 /// The weight of an event that does not specify one, in millionths.
 pub const WEIGHT_ONE: u64 = 1_000_000;
@@ -32,7 +32,7 @@ impl Weight {
         Self(u64::try_from(all).unwrap_or(WEIGHT_MAX).min(WEIGHT_MAX))
     }
 
-    /// `None` if it is out of range.
+    /// Creates a weight from millionths. `None` if it is out of range.
     pub fn of_millionths(millionths: u64) -> Option<Self> {
         (1..=WEIGHT_MAX).contains(&millionths).then_some(Self(millionths))
     }

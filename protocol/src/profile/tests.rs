@@ -120,7 +120,7 @@ proptest! {
     }
 }
 
-/// Such bytes are in logs and on disks. Never edit the golden data.
+/// Data in this format exists in logs and on disks. Never edit the golden data.
 #[test]
 fn version_1_is_still_read_and_written() {
     let seats =

@@ -23,16 +23,16 @@ pub struct AdHocQuery {
     /// The field that `users` counts, if it is not the user.
     pub users_of: Option<String>,
     /// Whether to partition the groups by user, for exact distinct counts
-    /// ([`super::prepared::PARTS`]). The last value of a group is then its partition.
+    /// ([`super::prepared::PARTS`]). The last element of each group key is then the partition.
     #[serde(default)]
     pub is_exact: bool,
-    /// Ignore events that arrived later, UTC milliseconds.
+    /// Events that arrived after this time are ignored. In UTC milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of_ms: Option<i64>,
 }
 
 impl AdHocQuery {
-    /// Whether a valid query can have these values.
+    /// Whether these fields could have come from a valid query.
     pub(crate) fn is_possible(&self, groups: usize) -> bool {
         groups == self.fields.len() + usize::from(self.is_exact)
             && groups <= GROUP_BY_MAX

@@ -85,7 +85,7 @@ pub struct PartialAnswer {
     pub watermark_ms: i64,
     /// Log index of the last applied entry.
     pub applied_index: u64,
-    /// Events that the cardinality budget affects.
+    /// Counts of the events affected by the cardinality budget.
     pub other: OtherEvents,
     /// Whether windows are missing because they were deleted.
     pub is_cut: bool,
@@ -114,8 +114,8 @@ impl PartialAnswer {
 pub struct OtherEvents {
     /// Events that are included in the answer.
     pub counted: u64,
-    /// Events that are not included but may belong to the answer, because a filter needs an unknown
-    /// value or the event name was not stored.
+    /// Events that are not included but might belong in the answer: the cardinality budget
+    /// discarded their name, or a dimension value that a filter needs.
     pub unjudged: u64,
     /// Whether the shard ever had events with names beyond the budget.
     pub names_beyond: bool,
@@ -229,7 +229,7 @@ pub struct Receipt {
 
 impl Receipt {
     /// Combines the receipts of two answers for the same range, where `second` was read later. The
-    /// result promises no more than either.
+    /// result gives the weaker guarantee of the two.
     pub fn then(self, second: Self) -> Self {
         let width = |grain: &str| ["1m", "1h", "1d"].iter().position(|known| *known == grain);
         let (mut error, mut sources) = (self.error, self.sources);
@@ -245,7 +245,7 @@ impl Receipt {
             } else {
                 second.shards
             },
-            // Watermarks only rise.
+            // Watermarks only advance, so the first one is the lower.
             watermark: self.watermark,
             freshness_ms: (self.freshness_ms + second.took_ms).max(second.freshness_ms),
             error,

@@ -1,5 +1,5 @@
-//! The result of an audit: whether all layers that an event passes through, from the log to
-//! external copies, agree.
+//! The result of an audit, which checks that the data is consistent across all layers that an event
+//! passes through, from the log to external copies.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -214,7 +214,8 @@ pub struct Differences {
 }
 
 impl Differences {
-    /// If there is no more room, differences of earlier layers take precedence.
+    /// Records a difference. Once the list is full, differences in earlier layers displace those in
+    /// later ones.
     pub fn push(&mut self, difference: Difference) {
         self.total += 1;
         if self.told.len() < DIFFERENCES_MAX {

@@ -29,7 +29,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     is_intact.then(|| serde_json::from_slice(json).ok())?
 }
 
-/// The answer to a cursor that is not valid.
+/// Returns the error for an invalid cursor.
 pub(super) fn invalid() -> Problem {
     let detail = "the cursor does not belong to this query: send the one of the last page, with \
                   the same parameters, or leave it out";

@@ -1,10 +1,10 @@
-//! Queries for single events:
-//! `EventsQuery -> ShardEventsQuery -> FoundEvents of each shard -> EventsPage`, newest first.
+//! Queries for individual events: `EventsQuery -> ShardEventsQuery -> FoundEvents of each shard ->
+//! EventsPage`, newest first.
 //!
-//! A shard searches from the newest event on until it has a page, or has read so much that other
-//! requests should get their turn, and then reports how far it came. The page ends where the first
-//! shard stopped, so no event is missed between two pages, and a long search consists of several
-//! short requests.
+//! A shard searches backwards from its newest event until it has a full page, or has read so much
+//! that other requests should get their turn, and then reports how far it got. The page ends at the
+//! first point where any shard stopped, so no event is missed between two pages, and a long search
+//! consists of several short requests.
 
 mod cursor;
 mod matcher;
@@ -97,7 +97,7 @@ pub struct ShardEventsQuery {
     pub names: Option<BTreeSet<String>>,
     pub filters: Vec<Filter>,
     pub user: Option<String>,
-    /// The text in lower case.
+    /// The search text, in lower case.
     pub search: Option<String>,
     pub from_ms: i64,
     /// Only events before this position.
@@ -406,12 +406,12 @@ pub struct PreparedEvents {
 }
 
 impl PreparedEvents {
-    /// Combines the answers into a page. `shards` is the total number of shards; one without an
-    /// answer failed.
+    /// Combines the shards' answers into a page. `shards` is the total number of shards; a shard
+    /// without an answer counts as failed.
     ///
     /// # Errors
     /// A problem with the query itself; 503 or 504 if shards are missing and the query does not
-    /// allow that.
+    /// allow partial results.
     pub fn page(
         &self,
         shards: u32,

@@ -19,7 +19,7 @@ use crate::aggregate::{Accumulator, Distinct};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::POINTS_PER_GROUP_MAX;
 
-/// Receives the answers one by one.
+/// Merges the shards' answers as they are added, one by one.
 #[derive(Debug)]
 pub struct Merger {
     groups: HashMap<GroupKey, u32>,
@@ -55,13 +55,13 @@ const TABLED_GROUPS_MAX: usize = 16;
 /// Finds the cell of a group and step.
 #[derive(Debug, Default)]
 struct CellIndex {
-    /// Position + 1 by step, for each of the first groups.
+    /// For each of the first groups, a table that maps a step to the position of its cell plus 1.
     tables: Vec<Vec<u32>>,
     others: HashMap<(u32, u32), u32>,
 }
 
 impl CellIndex {
-    /// Position of the cell. A new cell gets `next`.
+    /// Returns the position of the cell. If the cell is new, it is assigned the position `next`.
     #[inline]
     fn place(&mut self, group: u32, bucket: u32, next: usize) -> usize {
         let (at, step) = (group as usize, bucket as usize);
@@ -159,8 +159,8 @@ impl Merger {
         if self.cells.len() > self.cells_max { Err(too_many_cells(self.cells_max)) } else { Ok(()) }
     }
 
-    /// Completes the result. With `top`, only the largest cells have their sets; see
-    /// [`TopCells`].
+    /// Finishes the merge and returns the sorted cells. With `top`, only the largest cells are sure
+    /// to keep their distinct sets; see [`TopCells`].
     ///
     /// # Errors
     /// As [`Self::push`].
@@ -212,7 +212,7 @@ impl TopCells {
             .map(|(at, cell)| ((self.sets)(&mut cell.values).bound(), at))
             .collect();
         by_bound.sort_unstable_by(|a, b| b.0.total_cmp(&a.0));
-        // Estimates are integers.
+        // The largest estimates so far. They are whole numbers, so they can be stored as integers.
         let mut most: BinaryHeap<Reverse<u64>> = BinaryHeap::new();
         for (bound, at) in by_bound {
             let set = (self.sets)(&mut cells[at].values);
@@ -270,7 +270,7 @@ impl Merged {
     }
 }
 
-/// 422: the answer would be too large.
+/// Returns the 422 error for an answer with too many cells.
 pub fn too_many_cells(cells_max: usize) -> Problem {
     let detail = format!(
         "the answer has more than {cells_max} values (groups x steps): use fewer groups, more \
@@ -279,8 +279,8 @@ pub fn too_many_cells(cells_max: usize) -> Problem {
     Problem::new(ErrorCode::TooManyCells, detail).limit(cells_max as u64)
 }
 
-/// Compares dimension by dimension; null comes last. The group without values contains all
-/// remaining groups and comes after all others.
+/// Compares group keys dimension by dimension, with null last. The empty key stands for all
+/// remaining groups, and sorts after all others.
 pub(crate) fn compare_groups(a: &GroupKey, b: &GroupKey) -> Ordering {
     let value = |(a, b): (&Option<String>, &Option<String>)| match (a, b) {
         (Some(a), Some(b)) => a.cmp(b),

@@ -1,10 +1,11 @@
 //! Plans which stored windows to read for a time range, a step and a time zone.
 //!
-//! Windows are stored in UTC with three grains, each with its own retention. A step in some time
-//! zone is read as the coarsest windows that fit into it: days inside, hours and minutes at its
-//! edges. Where finer grains are already deleted, an edge moves to the nearest border between
-//! stored windows (`StoredFrom::nearest`). The same moment always moves to the same border, so
-//! adjacent ranges neither share nor miss an event. [`QueryPlan::rounded`] reports such a move.
+//! Windows are stored in UTC with three grains, each with its own retention. A step in a given time
+//! zone is read from the coarsest windows that fit into it: days in the middle, hours and minutes
+//! at its edges. Where finer grains have already been deleted, an edge moves to the nearest
+//! boundary between stored windows (`StoredFrom::nearest`). The same instant always moves to the
+//! same boundary, so adjacent ranges neither share nor miss an event. [`QueryPlan::rounded`]
+//! reports such a move.
 
 mod earlier;
 mod steps;
@@ -59,8 +60,8 @@ impl QueryPlan {
     }
 }
 
-/// Plans the steps before the first one, which its moving average needs. `None` if their windows
-/// are already deleted.
+/// Plans the extra steps before the first one that a moving average needs. `None` if their windows
+/// have already been deleted.
 pub fn plan_lead(
     current: &QueryPlan,
     steps: u16,
@@ -118,9 +119,9 @@ pub fn plan(
     })
 }
 
-/// The range that is read for a requested one: each edge moves to the nearest border between stored
-/// windows, so that adjacent ranges neither share nor miss an event. Both edges can move to the
-/// same border, if the range contains no complete stored window.
+/// Returns the range that is actually read for a requested range. Each edge moves to the nearest
+/// boundary between stored windows, so that adjacent ranges neither share nor miss an event. Both
+/// edges can move to the same boundary if the range contains no complete stored window.
 pub fn nearest_kept(range: TimeRange, retention: Retention, now_ms: i64) -> TimeRange {
     StoredFrom::new(retention, now_ms).nearest_range(range)
 }
@@ -198,9 +199,9 @@ pub fn plan_windows(
     })
 }
 
-/// The steps as they are read.
+/// The steps of a plan, aligned to the stored windows.
 struct Cut {
-    /// Start of each step by the clock of the time zone.
+    /// Nominal start of each step, according to the time zone.
     starts: Vec<i64>,
     /// Start of the data that is read for each step.
     begins: Vec<i64>,
@@ -296,8 +297,8 @@ fn unavailable(code: ErrorCode, detail: String, fits: Option<StepWidth>) -> Prob
     problem
 }
 
-/// Time from which each grain is stored. Shards delete minutes by whole hours and hours by whole
-/// days, so these times are aligned to the next coarser grain.
+/// The earliest time for which each grain is stored. Shards delete minute windows an hour at a time
+/// and hour windows a day at a time, so these times are aligned to the next coarser grain.
 struct StoredFrom {
     minute_from: i64,
     hour_from: i64,
@@ -379,8 +380,9 @@ impl StoredFrom {
             || (covered.to_ms != asked.to_ms && asked.to_ms <= self.running_ms)
     }
 
-    /// Determines what is read for each step. A day may begin at the nearest border; a shorter step
-    /// must begin exactly at one, or the result is `Err` with its start.
+    /// Determines the data that is read for each step. Steps of a day or more may be moved to the
+    /// nearest window boundary. A shorter step must begin exactly on one; otherwise its start is
+    /// returned as `Err`.
     fn cut(&self, covered: TimeRange, width: StepWidth, starts: Vec<i64>) -> Result<Cut, i64> {
         let mut cut = Cut {
             starts: Vec::with_capacity(starts.len()),

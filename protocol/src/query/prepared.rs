@@ -1,4 +1,4 @@
-//! Prepares a query for the shards, and turns their answers into that of the client:
+//! Prepares a query for the shards, and turns their answers into the answer for the client:
 //! `MetricQuery -> PreparedQuery -> Answer`.
 
 mod counted;
@@ -42,9 +42,9 @@ pub struct QueryRange {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedQuery {
     pub query: MetricQuery,
-    /// The requested range, at the time of the first page.
+    /// The requested range, as resolved when the first page was read.
     pub range: TimeRange,
-    /// Where the last page ended.
+    /// Where the previous page ended.
     after: Option<PagePosition>,
     pub current: QueryRange,
     pub earlier: Option<QueryRange>,
@@ -118,10 +118,10 @@ impl Gathered {
 }
 
 impl PreparedQuery {
-    /// Resolves names and plans the scan. `now_ms` is the end of a range without one.
+    /// Resolves names and plans the scan. An open-ended range ends at `now_ms`.
     ///
     /// # Errors
-    /// 422: a cursor of another query, an unknown dimension, too many points, or a step that the
+    /// 422: a cursor from another query, an unknown dimension, too many points, or a step that the
     /// stored windows cannot provide.
     pub fn new(
         query: MetricQuery,
@@ -133,8 +133,8 @@ impl PreparedQuery {
         Self::with_replays(query, tenant, definitions, retention, now_ms, &|_| false)
     }
 
-    /// Like [`Self::new`], while the windows of some metrics are being computed. Queries for these
-    /// metrics read raw events.
+    /// Like [`Self::new`], for when the windows of some metrics are being recomputed. Queries for
+    /// these metrics read raw events.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -196,8 +196,8 @@ impl PreparedQuery {
             });
             Ok(((current, before), earlier.transpose()?))
         };
-        // The earlier range may only have coarser windows. `auto` chooses a step that both can
-        // provide.
+        // The earlier range may only be stored in coarser windows. `auto` chooses a step that works
+        // for both ranges.
         let coarser = || {
             [StepWidth::Hour, StepWidth::Day]
                 .into_iter()
@@ -295,7 +295,7 @@ impl PreparedQuery {
         Some(Self { query, current, earlier: None, ..self.clone() })
     }
 
-    /// The leading groups, given the answer to [`Self::ranking`].
+    /// Returns the top-ranked groups, given the answer to [`Self::ranking`].
     pub fn leaders(&self, ranked: &Gathered) -> Vec<GroupKey> {
         let (Some(top), Some(first)) = (self.query.top, self.query.aggregates.first()) else {
             return Vec::new();
@@ -318,13 +318,15 @@ impl PreparedQuery {
             .collect()
     }
 
-    /// Returns this query with rows of their own for `groups`; all others are combined into one.
+    /// Returns a copy of this query that reports `groups` separately and combines all other groups
+    /// into one.
     pub fn telling_apart(&self, groups: &[GroupKey]) -> Self {
         let earlier = self.earlier.as_ref().map(|query_range| query_range.telling_apart(groups));
         Self { current: self.current.telling_apart(groups), earlier, ..self.clone() }
     }
 
-    /// The queries for a formula, each to be answered on its own. Empty for other queries.
+    /// Returns the subqueries of a formula, each to be answered separately. Empty for other
+    /// queries.
     pub fn parts(&self) -> &[Arc<Self>] {
         &self.parts
     }
@@ -363,12 +365,12 @@ impl PreparedQuery {
         &self.group_names
     }
 
-    /// Merges the answers for one range. `asked` is the total number of shards; one without an
-    /// entry in `answers` did not answer.
+    /// Merges the shards' answers for one range. `asked` is the total number of shards; a shard
+    /// without an entry in `answers` did not answer.
     ///
     /// # Errors
     /// A problem with the query itself; 503 or 504 if shards are missing and the query does not
-    /// allow that; 404 if no shard knows the metric.
+    /// allow partial results; 404 if no shard knows the metric.
     pub fn gather(
         &self,
         asked: u32,
@@ -442,7 +444,7 @@ impl PreparedQuery {
         took_ms: u64,
     ) -> Result<Answer, Problem> {
         let mut group_names = Cow::Borrowed(self.group_names.as_slice());
-        // Without cells there are no partitions.
+        // Exact counts add the partition as an extra group dimension, but only if there are cells.
         if self.query.exact && !current.merged.cells.is_empty() {
             group_names.to_mut().push(exact::PART.to_owned());
         }
@@ -568,7 +570,7 @@ pub fn in_formula(problem: Problem) -> Problem {
 
 /// Additional steps before those of the answer, for moving averages.
 struct LeadIn {
-    /// The slices including these steps.
+    /// The scan plan, extended by these steps.
     scan: ScanPlan,
     steps: u32,
 }
@@ -602,7 +604,7 @@ fn earlier_steps(query_range: &QueryRange) -> Vec<EarlierStep> {
     query_range.plan.starts.iter().zip(covered(&query_range.plan)).map(step).collect()
 }
 
-/// 422: the answer would have more rows than allowed.
+/// Returns the 422 error for an answer with too many rows.
 pub fn too_many_rows(limit: usize, advice: &str) -> Problem {
     Problem::new(
         ErrorCode::TooManyCells,

@@ -163,7 +163,7 @@ impl StepWidth {
         }
     }
 
-    /// Whether this is another common name for the step.
+    /// Whether `text` is a common alias for this step width.
     fn is_called(self, text: &str) -> bool {
         let name = match self {
             Self::Minute => "minute",
@@ -200,7 +200,7 @@ pub enum MetricSelector {
     Defined(String),
     /// All defined metrics, also those whose definition was removed.
     AllDefined,
-    /// No keys. No metric has the requested dimensions, so raw events are read.
+    /// No metric has the requested dimensions, so raw events are read instead of keys.
     Events(Box<AdHocQuery>),
 }
 
@@ -217,14 +217,14 @@ pub enum DimensionRef {
 pub struct DimensionFilter {
     pub dimension: DimensionRef,
     pub negated: bool,
-    /// `None` is null.
+    /// The values to match. `None` stands for null.
     pub values: Vec<Option<String>>,
     /// A text pattern, used instead of values.
     pub like: Option<Pattern>,
 }
 
 impl DimensionFilter {
-    /// Whether a value of the dimension passes.
+    /// Whether a value of the dimension passes the filter.
     pub fn matches(&self, value: Option<&str>) -> bool {
         passes(self.negated, &self.values, self.like.as_ref(), value)
     }
@@ -269,7 +269,8 @@ pub struct ShardQuery {
 /// The parameter `running=`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Running {
-    /// The total of the step and all before it. A user who appears in several steps counts once.
+    /// The running total of the step and all steps before it. A user who appears in several steps
+    /// counts once.
     Total,
     /// The average over this many steps, ending with the current one.
     Average { steps: u16 },

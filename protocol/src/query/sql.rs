@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Path at which the process answers [`SqlStatement`]. The next constant is the path for its
-/// description (`Described`).
+/// Path at which the SQL process accepts a [`SqlStatement`] to run. The next constant is the path
+/// at which it only describes the statement (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
 /// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`] and [`Fetch`].
@@ -49,7 +49,8 @@ pub struct Setup {
     pub spill_dir: String,
 }
 
-/// The last byte of an answer to a [`PgClient`] or to [`Fetch`]: whether there are more rows.
+/// The last byte of an answer to a [`PgClient`] or to [`Fetch`] if there are no more rows.
+/// Otherwise the last byte is `MORE_ROWS`.
 pub const ALL_ROWS: u8 = b'.';
 pub const MORE_ROWS: u8 = b'+';
 
@@ -60,7 +61,7 @@ pub const MORE_ROWS: u8 = b'+';
 pub struct PgClient {
     pub database: String,
     pub user: String,
-    /// `UTC`, another name, or an offset.
+    /// The client's time zone: `UTC`, another zone name, or an offset.
     pub time_zone: String,
     pub settings: BTreeMap<String, String>,
     /// Whether the client only wants a description of the parameters and columns.
@@ -78,7 +79,7 @@ pub struct PgClient {
 /// How `COPY … TO STDOUT` writes a line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyText {
-    /// CSV, or PostgreSQL's own text format.
+    /// Whether the format is CSV rather than PostgreSQL's own text format.
     pub is_csv: bool,
     /// Whether the first line has the names of the columns.
     pub has_header: bool,
@@ -131,8 +132,8 @@ pub struct SqlStatement {
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,
-    /// Set if only this part of the statement is to run, for another node. The answer is an Arrow
-    /// stream of the aggregates' states.
+    /// If set, only this part of the statement is run, on behalf of another node. The answer is an
+    /// Arrow stream of the aggregates' states.
     pub fragment: Option<Fragment>,
 }
 
@@ -142,7 +143,8 @@ pub struct SqlStatement {
 pub struct Fragment {
     /// Index among the partial aggregates of the plan, from the root down.
     pub index: usize,
-    /// Describes the part and the build. Both nodes must arrive at the same text.
+    /// A description of the fragment's plan and of the build. Both nodes must produce the same
+    /// text.
     pub plan: String,
     /// The value of `now()`, UTC nanoseconds.
     pub now_ns: i64,
@@ -151,7 +153,7 @@ pub struct Fragment {
     pub files: Vec<String>,
 }
 
-/// Requests that another node starts a fragment. The answer is a number for [`Fetch`].
+/// Asks another node to start a fragment. The answer is a number to pass to [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegate {
     pub number: u64,
@@ -159,8 +161,8 @@ pub struct Delegate {
     pub fragment: Fragment,
 }
 
-/// Requests the next bytes of a fragment's answer. There may be none yet. They are followed by
-/// [`MORE_ROWS`] or [`ALL_ROWS`].
+/// Requests the next bytes of a fragment's result. The answer contains the bytes available so far,
+/// possibly none, followed by [`MORE_ROWS`] or [`ALL_ROWS`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fetch {
     pub number: u64,
@@ -240,9 +242,9 @@ pub struct File {
     pub to_ms: i64,
     /// No event in the file arrived before this time, UTC milliseconds.
     pub arrived_from_ms: i64,
-    /// Path on this machine. If there is none, the node is asked for the content.
+    /// Path on this machine. If `None`, the content must be requested from the node.
     pub path: Option<String>,
-    /// The member of the cluster that has the file, unless this node does.
+    /// The cluster member that has the file. `None` if this node has it.
     pub member: Option<u64>,
 }
 
@@ -263,11 +265,11 @@ pub struct Count {
     pub table: String,
     /// Only metrics and events with these names.
     pub names: Option<Vec<String>>,
-    /// Only defined metrics, or only the others.
+    /// If set, selects only defined metrics (`true`) or only default metrics (`false`).
     pub defined: Option<bool>,
     /// Columns to group by: the name of the metric, whether it is defined, dimensions.
     pub columns: Vec<String>,
-    /// Rows with other values in these columns are not needed.
+    /// The values that are needed, by column. Rows with other values can be skipped.
     pub only: BTreeMap<String, Vec<String>>,
     /// Ranges of the times at which the windows begin, UTC milliseconds. The ends are exclusive. If
     /// there are windows in the first range or in the last one, files are read instead.

@@ -22,7 +22,7 @@ const CLUSTER_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 /// Maximum length of a 64-bit number in LEB128, in bytes.
 const NUMBER_BYTES_MAX: usize = 10;
-/// Numbers from here on take a second byte.
+/// Numbers from this value upwards need a second byte.
 const ONE_BYTE_END: usize = 0x80;
 /// Maximum length of a token in characters: all possible shards, each with the largest index. Shard
 /// numbers are stored as differences, so hardly any takes two bytes.
@@ -43,7 +43,7 @@ pub fn cluster_mark(cluster_id: &str) -> u64 {
 pub struct WriteToken {
     /// The [`cluster_mark`] of the cluster that acknowledged the write.
     pub cluster: u64,
-    /// Log index of the last entry of the write by shard, ascending.
+    /// For each shard, in ascending order, the log index of the write's last entry.
     positions: Vec<(ShardId, u64)>,
 }
 

@@ -121,7 +121,7 @@ pub fn decode_query(bytes: &[u8]) -> Result<ShardQuery, WireError> {
     access::<query::ArchivedWireQuery>(VERSION, Kind::Query, bytes, &mut copy)?.read()
 }
 
-/// Encodes answers.
+/// Encodes the answers of several shards.
 ///
 /// # Errors
 /// [`WireError::TooLarge`]. Try again with fewer shards per message.
@@ -146,8 +146,8 @@ fn at_most(what: &'static str, size: usize, limit: usize) -> Result<(), WireErro
     if size > limit { Err(WireError::TooLarge { what, size, limit }) } else { Ok(()) }
 }
 
-/// Adds the header to a body. `estimate` is checked before the bytes are created; the result can be
-/// slightly larger.
+/// Serialises a body and adds the header. `estimate` is checked against the size limit before
+/// serialising; the actual size can be slightly larger.
 fn frame<T>(version: u16, kind: Kind, body: &T, estimate: usize) -> Result<Bytes, WireError>
 where
     T: for<'a> Serialize<HighSerializer<AlignedVec<ALIGN>, ArenaHandle<'a>, rancor::Error>>,

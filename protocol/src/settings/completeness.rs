@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::shard_settings::ShardSettings;
 use crate::time::Grain;
 
-/// Times in UTC milliseconds. `None` means that data is complete for as long as the settings say.
+/// The times from which data is complete, in UTC milliseconds. `None` means that it is complete for
+/// the whole configured retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WholeSince {
@@ -32,7 +33,8 @@ impl WholeSince {
         }
     }
 
-    /// The new times after windows of a grain were deleted for lack of space.
+    /// Returns the updated times after the windows of `grain` before `before_ms` were deleted for
+    /// lack of disk space.
     #[must_use]
     pub fn given_up(mut self, grain: Grain, before_ms: i64) -> Self {
         let since = match grain {
@@ -44,7 +46,7 @@ impl WholeSince {
         self
     }
 
-    /// The times from which two sources are both complete.
+    /// Returns the times from which both `self` and `other` are complete.
     #[must_use]
     pub fn and(self, other: &Self) -> Self {
         Self {
@@ -55,7 +57,7 @@ impl WholeSince {
         }
     }
 
-    /// The new times after a change of the settings at `now_ms`.
+    /// Returns the updated times after the settings changed at `now_ms`.
     #[must_use]
     pub fn changed(self, before: &ShardSettings, after: &ShardSettings, now_ms: i64) -> Self {
         let since = |known: Option<i64>, before: Option<u64>, after: Option<u64>| {

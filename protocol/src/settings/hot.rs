@@ -19,8 +19,8 @@ const SEED: u64 = 0x484F_545F_4944;
 /// Delay before a new width takes effect, in milliseconds. It is counted from the latest time that
 /// an event can currently have.
 pub const LEAD_MS: i64 = 120_000;
-/// Time within which all shards have to agree to a new width, in milliseconds. Otherwise it is
-/// cancelled.
+/// Time limit in milliseconds for all shards to agree to a new width (the number of shards that an
+/// event name is spread over). If they do not, the change is cancelled.
 pub const AGREE_MS: i64 = 30_000;
 /// How far the clock of a client may be ahead, in milliseconds. If it is further ahead, the time
 /// stated in an event no longer decides the width on its own.
@@ -30,13 +30,14 @@ pub const CLIENT_AHEAD_MS: i64 = 60_000;
 // width, with half a minute to spare for clock skew.
 const _: () = assert!(AGREE_MS + CLIENT_AHEAD_MS + 30_000 <= LEAD_MS);
 
-/// Settings of the operator.
+/// The operator's settings for hot event names, whose events are spread over several shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HotSettings {
-    /// Whether names that have far more events than others get a width automatically.
+    /// Whether names that have far more events than others are spread over several shards
+    /// automatically.
     pub automatic: bool,
-    /// Minimum number of shards by event name; powers of two.
+    /// Minimum number of shards for each event name. Each must be a power of two.
     pub shards: BTreeMap<String, u16>,
 }
 
@@ -49,13 +50,14 @@ impl Default for HotSettings {
 /// How many neighbouring shards count the events of one home key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Width {
-    /// A power of two.
+    /// Number of shards, a power of two.
     pub shards: u16,
-    /// Applies to events with this time or a later one, UTC milliseconds; [`i64::MIN`] for all.
+    /// The width applies to events from this time on, in UTC milliseconds. [`i64::MIN`] covers all
+    /// events.
     pub from_ms: i64,
 }
 
-/// Widths that the shards have not all agreed to yet.
+/// New shard counts for event names, to which not all shards have agreed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedWidths {
     /// Number of shards by event name.
@@ -63,22 +65,23 @@ pub struct PlannedWidths {
     pub from_ms: i64,
     /// Cluster time by which all shards must have agreed.
     pub agree_by_ms: i64,
-    /// A shard has agreed once it refuses batches that were created with older definitions.
+    /// The definitions version of the plan. A shard has agreed once it refuses batches created with
+    /// an older version.
     pub definitions_version: u64,
 }
 
-/// All event names with a width, current or planned.
+/// All event names that are spread over several shards, or are planned to be.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotEvents {
-    /// Widths by event name, the earliest first. They are kept for ever, because old events may be
-    /// sent again.
+    /// The history of shard counts for each event name, earliest first. Entries are kept forever,
+    /// because old events may be sent again.
     pub widths: BTreeMap<String, Vec<Width>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planned: Option<PlannedWidths>,
 }
 
 impl HotEvents {
-    /// Creates widths that apply to all events.
+    /// Spreads each name over the given number of shards, for events of any time.
     pub fn from_the_start(shards: &BTreeMap<String, u16>) -> Self {
         let always = |shards: u16| vec![Width { shards, from_ms: i64::MIN }];
         let hot = shards.iter().filter(|(_, shards)| **shards > 1);
@@ -92,12 +95,12 @@ impl HotEvents {
         self.widths.is_empty() && self.planned.is_none()
     }
 
-    /// The last width of a name, whether it already applies or not.
+    /// Returns the most recent shard count for an event name, even if it does not apply yet.
     pub fn newest(&self, event: &str) -> u16 {
         self.widths.get(event).and_then(|widths| widths.last()).map_or(1, |width| width.shards)
     }
 
-    /// The width that applies to events at `time_ms`.
+    /// Returns the number of shards that events with this name and time are spread over.
     pub fn at(&self, event: &str, time_ms: i64) -> u16 {
         self.find(event, |from_ms| time_ms >= from_ms)
     }

@@ -16,7 +16,7 @@ use crate::time::Grain;
 /// The retention value that means "keep forever".
 pub const FOREVER: u64 = u64::MAX;
 
-/// Retention in milliseconds: of windows by event time, of raw events by arrival.
+/// Retention periods in milliseconds. Windows expire by event time, raw events by arrival time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Times {
     pub minute: u64,
@@ -65,7 +65,7 @@ impl Times {
         }
     }
 
-    /// Sets the retention in these settings.
+    /// Returns `settings` with these retention periods applied.
     pub fn put_into(&self, settings: ShardSettings) -> ShardSettings {
         ShardSettings {
             retention_minute_ms: limited(self.minute),
@@ -117,7 +117,7 @@ pub struct OwnRetention {
     pub others: Times,
     /// Overrides by metric name, for all tenants.
     pub metrics: BTreeMap<String, OwnTimes>,
-    /// Overrides by tenant. Those of a metric take precedence.
+    /// Overrides by tenant. Overrides for a metric take precedence over these.
     pub tenants: BTreeMap<String, OwnTimes>,
 }
 
@@ -135,7 +135,8 @@ impl OwnRetention {
 
     /// The shortest retention of any metric of a tenant.
     pub fn least_of(&self, tenant: &str) -> Times {
-        // No metric has an empty name.
+        // No metric has an empty name, so this gives the tenant's retention without a metric
+        // override.
         let others = self.of(tenant, "");
         self.metrics
             .keys()

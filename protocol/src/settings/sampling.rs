@@ -14,11 +14,11 @@ pub const WHOLE: u32 = 1_000_000;
 /// distinct counts and id tables, so the same bits must not be used for sampling.
 const SEED: u64 = 0x5A4D_504C_4531;
 
-/// The share of events to keep by event name, in millionths: 1 to [`WHOLE`].
+/// For each event name, the share of events to keep, in millionths: 1 to [`WHOLE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sampling {
-    /// Sampling by event.
+    /// Shares for the names whose events are sampled individually, not by user.
     pub events: BTreeMap<String, u32>,
     /// Sampling by user: a user's events with that name are either all kept or all dropped.
     pub people: BTreeMap<String, u32>,
@@ -29,7 +29,7 @@ impl Sampling {
         self.events.is_empty() && self.people.is_empty()
     }
 
-    /// The share to keep of events with this name. `None` if they are not sampled.
+    /// Returns the share of events with this name that is kept. `None` if they are not sampled.
     pub fn share_of(&self, event: &str) -> Option<u32> {
         self.events.get(event).or_else(|| self.people.get(event)).copied()
     }
@@ -80,7 +80,7 @@ mod tests {
         const EVENTS: u64 = 200_000;
         let ids = || (0..EVENTS).map(|n| (u128::from(n) << 64 | 7, n % 5_000 + 1));
         let (count, number) = kept(&sampling(&[("move", 10_000)], &[]), ids());
-        // Five standard errors.
+        // Allow five standard errors.
         assert!(
             (count / EVENTS as f64 - 1.0).abs() < 5.0 / (number as f64).sqrt(),
             "{count} of {EVENTS} by {number}"

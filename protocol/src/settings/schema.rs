@@ -81,7 +81,7 @@ pub enum Mode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schema {
-    /// Name of the events.
+    /// The event name that the schema applies to.
     pub event: String,
     #[serde(default)]
     pub version: Version,
@@ -92,13 +92,14 @@ pub struct Schema {
     pub owner: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Rules by property name. Fields of the event, such as `value`, go by their own names.
+    /// Rules by property name. Built-in event fields, such as `value`, are listed under their own
+    /// names.
     #[serde(default)]
     pub properties: BTreeMap<String, Rule>,
     /// Properties that have to be there. Null counts as missing.
     #[serde(default)]
     pub required: Vec<String>,
-    /// Whether there may be properties that are not named.
+    /// Whether events may have properties that the schema does not list.
     #[serde(default = "yes", alias = "additionalProperties")]
     pub additional: bool,
 }

@@ -17,7 +17,7 @@ use crate::schema::ROLLUPS;
 use crate::server::{Failure, Server};
 
 /// Time limit that ClickHouse is given for one of these queries, in seconds. It is shorter than our
-/// own timeout, so that ClickHouse does not work on an answer that nobody waits for.
+/// own timeout, so that ClickHouse does not keep working on a query that we have abandoned.
 const ASK_SECONDS_MAX: u32 = 50;
 /// Maximum number of windows that one statement marks as deleted. ClickHouse accepts statements of
 /// up to 256 KiB.
@@ -28,7 +28,8 @@ const WITHDRAWN_AT_ONCE: usize = 2_000;
 pub struct Sums {
     pub windows: u64,
     pub events: u64,
-    /// Wrapping sum of [`crate::rows::row_key`] x events.
+    /// Checksum: the wrapping sum of each window's [`crate::rows::row_key`] multiplied by its event
+    /// count.
     pub check: u64,
 }
 
@@ -53,8 +54,8 @@ pub struct Stretch {
 }
 
 impl Stretch {
-    /// The month that contains a moment, which is a partition of ClickHouse's tables. `None`
-    /// outside of the calendar.
+    /// Returns the month that contains `time_ms`. ClickHouse's tables are partitioned by month.
+    /// `None` if the time is outside of the calendar.
     pub fn month(grain: Grain, time_ms: i64) -> Option<Self> {
         let date = jiff::Timestamp::from_millisecond(time_ms).ok()?.to_zoned(TimeZone::UTC).date();
         Self::month_from(grain, date.first_of_month())
@@ -176,11 +177,11 @@ pub async fn months(server: &Server) -> Result<BTreeMap<(Grain, i64), u64>, Fail
         .collect())
 }
 
-/// The windows of a shard, or of one of its metrics, whose row is older than a version: start (UTC
-/// milliseconds) and [`crate::rows::row_key`].
+/// Lists the windows of a shard, or of one of its metrics, whose row is older than the given
+/// version. Returns the start (UTC milliseconds) and [`crate::rows::row_key`] of each.
 ///
 /// # Errors
-/// Errors of ClickHouse.
+/// Errors from ClickHouse.
 pub async fn written_before(
     server: &Server,
     stretch: Stretch,
@@ -209,10 +210,10 @@ pub async fn written_before(
 }
 
 /// Marks windows of a shard as deleted, unless there is a newer row. The rows keep their content,
-/// because they may be the last copy. `server` must have the shard.
+/// because they may be the last copy. `server` must hold the shard's data.
 ///
 /// # Errors
-/// Errors of ClickHouse. Some windows may be marked then.
+/// Errors from ClickHouse. Some windows may already have been marked.
 pub async fn withdraw(
     server: &Server,
     stretch: Stretch,
@@ -248,10 +249,10 @@ fn kind_of(kind: u8) -> MetricKind {
 /// Number of events of each metric by day (UTC). Days without events are left out.
 pub type EventsByDay = BTreeMap<(i64, MetricKind, String), u64>;
 
-/// Events of a tenant between two times (UTC milliseconds), according to the rollups of one grain.
+/// Counts a tenant's events between two times (UTC milliseconds), from the rollups of one grain.
 ///
 /// # Errors
-/// Errors of ClickHouse.
+/// Errors from ClickHouse.
 pub async fn events(
     server: &Server,
     grain: Grain,

@@ -11,10 +11,10 @@ use crate::compare::{Stretch, settings};
 use crate::server::{Failure, Server};
 use crate::states::count_distinct;
 
-/// Relative difference that sums of the same values may have, because the last digits depend on the
-/// order of additions.
+/// Relative tolerance for sums of the same values, whose last digits depend on the order of
+/// additions.
 const ROUNDING: f64 = 1e-9;
-/// Relative difference in the number of users, because ClickHouse estimates the size of a sketch
+/// Relative tolerance for the number of users, because ClickHouse estimates the size of a sketch
 /// differently.
 const USERS_ERROR: f64 = 0.05;
 
@@ -34,7 +34,7 @@ impl Default for Held {
     }
 }
 
-/// The content of the same windows in a shard, and how far ClickHouse may differ.
+/// The content of some windows in a shard, and the tolerance for comparing it with ClickHouse.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Content {
     value_sum: f64,
@@ -79,7 +79,7 @@ impl Content {
     }
 }
 
-/// A window in ClickHouse: its events, and the other content.
+/// A window in ClickHouse: its event count and its other aggregates.
 pub type Window = (u64, Held);
 
 /// The content by shard and day (start in UTC milliseconds).

@@ -17,7 +17,7 @@ pub(crate) const EVENT_COLUMNS: &str = "tenant, event, time, received, event_id,
 /// The range of ClickHouse's `DateTime64`, UTC milliseconds: 1900 to 2299.
 const TIMES_MS: RangeInclusive<i64> = -2_208_988_800_000..=10_413_791_999_999;
 
-/// An event, with what is known about it beyond its own content.
+/// An event together with its metadata.
 pub struct EventRow<'a> {
     pub event: &'a Event<'a>,
     pub tenant: &'a str,

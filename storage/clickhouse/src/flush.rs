@@ -31,9 +31,9 @@ pub const WAITING_HOURS_MAX: usize = 16_384;
 /// whose progress is not known yet. This interval and the next one are shorter if open windows are
 /// written more often.
 const ASK_EVERY_MS: i64 = 1_000;
-/// A batch is written when an hour has waited this long ...
+/// A batch is written when a changed metric hour has waited this long.
 const BATCH_AGE_MS: i64 = 2_000;
-/// ... or when this many are waiting.
+/// A batch is also written when this many metric hours are waiting.
 const BATCH_HOURS: usize = 1_024;
 /// Delay after the first failure. It doubles with each further failure.
 const RETRY_MS: i64 = 250;
@@ -46,15 +46,15 @@ const OVERDUE_TIMES: i64 = 3;
 pub struct Options {
     /// Time after which an open window that has changed is written again.
     pub open_every_ms: i64,
-    /// Interval at which everything that a shard ever counted is compared with ClickHouse.
+    /// Interval between full comparisons of a shard's windows with ClickHouse.
     pub compare_every_ms: i64,
 }
 
-/// An hour of a metric, given by the number of the metric in the shard's key table.
+/// One hour of one metric. The metric is identified by its number in the shard's key table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MetricHour {
     pub metric: u32,
-    /// UTC milliseconds.
+    /// Start of the hour, in UTC milliseconds.
     pub hour_ms: i64,
 }
 
@@ -92,11 +92,11 @@ pub enum Input {
         since: u64,
         changes: Option<Changes>,
     },
-    /// The batch was written, except for the given shards, which could not be read; or the write
-    /// failed, and may have been done partly.
+    /// Result of writing a batch. `Ok` lists the shards that were left out because they could not
+    /// be read. After `Err`, part of the batch may have been written.
     Written(Result<BTreeSet<ShardId>, Failure>),
     Saved(Result<(), Failure>),
-    /// The months that have windows, or why they are not known.
+    /// The months that have windows, or the error that prevented listing them.
     Surveyed(Result<Vec<Month>, String>),
     Compared(Compared),
 }
@@ -104,9 +104,10 @@ pub enum Input {
 /// How much of a shard's data is in ClickHouse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
-    /// All changes up to this log entry; 0 for nothing.
+    /// ClickHouse has all changes up to this log index. 0 means that it has none.
     UpTo(u64),
-    /// Rows of an earlier epoch. Those that the shard no longer has must be found by a comparison.
+    /// ClickHouse has rows from an earlier epoch. A comparison must find those that the shard no
+    /// longer has.
     Outdated,
 }
 
@@ -128,16 +129,17 @@ pub enum Compared {
 pub struct Differing {
     pub shard: ShardId,
     pub metric: u32,
-    /// The range in which they begin, UTC milliseconds: an hour, or for daily windows the day.
+    /// The range in which the windows begin, in UTC milliseconds: an hour, or a day for daily
+    /// windows.
     pub from_ms: i64,
     pub to_ms: i64,
-    /// Log entry of the shard at which they were read.
+    /// The shard's log index at the time the windows were read.
     pub index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask ClickHouse how far these shards are written.
+    /// Ask ClickHouse up to which log entry these shards have been exported.
     AskProgress(Vec<ShardId>),
     /// Ask a shard what has changed after a log entry.
     AskChanges { shard: ShardId, since: u64 },
@@ -154,7 +156,8 @@ pub enum Effect {
 /// Status for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Number of [`MetricHour`]s that wait to be written, and since when the oldest one is due.
+    /// Number of [`MetricHour`]s waiting to be written. The next field is the time at which the
+    /// oldest one became due.
     pub waiting: usize,
     pub due_since_ms: Option<i64>,
     /// Time of the last batch.
@@ -168,7 +171,7 @@ pub struct Status {
     pub compared_ms: Option<i64>,
     /// Number of time ranges that the current comparison still has to check.
     pub compare_left: usize,
-    /// Set if the last comparison was too long ago, with the reason as far as it is known.
+    /// Set if the comparison is overdue. Contains the reason, as far as it is known.
     pub overdue: Option<String>,
 }
 
@@ -177,13 +180,13 @@ pub struct Status {
 pub struct Flusher {
     options: Options,
     shards: BTreeMap<ShardId, Shard>,
-    /// The hours that are being written, with the entry after which they changed.
+    /// The metric hours that are being written, each with the log entry after which it changed.
     writing: Vec<(ShardId, MetricHour, Waiting)>,
     is_writing: bool,
     is_asking_progress: bool,
     is_saving: bool,
     rounds: Rounds,
-    /// Time before which ClickHouse is not asked again where to start.
+    /// The earliest time at which ClickHouse may be asked for the export progress again.
     ask_progress_ms: i64,
     /// Time before which nothing is sent to ClickHouse, after a failure.
     retry_ms: i64,
@@ -311,7 +314,7 @@ impl Flusher {
                 Some(answer)
             }
             Err(failure) => {
-                // Failures that need somebody to fix them are retried at the longest interval.
+                // Failures that need manual intervention are retried at the longest interval.
                 let wait_ms = if failure.passes {
                     (RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS)
                 } else {
@@ -342,7 +345,8 @@ impl Flusher {
         }
         shard.closed_ms = changes.closed_ms;
         self.status.repaired += shard.judge(&changes);
-        // If windows were replaced, leftover ones can only be found once the new ones are written.
+        // If windows were replaced, write the new ones at once, because stale rows can only be
+        // found afterwards.
         let at_once = changes.everything;
         changes.hours.into_iter().for_each(|wanted| shard.put(wanted, since, now_ms, at_once));
         shard.asked = Some(changes.until);
@@ -437,8 +441,8 @@ impl Flusher {
         if self.is_saving || !self.shards.values().any(|shard| shard.is_unsaved) {
             return None;
         }
-        // If this node has just become leader of the shard again, it does not know yet what still
-        // waits to be written.
+        // Skip shards that this node has only just started to lead again: it does not know yet what
+        // remains to be written for them.
         let unsaved =
             self.shards.iter().filter(|(_, shard)| shard.is_unsaved && shard.asked.is_some());
         let further = unsaved.map(|(&id, shard)| (id, self.written(id, shard)));

@@ -12,7 +12,7 @@ pub const COLUMNS: &str = "tenant, metric, kind, time, key, shard, source, devic
                            country_code, dims, events, count, value_count, value_sum, value_min, \
                            value_max, users, sessions, value, version, gone";
 
-/// Number of bits of a version that are the log index. The epoch is above them.
+/// Number of low bits of a version that hold the log index. The higher bits hold the epoch.
 const INDEX_BITS: u32 = 40;
 
 /// The version of data that was read at a log index. A new epoch begins when a cluster is restored

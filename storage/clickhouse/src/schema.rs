@@ -5,7 +5,7 @@ use tallymesh_protocol::time::Grain;
 
 use crate::events::EVENTS;
 
-/// The name of the database in the files.
+/// The database name that is used in the SQL files.
 const NAMED: &str = "analytics";
 const ENGINE: &str = "ENGINE = ReplacingMergeTree(";
 /// `{uuid}`, `{shard}` and `{replica}` are macros of ClickHouse.
@@ -14,7 +14,7 @@ const REPLICATED_ENGINE: &str =
 /// Suffix of the table that reads all shards of a cluster.
 const ALL_SHARDS: &str = "_all";
 
-/// One step of the schema. Running its statements again has no effect.
+/// A schema migration. Its statements are idempotent.
 #[derive(Clone, Copy, Debug)]
 pub struct Migration {
     pub number: u32,
@@ -24,7 +24,8 @@ pub struct Migration {
     sql: &'static str,
 }
 
-/// The steps in order. A server runs each of them once, so a change needs a new step.
+/// The migrations in order. A server runs each of them once, so any schema change needs a new
+/// migration.
 pub const MIGRATIONS: [Migration; 5] = [
     Migration {
         number: 1,
@@ -107,7 +108,7 @@ impl Migration {
         }
     }
 
-    /// Names of the tables and views that this step creates.
+    /// Names of the tables and views that this migration creates.
     pub fn makes(&self, place: &Place) -> Vec<String> {
         let within = format!("{}.", place.database);
         let name = |statement: &String| {

@@ -92,7 +92,7 @@ impl From<clickhouse::error::Error> for Failure {
             Error::BadResponse(text) => refusal(&text),
             Error::Unsupported(_) | Error::InvalidParams(_) => Self::lasting(error.to_string()),
             error => {
-                // The cause says more than "client error (Connect)".
+                // Include the cause, which is more informative than "client error (Connect)".
                 let (code, mut text) = (None, error.to_string());
                 let mut source = std::error::Error::source(&error);
                 while let Some(cause) = source {
@@ -266,7 +266,8 @@ impl Server {
         Ok(false)
     }
 
-    /// The steps of the schema that were never run here, or whose tables or views are missing.
+    /// Returns the migrations that were never run on this server, or whose tables or views are
+    /// missing.
     async fn lacking(&self) -> Result<Vec<Migration>, Failure> {
         let done: Vec<(u32,)> = match self
             .ask(&format!("SELECT number FROM {}.tallymesh_schema", self.place.database))
@@ -290,11 +291,11 @@ impl Server {
         Ok(MIGRATIONS.into_iter().filter(|step| !is_whole(step)).collect())
     }
 
-    /// The steps of the schema that have to run: the first missing one and all after it, because
-    /// later steps may replace what it creates. Existing tables are not changed.
+    /// Returns the migrations that have to run: the first missing one and all after it, because
+    /// later ones may replace what it creates. Existing tables are not changed.
     ///
     /// # Errors
-    /// Errors of ClickHouse.
+    /// Errors from ClickHouse.
     pub async fn pending(&self) -> Result<Vec<Migration>, Failure> {
         let first = self.lacking().await?.first().map_or(u32::MAX, |step| step.number);
         Ok(MIGRATIONS.into_iter().filter(|step| step.number >= first).collect())
@@ -315,10 +316,10 @@ impl Server {
         }
     }
 
-    /// Runs the pending steps and returns them.
+    /// Runs the pending migrations and returns them.
     ///
     /// # Errors
-    /// Errors of ClickHouse, with the statement that failed.
+    /// Errors from ClickHouse, with the statement that failed.
     pub async fn migrate(&self) -> Result<Vec<Migration>, Failure> {
         let pending = self.pending().await?;
         for migration in &pending {
@@ -348,10 +349,11 @@ impl Server {
     }
 }
 
-/// The SQL condition for events of a Tallymesh shard, by ranges of numbers that do not overlap.
+/// Returns the SQL condition that selects events of a Tallymesh shard, given non-overlapping ranges
+/// of event numbers.
 ///
-/// A number is in a range if the nearest border below it is the beginning of one. With one
-/// condition for each range, ClickHouse would take seconds to plan each statement.
+/// The condition tests whether the nearest boundary below a number is the start of a range. With a
+/// separate condition for each range, ClickHouse would take seconds to plan each statement.
 fn of_events(shard: u16, numbers: &[(u64, u64)]) -> String {
     let firsts: Vec<u64> = numbers.iter().map(|(first, _)| *first).collect();
     let borders: Vec<u64> = numbers.iter().flat_map(|(first, end)| [*first, *end]).collect();

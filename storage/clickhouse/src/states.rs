@@ -19,8 +19,8 @@ pub const KEYS_MAX: usize = 256;
 const LISTED_KEYS_MAX: usize = 16;
 /// Number of bits of a coupon that are its slot. The register value is above them.
 const COUPON_SLOT_BITS: u32 = 26;
-/// Number of bits of a register, and its largest value, given the bits of the hash that are not
-/// used for the slot.
+/// Number of bits of a register. The next constant is its largest value, which follows from the
+/// number of hash bits that are not used for the slot.
 const REGISTER_BITS: usize = 6;
 const REGISTER_MAX: usize = 64 - HLL_LG_K as usize + 1;
 
@@ -29,8 +29,9 @@ const GAMMA: f64 = 1.01 / 0.99;
 /// ClickHouse's encoding of a store without bins.
 const EMPTY_STORE: [u8; 8] = [0x0c, 0x00, 0xfe, 0xff, 0xff, 0xff, 0x0f, 0x02];
 
-/// A hash for which ClickHouse computes our register: the lowest 13 bits of the slot, as many
-/// zeroes as the value requires, a one, and the rest of the coupon.
+/// Builds a hash from which ClickHouse derives the same register as we do from the coupon. It
+/// consists of the lowest 13 bits of the slot, as many zeroes as the value requires, a one, and the
+/// rest of the coupon.
 fn key_of(coupon: u32) -> u64 {
     const LOW: u32 = (1 << HLL_LG_K) - 1;
     let value = (coupon >> COUPON_SLOT_BITS).clamp(1, REGISTER_MAX as u32 - 1);
@@ -106,8 +107,8 @@ pub fn put_quantiles(out: &mut Vec<u8>, values: &Quantiles) {
     );
 }
 
-/// The bins of one sign by magnitude: their number, then for each bin the difference to the
-/// previous key, and the count.
+/// Appends the bins of one sign, ordered by magnitude: first the number of bins, then for each bin
+/// the difference from the previous key and its count.
 fn put_store(out: &mut Vec<u8>, bins: impl ExactSizeIterator<Item = (i32, f64)>) {
     if bins.len() == 0 {
         return out.extend_from_slice(&EMPTY_STORE);
@@ -143,8 +144,8 @@ mod tests {
         }
     }
 
-    /// ClickHouse's own bytes, from `quantilesDDState(0.01, …)(toFloat64(7))` and from no rows. A
-    /// single bin has another encoding.
+    /// The expected bytes come from ClickHouse: from `quantilesDDState(0.01, …)(toFloat64(7))`, and
+    /// from the same function over no rows. A single bin has a different encoding.
     #[test]
     fn states_equal_those_written_by_clickhouse() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02X}")).collect::<String>();

@@ -10,7 +10,7 @@ use crate::schema::Place;
 use crate::server::{Server, Target};
 pub use proxy::{FaultProxy, Harm};
 
-/// Startup takes about a second.
+/// Timeout for starting the server, which normally takes about a second.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -22,12 +22,12 @@ pub struct TestServer {
 }
 
 impl TestServer {
-    /// Starts a server on a port of its own, with its data in `dir`, where a `config.xml` is used
-    /// if there is one.
+    /// Starts a server on its own port, with its data in `dir`. Uses the `config.xml` in `dir` if
+    /// there is one.
     ///
     /// # Panics
     /// If ClickHouse is not installed or does not start: a test that needs it must never pass
-    /// without.
+    /// without it.
     pub async fn start(dir: &Path) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("it is bound").port();
@@ -78,7 +78,8 @@ impl TestServer {
             "no ClickHouse at {}: run ops/setup.sh --clickhouse",
             program.display()
         );
-        // The server runs as long as the last query does.
+        // The server only runs while the last query does, so that query sleeps for a very long
+        // time.
         let script = "SYSTEM START LISTEN HTTP; SELECT sleepEachRow(1) FROM numbers(100000000) \
                       SETTINGS max_block_size = 1, function_sleep_max_microseconds_per_block = 0 \
                       FORMAT Null";

@@ -121,7 +121,8 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
     let right = values.iter().sum::<u64>() as f64;
     assert_eq!((sum, average, least, most), (right, right / 320.0, 0.0, 199.0));
 
-    // BI tools use their own settings for SQL, under which names and sums have another meaning.
+    // BI tools send their own SQL settings, which change the meaning of names and sums. The views
+    // must work with these too.
     let views: Vec<(String,)> = server
         .ask("SELECT name FROM system.tables WHERE database = 'analytics' AND engine = 'View'")
         .await
@@ -147,7 +148,7 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
         }
     }
 
-    // The same summary on both sides, and the content of a day.
+    // Our summary must equal the one that ClickHouse computes.
     let mut sums = Sums::default();
     [(&gb, 120), (&us, 100)].into_iter().for_each(|(key, events)| {
         sums.add(row_key(&KeyView::parse(key).expect("own encoding")), events)
@@ -281,7 +282,7 @@ async fn a_database_belongs_to_one_cluster_and_rows_go_to_a_replica_that_answers
     let clickhouse = TestServer::start(dir.path()).await;
     let server = Server::new(&clickhouse.target("analytics"));
     server.migrate().await.expect("the schema");
-    // Both claim an empty database at the same time.
+    // Two clusters claim an empty database at the same time.
     let (us, them) = tokio::join!(server.claim("us"), server.claim("them"));
     assert!(us.is_ok() != them.is_ok(), "{us:?} {them:?}");
     let (winner, loser) = if us.is_ok() { ("us", "them") } else { ("them", "us") };

@@ -24,7 +24,7 @@ use crate::write::{self, Written};
 /// much memory.
 const TOGETHER_BYTES_MAX: u64 = 8 << 20;
 
-/// Pieces of data that should be copied together.
+/// The pieces of a shard's data, by id, that should be written into one copy.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Due {
     pub pieces: BTreeSet<u64>,
@@ -45,7 +45,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// The copies to write, given the pieces that the shard has now.
+    /// Returns the copies that need to be written, given the pieces of data that the shard has now.
     pub fn due(&mut self, pieces: &[Piece]) -> Vec<Due> {
         let here: BTreeSet<u64> = pieces.iter().map(|piece| piece.id).collect();
         self.copies.retain(|copy| copy.of.pieces.is_subset(&here));

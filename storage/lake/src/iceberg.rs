@@ -22,8 +22,8 @@ use avro::Record;
 
 /// Time for which old snapshots of a table stay readable, in milliseconds.
 pub const SNAPSHOTS_KEPT_MS: i64 = 3_600_000;
-/// Snapshots are dated back by this time, in milliseconds. Readers ignore snapshots that are newer
-/// than their query, and their clock may be behind, especially when their own query has triggered
+/// Snapshots are backdated by this many milliseconds. Readers ignore snapshots that are newer than
+/// their query, and their clock may be behind. This matters most when their own query has triggered
 /// the publication.
 const SAID_OLDER_MS: i64 = 60_000;
 /// Maximum number of snapshots of one table, whatever their age.
@@ -98,7 +98,7 @@ struct Manifest {
     files: Vec<DataFile>,
     name: String,
     bytes: usize,
-    /// Version of the publication that wrote it.
+    /// Version of the publication that wrote this manifest.
     version: i64,
 }
 
@@ -157,9 +157,9 @@ impl Table {
         false
     }
 
-    /// The next publication. `None` if neither the files of the shards nor the columns have
-    /// changed. `own` are the property columns of the tenant. If writing a publication fails, the
-    /// state of the table is unknown, and a new [`Table`] must be used.
+    /// Builds the next publication. Returns `None` if neither the files of the shards nor the
+    /// columns have changed. `own` holds the property columns of the tenant. If writing a
+    /// publication fails, the state of the table is unknown, and a new [`Table`] must be used.
     pub fn next(
         &mut self,
         parts: &[ShardPart],
@@ -224,7 +224,7 @@ impl Table {
         let entry = |file: &DataFile| {
             let (year, month) = month_of(file.from_ms);
             let mut record = Record::default();
-            // Status (added), snapshot id, and sequence number twice.
+            // The fields are the status (added), the snapshot id and the two sequence numbers.
             record.number(1).some().number(version).some().number(version).some().number(version);
             record.number(0).text(&file.path).text("PARQUET");
             record.some().number((year - 1970) * 12 + i64::from(month) - 1);
@@ -252,7 +252,7 @@ impl Table {
         avro::file(ENTRY, &facts, &records)
     }
 
-    /// The manifest list.
+    /// Encodes the Iceberg manifest list.
     fn list(&self, version: i64) -> Vec<u8> {
         let entry = |manifest: &Manifest| {
             let (files, rows) = (
@@ -266,7 +266,8 @@ impl Table {
                 .number(0)
                 .number(0);
             record.number(manifest.version).number(manifest.version).number(manifest.version);
-            // Added, existing and deleted: first files, then rows.
+            // The numbers of added, existing and deleted files, followed by the same three numbers
+            // for rows.
             record.number(files).number(0).number(0).number(rows).number(0).number(0);
             record
         };

@@ -1,5 +1,5 @@
-//! Merges several files: windows are interleaved in order, and equal ones are added up. Only a
-//! piece of each input is in memory at a time.
+//! Merges several files: their windows are interleaved in sort order, and windows with the same key
+//! and start are added up. Only a small part of each input is in memory at a time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};

@@ -16,11 +16,11 @@ fn invalid(what: &str) -> ParquetError {
     ParquetError::General(what.to_owned())
 }
 
-/// Writes the remaining windows of a file. `None` if there are none. Keys without a remaining
-/// window are dropped.
+/// Rewrites a file with only the windows that still count. Returns `None` if there are none. Keys
+/// without a remaining window are dropped.
 ///
 /// # Errors
-/// The file cannot be read.
+/// Fails if the file cannot be read.
 pub fn rewrite(
     open: &ParquetHistory,
     kept: &KeptFile,

@@ -31,7 +31,7 @@ use crate::digest;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Number of parallel downloads. Each of them holds a file in memory.
+/// Maximum number of parallel downloads. Each of them holds a file in memory.
 const FETCHES_MAX: usize = 4;
 /// Maximum number of names returned by one listing of a shard's files.
 pub const LISTED_MAX: usize = 100_000;
@@ -41,7 +41,7 @@ const PARTIAL: &str = ".part";
 const SIGNED: &str = "_nodes";
 /// S3's error code for an object that was moved to an archive.
 const ARCHIVED: &str = "InvalidObjectState";
-/// S3's error codes for refused keys. AWS reports expired ones as a bad request.
+/// S3's error codes for rejected credentials. AWS reports expired credentials as a bad request.
 const DENIED: [&str; 6] = [
     "AccessDenied",
     "ExpiredToken",
@@ -107,7 +107,7 @@ struct FileCache {
 }
 
 pub struct Lake {
-    /// Description for messages, without secrets.
+    /// Description of the store for use in messages. It contains no secrets.
     place: String,
     /// The settings that other programs need to access a bucket, as Iceberg catalogue properties.
     access: Vec<(&'static str, String)>,
@@ -136,11 +136,11 @@ fn digest_is(bytes: &[u8], file: &HistoryFile) -> bool {
 impl Lake {
     /// Opens the store of a cluster. `url` is a directory or `s3://bucket/prefix`. Credentials for
     /// a bucket come from `environment` (`AWS_ACCESS_KEY_ID` and so on) or the role of the machine.
-    /// The cache takes at most `cache_bytes_max`, or a single file. Without `cache_dir` there is no
-    /// cache.
+    /// The cache holds at most `cache_bytes_max` bytes, unless a single file is larger. Without
+    /// `cache_dir` there is no cache.
     ///
     /// # Errors
-    /// An invalid address, or a directory that cannot be created.
+    /// Fails if the address is invalid or a directory cannot be created.
     pub fn open(
         url: &str,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -277,7 +277,7 @@ impl Lake {
         })
     }
 
-    /// Description for messages.
+    /// Returns a description of the store for use in messages.
     pub fn place(&self) -> &str {
         &self.place
     }
@@ -449,12 +449,12 @@ impl Lake {
                 .min_by_key(|(_, (_, used))| *used)
                 .map(|(name, (bytes, _))| (name.clone(), *bytes));
             let Some((name, bytes)) = oldest else { break };
-            // Current readers can continue, because only the name is removed.
+            // Current readers can continue, because removing the file only unlinks its name.
             cache.kept.remove(&name);
             held -= bytes;
             remove(&*self.disk, &self.cache_dir.join(name)).map_err(failed)?;
         }
-        // Need not survive a power cut, because the content is checked when it is read.
+        // The file need not survive a power cut, because its content is checked when it is read.
         let partial = self.cache_dir.join(cached_name(&file.name) + PARTIAL);
         remove(&*self.disk, &partial).map_err(failed)?;
         let written = self
@@ -483,7 +483,7 @@ impl Lake {
         self.place.trim_start_matches("s3://").split('/').next().unwrap_or_default()
     }
 
-    /// Location of a file for other programs.
+    /// Returns the location under which other programs can read a file.
     pub fn location(&self, name: &str) -> String {
         let path = self.path(name);
         match &self.in_place {
@@ -555,12 +555,12 @@ impl Lake {
         Ok(found)
     }
 
-    /// Registers a node as a user of the store. `run` must differ for every process. Returns the
-    /// previous value, which is from the node's last process or from another process with the same
-    /// identity.
+    /// Registers a node as a user of the store. `run` must be different for every process. Returns
+    /// the `run` that was registered before, either by the node's previous process or by another
+    /// process with the same identity.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails if the request to the store fails.
     pub async fn sign(&self, node: u64, run: u64) -> Result<Option<u64>, LakeError> {
         let before = self.signed_by(node).await?;
         if before != Some(run) {
@@ -625,10 +625,10 @@ impl Lake {
         Ok(names)
     }
 
-    /// Deletes a file that no shard refers to. It is no error if it does not exist.
+    /// Deletes a file that no shard refers to. It is not an error if the file does not exist.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails if the request to the store fails.
     pub async fn delete(&self, name: &str) -> Result<(), LakeError> {
         self.forget_kept(name);
         let path = self.path(name);

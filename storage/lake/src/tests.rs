@@ -145,7 +145,7 @@ fn apply(shard: &mut Shard, now_ms: i64, entry: &HistoryEntry, contents: &[Vec<u
     shard.apply(&encode_history(now_ms, entry, contents));
 }
 
-/// Moves everything that can be moved.
+/// Moves all eligible windows to history files.
 fn leave(shard: &mut Shard, now_ms: i64) {
     while let Some(leaving) = shard.state.leaving(0) {
         let written = write_leaving(&leaving, SHARD).expect("writes");
@@ -311,7 +311,7 @@ fn block_on(future: impl Future<Output = ()>) {
         .block_on(future);
 }
 
-/// Runs a property test with the inputs of some seeds.
+/// Runs a property test on inputs generated from seeds.
 fn with_cases<S: Strategy>(cases: u32, strategy: S, test: impl Fn(S::Value)) {
     let mut runner = TestRunner::new_with_rng(
         Config::default(),
@@ -429,7 +429,7 @@ fn a_damaged_cached_file_is_detected_and_fetched_again() {
         bytes[100] ^= 4;
         disk.remove(&path).expect("removes");
         disk.create(&path).expect("creates").append(&bytes).expect("writes");
-        // Like after a restart.
+        // Open the store again, as after a restart.
         let lake = lake(store.clone(), &disk, 1 << 20);
         assert!(open_here(&OpenFiles::default(), &lake, &kept).is_none());
         let counts = query(Grain::Minute, MetricSelector::All, Vec::new(), Wants::default());
@@ -584,8 +584,9 @@ fn a_store_remembers_who_signed_it_last() {
     });
 }
 
-/// Not a check: prints the size of a minute row by column, for a sparse day where most windows have
-/// one or two events. `cargo test -p tallymesh-lake -- --ignored --nocapture`
+/// Checks nothing; it prints the size of a minute row by column, for a sparse day where most
+/// windows have one or two events. Run it with `cargo test -p tallymesh-lake -- --ignored
+/// --nocapture`.
 #[test]
 #[ignore = "a measurement"]
 fn what_a_row_costs() {

@@ -15,7 +15,7 @@ const SWEEP_EVERY_MS: i64 = 6 * 3_600_000;
 /// Time after which an unreferenced file is deleted. Until then a query may still read a file that
 /// was replaced, or a log entry that refers to it may be on its way.
 pub const UNNAMED_MS: i64 = 24 * 3_600_000;
-/// Number of unreferenced files that are remembered per shard.
+/// Maximum number of unreferenced files that are remembered per shard.
 const UNNAMED_MAX: usize = 10_000;
 /// Delay after a failure of the store. It doubles with each further failure.
 const RETRY_MS: i64 = 1_000;
@@ -93,7 +93,7 @@ pub struct Tiering {
     /// Time before which the store is not used again, after a failure.
     retry_ms: i64,
     failures: u32,
-    /// The shard for which the store failed last.
+    /// The shard whose request to the store failed most recently.
     failed: Option<ShardId>,
     status: Status,
 }
@@ -345,7 +345,7 @@ mod tests {
                     Effect::Tend(shard) => Input::Tended { shard, did: false },
                     Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
                     Effect::Sweep(shard) => {
-                        // One of the files is referenced for a while in between.
+                        // One of the files is temporarily referenced again.
                         let unnamed = if was_named.contains(&now_ms) { 1 } else { 2 };
                         let left = ["old", "new"]
                             .into_iter()

@@ -31,14 +31,15 @@ pub(crate) const COMPRESSION_LEVEL: i32 = 3;
 /// Compression level for windows. It is higher than `COMPRESSION_LEVEL` because windows are read
 /// for years.
 const WINDOWS_LEVEL: i32 = 5;
-/// Compression level of the lists of identities. The same users appear again and again. From this
-/// level on the compressor detects repetitions of four bytes, in pages of up to 256 KiB.
+/// Compression level for the lists of users and sessions, in which the same users appear again and
+/// again. At this level and above, the compressor detects four-byte repetitions in pages of up to
+/// 256 KiB.
 const LISTS_LEVEL: i32 = 7;
 const LISTS_PAGE_BYTES: usize = 200 << 10;
 /// Maximum length of a text in column statistics, in bytes.
 pub(crate) const STATISTICS_BYTES: usize = 64;
 
-/// A written file, with the description for the log.
+/// A written file, together with the description of it that goes into the log.
 #[derive(Debug)]
 pub struct Written {
     pub bytes: Vec<u8>,
@@ -96,7 +97,7 @@ impl<T> Lists<T> {
         self.extend(list, 1);
     }
 
-    /// Appends a list, or null if it would be empty, which means the same and takes less space.
+    /// Appends a list. An empty list is stored as null, which means the same and takes less space.
     fn push_filled(&mut self, list: impl Iterator<Item = T>) {
         self.extend(list, 0);
     }
@@ -179,7 +180,8 @@ impl Columns {
             .for_each(|(column, value)| column.push(value.clone()));
         self.names
             .push((!key.own.is_empty()).then(|| key.own.iter().map(|(name, _)| name.clone())));
-        // The same structure as the names, with one more level for values that are not null.
+        // The values have the same list structure as the names, except that the definition level is
+        // one higher for values that are not null.
         let begin = self.texts.levels.len();
         self.texts.levels.extend_from_slice(&self.names.levels[begin..]);
         self.texts.repeats.extend_from_slice(&self.names.repeats[begin..]);
@@ -360,7 +362,8 @@ fn properties(about: &About<'_>) -> WriterProperties {
         .set_column_index_truncate_length(Some(STATISTICS_BYTES))
         .set_sorting_columns(Some(sorted.collect()))
         .set_key_value_metadata(Some(facts.collect()));
-    // These values are ascending within a metric, or random.
+    // These columns are either ascending within a metric or random, so they use delta encoding
+    // instead of a dictionary.
     for column in ["time", "key", "value_last_after"] {
         let path = ColumnPath::from(column);
         properties = properties
@@ -425,7 +428,8 @@ pub fn write(
     if !columns.key.is_empty() {
         flush(&mut columns)?;
     }
-    // Stored between the last row group and the footer, where other readers do not look.
+    // The keys are stored between the last row group and the footer, where other readers ignore
+    // them.
     let keys = about.keys.encode();
     let packed = zstd::bulk::compress(&keys, COMPRESSION_LEVEL)
         .map_err(|error| ParquetError::General(format!("packing keys: {error}")))?;

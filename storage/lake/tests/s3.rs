@@ -137,7 +137,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
         &b"no Parquet, but the store does not look"[..]
     );
 
-    // Somebody archives the object. The error must say how to restore it.
+    // Simulate somebody archiving the object. The error must say how to restore it.
     put(&lake, b"no Parquet, but the store does not look", Some("GLACIER"))
         .await
         .expect("is taken");

@@ -1,5 +1,5 @@
-//! The requests that wait for the writing thread. The queue outlives a thread that panics, so its
-//! successor finds them.
+//! The requests that wait for the writing thread. The queue survives a panic of that thread, so the
+//! next writing thread finds the requests.
 
 use std::collections::VecDeque;
 

@@ -11,8 +11,7 @@ use super::{DeadLetterLimits, Request, TenantLetters};
 use crate::StorageError;
 
 const LETTERS: TableDefinition<'_, (&str, u64), &[u8]> = TableDefinition::new("letters_v2");
-/// A table of an earlier version, which had the tenant of each id. It is deleted when the store
-/// opens.
+/// An obsolete table that mapped each id to its tenant. It is deleted when the store opens.
 const TENANTS: TableDefinition<'_, u64, &str> = TableDefinition::new("tenants_v2");
 const TOTALS: TableDefinition<'_, &str, u64> = TableDefinition::new("totals_v2");
 /// Count, bytes and dropped letters of each tenant.

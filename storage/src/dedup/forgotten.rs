@@ -11,15 +11,15 @@ use crate::files::{FileRef, ImmutableFiles};
 
 /// Maximum number of forgotten ids. Each takes 8 bytes.
 pub const FORGOTTEN_MAX: usize = 8_000_000;
-/// The ids are hashes and therefore evenly distributed: each one lies within this many positions of
-/// where it would be in a perfectly even list.
+/// Maximum expected distance between an id's actual position and its position in a perfectly
+/// uniform list. The ids are hashes and therefore evenly distributed.
 const NEAR: usize = 8_192;
 
 #[derive(Clone, Debug, Default)]
 pub struct Forgotten {
     /// The upper halves of the ids, sorted.
     ids: Arc<Vec<u64>>,
-    /// One bit for each id that has since been counted again.
+    /// One bit per id, set once its event has been counted again.
     came: Vec<u64>,
     /// Number of ids that have not been counted again.
     left: usize,
@@ -65,8 +65,8 @@ impl Forgotten {
         *self = Self::new(all, second);
     }
 
-    /// Whether the event with this id counts as new although the id is known. This works once for
-    /// each id.
+    /// Returns whether the event with this id counts as new even though the id is known. It returns
+    /// `true` at most once for each id.
     #[cold]
     pub fn take(&mut self, id: u128) -> bool {
         let Some(at) = self.place(half_of(id)) else { return false };
@@ -95,6 +95,9 @@ impl Forgotten {
         }
     }
 
+    /// Writes the ids that have not been counted again to a new file. Returns `None` if there are
+    /// none.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn write(
@@ -108,8 +111,10 @@ impl Forgotten {
         Ok(Some(ForgottenRef { file: files.write("forgotten", &bytes)?, second: self.second }))
     }
 
+    /// Loads the saved list of ids, or returns an empty list if none was saved.
+    ///
     /// # Errors
-    /// I/O errors, or damage.
+    /// I/O errors, or a damaged file.
     pub fn load(
         saved: Option<&ForgottenRef>,
         files: &dyn ImmutableFiles,

@@ -48,8 +48,8 @@ const PARTS: usize = 1 << PART_BITS;
 const PART_SLOTS_MIN: usize = 16;
 /// Number of slots in a cache line, rounded up.
 const SLOTS_A_LINE: usize = 4;
-/// Load factor at which a part is rebuilt, in sixteenths, and the load factor that it has
-/// afterwards.
+/// The load factor that triggers a rebuild of a part, and the load factor after the rebuild, both
+/// in sixteenths.
 const LOAD_SIXTEENTHS_MAX: usize = 12;
 const LOAD_SIXTEENTHS_REBUILT: usize = 7;
 /// Load factor after a rebuild of a part that already has its maximum size, in sixteenths. It is

@@ -88,8 +88,10 @@ pub fn seconds_of(entries: &[Entry]) -> (u32, u32) {
 }
 
 impl Run {
+    /// Validates the bytes of a run file and opens them as a run.
+    ///
     /// # Errors
-    /// Bytes that are not a run of this version.
+    /// Fails if the bytes are not a run of this format version.
     pub fn open(file: &FileRef, bytes: Bytes) -> Result<Self, StorageError> {
         header_checked(file, &bytes, RUN_MAGIC, RUN_HEADER_BYTES)?;
         let entries = u64::from_le_bytes(word(&bytes, 8));
@@ -265,7 +267,8 @@ impl ColdRun {
         self.filter.as_ref().map_or(0, |f| f.fingerprints.len())
     }
 
-    /// Memory of the filter and the first hashes.
+    /// Returns the memory used by the filter and by the index that holds the first hash of each
+    /// block.
     pub fn memory_bytes(&self) -> usize {
         self.filter_bytes() + self.firsts.capacity() * size_of::<u128>()
     }

@@ -47,7 +47,7 @@ pub struct DedupManifest {
     pub floor_second: u32,
     /// Oldest first.
     pub runs: Vec<RunRef>,
-    /// Ids that will be counted once more.
+    /// Ids whose events will be counted again the next time they arrive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forgotten: Option<ForgottenRef>,
 }
@@ -97,7 +97,7 @@ pub struct SavedDedup {
     pub(super) evict_before: Option<u32>,
 }
 
-/// A run of the next manifest: an existing one, or a new one merged from parts.
+/// A run that the next manifest will list: either an existing run, or a new one merged from parts.
 enum Next {
     Keep(KnownRun),
     Make { parts: Vec<Part>, cold: bool },
@@ -181,7 +181,8 @@ impl DedupSave {
     }
 }
 
-/// Number of oldest parts that must leave memory so that at most `keep` entries remain.
+/// Returns how many of the oldest parts must be evicted from memory so that at most `keep` entries
+/// remain.
 fn leaving(hot: &[Part], keep: u64) -> usize {
     let mut entries: u64 = hot.iter().map(Part::entries).sum();
     let mut leaving = 0;
@@ -192,8 +193,8 @@ fn leaving(hot: &[Part], keep: u64) -> usize {
     leaving
 }
 
-/// Merges the parts that leave memory into cold runs of similar size. Inserts then search few runs,
-/// and an entry is rewritten only once per tier.
+/// Plans how the parts evicted from memory are merged into cold runs of similar size. Inserts then
+/// search only a few runs, and an entry is rewritten only once per tier.
 fn plan_cold(mut cold: Vec<KnownRun>, leaving: Vec<Part>) -> Vec<Next> {
     let mut groups: Vec<Vec<Part>> = Vec::new();
     let entries_of = |group: &[Part]| group.iter().map(Part::entries).sum::<u64>();
@@ -300,8 +301,8 @@ impl Next {
         };
         let mut cold = None;
         if is_cold {
-            // The entries are freed first, because building the filter needs more memory than they
-            // take.
+            // The entries are freed first, because building the filter needs even more memory than
+            // the entries do.
             let keys = filter_keys(entries.into_iter());
             let filter = build_filter(&keys);
             drop(keys);

@@ -207,7 +207,8 @@ fn a_save_writes_only_new_entries_and_merges_little() {
         save(&mut dedup, &mut files);
         total += files.written_bytes - before;
     }
-    // Each tier of eight rewrites an entry once, and 200 000 entries reach the third tier.
+    // Runs are merged eight at a time, so each tier rewrites an entry once, and 200 000 entries
+    // reach the third tier.
     let new = 200_000 * 20;
     assert!(total < 4 * new, "{total} bytes written for {new} new ones");
     assert!(dedup.stats().runs <= 3 * 8, "{:?}", dedup.stats());

@@ -176,7 +176,7 @@ impl Disk for RealDisk {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                // Names that are not UTF-8 are not ours.
+                // Skip names that are not UTF-8, because this program never creates such files.
                 names.extend(entry.file_name().into_string());
             }
         }

@@ -71,7 +71,7 @@ pub struct SimDisk {
     gate: Arc<Gate>,
 }
 
-/// Blocks changes while the disk hangs.
+/// Blocks modifying operations while the disk simulates a hang.
 #[derive(Default)]
 struct Gate {
     is_closed: Mutex<bool>,
@@ -102,7 +102,7 @@ struct State {
     dirs: BTreeSet<PathBuf>,
     counts: OpCounts,
     faults: Faults,
-    /// Number of restarts. Files that were opened before the last one are closed.
+    /// Number of restarts. Files that were opened before the last restart count as closed.
     boot: u64,
 }
 
@@ -139,8 +139,8 @@ impl SimDisk {
         self.state.lock().faults.is_cut
     }
 
-    /// Power cut and restart: unsynced data is treated as `cut` says, open files are closed, and
-    /// injected faults (except the capacity) end.
+    /// Simulates a power cut and a restart: `cut` decides what happens to unsynced data, open files
+    /// are closed, and all injected faults except the capacity limit are cleared.
     pub fn crash(&self, cut: PowerCut) {
         self.state.lock().crash(cut);
     }

@@ -3,8 +3,8 @@
 
 use crate::disk::Space;
 
-/// Factor by which the free space must exceed the limit before writes are accepted again (1.25 as a
-/// fraction), so that the node does not flap at the limit.
+/// Numerator of the factor (1.25) by which the free space must exceed the limit before writes are
+/// accepted again, so that the node does not flap at the limit.
 const RECOVER_NUMERATOR: u64 = 5;
 const RECOVER_DENOMINATOR: u64 = 4;
 

@@ -22,7 +22,7 @@ impl ShardFiles {
     /// # Errors
     /// I/O errors.
     pub fn hold(&self) -> Result<Option<HeldFiles>, StorageError> {
-        // No snapshot can be committed while this is locked.
+        // Holding this lock prevents snapshots from being committed.
         let mut committed = self.shared.committed.lock();
         let Some(manifest) = self.read_manifest()? else { return Ok(None) };
         let names = committed.live.clone();

@@ -97,6 +97,8 @@ impl ArrivingFile {
         self.bytes
     }
 
+    /// Appends received bytes to the file.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> std::io::Result<()> {

@@ -32,7 +32,7 @@ pub(super) struct Shared {
 
 #[derive(Default)]
 pub(super) struct Committed {
-    /// Order of the durable manifest, if there is one.
+    /// The `order` with which the durable manifest was committed, if there is a manifest.
     order: Option<u64>,
     /// Files that the durable manifest names.
     pub(super) live: BTreeSet<String>,
@@ -61,8 +61,8 @@ impl Committed {
 pub enum Commit {
     /// The manifest is durable, and files that only older manifests name are deleted.
     Durable,
-    /// A manifest of a higher order was already durable. This one was not written, and its new
-    /// files are deleted.
+    /// A manifest with a higher `order` was already durable. This manifest was not written, and its
+    /// new files are deleted.
     Superseded { by: u64 },
 }
 
@@ -75,8 +75,9 @@ impl ShardFiles {
         Self::open_numbered(disk, dir, None)
     }
 
-    /// Like [`Self::open`], for one of several replicas that send files to each other, so that
-    /// names must be unique over all of them. `run` must differ each time a node opens a replica.
+    /// Like [`Self::open`], but for a replica that exchanges files with other replicas, so file
+    /// names must be unique across all of them. `run` must be different each time a node opens a
+    /// replica.
     ///
     /// # Errors
     /// I/O errors.
@@ -85,7 +86,8 @@ impl ShardFiles {
         dir: impl Into<PathBuf>,
         run: u64,
     ) -> Result<Self, StorageError> {
-        // Multiplying spreads the runs over all numbers, so that their ranges do not overlap.
+        // The multiplication spreads the `run` values over the whole number space, so that their
+        // ranges of file numbers do not overlap.
         Self::open_numbered(disk, dir, Some(run.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
@@ -196,7 +198,7 @@ impl ShardFiles {
 
     fn write_synced(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         let path = self.dir.join(name);
-        // If the name is taken, the existing file belongs to somebody else and stays.
+        // If the name is already taken, the existing file is not ours and must not be deleted.
         let mut file = self.disk.create(&path).map_err(|e| StorageError::io("create", &path, e))?;
         let written = file.append(bytes);
         self.synced(name, written.map(|()| file))
@@ -259,7 +261,7 @@ impl ImmutableFiles for ShardFiles {
         });
         let path = self.dir.join(&name);
         match self.disk.write_cold(&path, &mut pieces) {
-            // The existing file belongs to somebody else and stays.
+            // The existing file is not ours and must not be deleted.
             Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
                 return Err(StorageError::io("create", path, e));
             }
@@ -343,8 +345,8 @@ impl ShardWriter {
             )));
         }
         files.replace_manifest(manifest, &mut committed, &mut self)?;
-        // Expected files stay until their manifest, which names all of them, is committed or
-        // another one is expected.
+        // Expected files are kept until the manifest that lists all of them is committed, or until
+        // a different manifest is expected.
         let mut expected = std::mem::take(&mut committed.expected);
         if expected == live {
             expected.clear();

@@ -9,7 +9,7 @@ use tallymesh_protocol::query::journeys::Kind;
 /// people into one.
 const PLACEHOLDERS: [&str; 6] = ["null", "undefined", "None", "nil", "NaN", "[object Object]"];
 
-/// An id, unless it is a placeholder.
+/// Returns the id, or `None` if it is a placeholder.
 pub(super) fn real(id: Option<&str>) -> Option<&str> {
     id.filter(|id| !PLACEHOLDERS.contains(id))
 }

@@ -1,5 +1,5 @@
-//! Numbers the kinds of events: events of one kind have the same name and the same relevant
-//! properties.
+//! Assigns a number to each kind of event. Events are of the same kind if they have the same name
+//! and the same relevant properties.
 
 use std::borrow::Cow;
 

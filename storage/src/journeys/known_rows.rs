@@ -24,7 +24,7 @@ use super::{GatherStopped, READ_BYTES_MAX};
 use crate::raw::{Done, Looked, OpenRaw, PinnedRaw, RawEvent, RawPart};
 use crate::windows::{KeptFile, ScanStopped};
 
-/// Runs with more rows are not merged any more; such a run takes about 1 MiB.
+/// A run with more rows than this is no longer merged. Such a run takes about 1 MiB.
 const RUN_ROWS: usize = 1 << 17;
 /// A run with fewer rows is always merged with the one before it.
 const RUN_ROWS_MIN: usize = 1 << 10;
@@ -45,7 +45,7 @@ pub struct KnownRows {
 }
 
 struct Known {
-    /// Number after the last event.
+    /// One more than the number of the last event.
     end: u64,
     /// Arrival of the first and the last event, UTC milliseconds.
     arrived: (i64, i64),
@@ -242,8 +242,8 @@ impl KnownRows {
         }))
     }
 
-    /// Runs that start before this number are final: [`Self::join_small`] leaves them alone,
-    /// because they or a later one are too large to be joined.
+    /// Returns the event number before which runs are final. [`Self::join_small`] leaves those runs
+    /// alone, because they or a later run are too large to be joined.
     fn final_before(&self) -> u64 {
         let is_large = |known: &Known| known.run.rows() > RUN_ROWS / 3 * 2;
         self.runs.iter().rfind(|(_, known)| is_large(known)).map_or(0, |(_, known)| known.end)
@@ -336,7 +336,8 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Processes a part without reading properties, which therefore stay compressed.
+    /// Adds the events of a part to the run without reading their properties, which therefore stay
+    /// compressed.
     fn done_in(
         &mut self,
         part: &RawPart,
@@ -362,7 +363,7 @@ impl Maker<'_> {
             numbers,
             &mut kind_of,
             &mut |kind, Done { time_ms, user, session, said }| {
-                // `user` is the hash of the device if no user was sent.
+                // If the event has no user id, `user` holds the hash of the device id.
                 let (user, device) = if said.user_id == RawText::None {
                     (None, placeholders.real(Kind::Anonymous, user))
                 } else {
@@ -457,7 +458,7 @@ impl<'q> Said<'q> {
         run: &mut RunBuilder,
     ) -> bool {
         let event = &raw.event;
-        // This reads the properties that the next lines use.
+        // Called for its side effect: it parses the properties that the next lines use.
         self.matcher.matches(event);
         let Some(kind) =
             kinds.number(&event.name, self.fields, raw.is_cut, &|at| self.matcher.text(at, event))

@@ -82,8 +82,10 @@ impl ProfileStore {
         }
     }
 
+    /// Loads the profiles from the files that the manifest lists.
+    ///
     /// # Errors
-    /// I/O errors, or damage.
+    /// I/O errors, or a damaged file.
     pub fn load(
         manifest: &ProfilesManifest,
         files: &dyn ImmutableFiles,

@@ -1,12 +1,15 @@
-//! The file format of raw events: parts, one after the other. Parts that arrived together share an
-//! entry of the directory, so that many small requests do not make it large.
+//! The file format of raw events: a sequence of parts, each holding one batch. Consecutive parts
+//! are grouped into a *stretch* that has a single directory entry, so that many small requests do
+//! not make the directory large.
 //!
-//! Little-endian, offsets multiples of 16: magic `TMRE`, version `u32`, stretches `u32`, CRC-32 of
-//! the directory; the directory, 64 bytes for each stretch (first number, `u32` events, CRC-32,
-//! first and last arrival, first and last time of an event, offset, length); the stretches. Each
-//! stretch is a sequence of parts: length of the batch `u32`, number of skipped events `u32`, first
-//! number `u64`, events `u32`, zeroes, arrival `i64`; the positions of the skipped events; the
-//! batch.
+//! The layout is little-endian, and offsets are multiples of 16:
+//!
+//! - Header: magic `TMRE`, version `u32`, number of stretches `u32`, CRC-32 of the directory.
+//! - Directory: 64 bytes for each stretch (number of the first event, event count `u32`, CRC-32,
+//!   first and last arrival, first and last event time, offset, length).
+//! - The stretches, each a sequence of parts. A part consists of the length of the batch `u32`, the
+//!   number of skipped events `u32`, the number of the first event `u64`, the event count `u32`,
+//!   zeroes and the arrival time `i64`; then the positions of the skipped events; then the batch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +32,7 @@ const STRETCH_BYTES_MIN: u64 = 64 << 10;
 /// The directory entry of a stretch: consecutive parts that are read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
-    /// Number of the first event.
+    /// Sequence number of the first event.
     pub first: u64,
     pub events: u32,
     crc32: u32,
@@ -175,7 +178,7 @@ impl FileBuilder {
         head
     }
 
-    /// The pieces that make up the file; `head` comes from [`Self::head`].
+    /// Returns the byte slices that make up the file, in order. `head` comes from [`Self::head`].
     pub fn pieces<'a>(&'a self, head: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         std::iter::once(head).chain(self.body())
     }
@@ -219,7 +222,7 @@ pub fn directory(file: &[u8]) -> Option<Vec<Stretch>> {
 }
 
 impl Stretch {
-    /// The bytes of the stretch in its file; `None` if they are damaged.
+    /// Returns the bytes of these parts within `file`, or `None` if they are damaged.
     pub fn of(&self, file: &Bytes) -> Option<Bytes> {
         let end = self.offset.checked_add(self.bytes).filter(|end| *end <= file.len() as u64)?;
         let bytes = file.slice(self.offset as usize..end as usize);
@@ -236,7 +239,7 @@ impl Stretch {
             }
             let part = take_part(&bytes, &mut at, from_ms, to_ms);
             if part.is_none() {
-                // The beginning of the next part is unknown.
+                // Stop here, because the start of the next part is unknown.
                 at = bytes.len();
             }
             Some(part)
@@ -269,7 +272,8 @@ fn take_part(bytes: &Bytes, at: &mut usize, from_ms: i64, to_ms: i64) -> Option<
     })
 }
 
-/// A file, and what is known about it without reading it.
+/// A reference to a file of raw events, with the metadata that is available without reading the
+/// file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawFileRef {
     pub file: FileRef,

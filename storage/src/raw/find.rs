@@ -62,7 +62,7 @@ pub trait OpenRaw: Send + Sync {
         self.read_looked(&Looked::ALL, times, has_name, each)
     }
 
-    /// Like [`Self::read`], but only with the content that `looked` asks for.
+    /// Like [`Self::read`], but reads only the content that `looked` specifies.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -117,7 +117,7 @@ pub struct PinnedRaw {
     /// Names of the properties that are read. If set, events that fail the filters may be left out.
     /// `None` for all properties of all events.
     properties: Option<Vec<String>>,
-    /// Number after the last event.
+    /// One more than the number of the last event.
     next: u64,
     identity: Arc<()>,
 }
@@ -175,7 +175,8 @@ struct Page<'q> {
     /// Results by time and number.
     found: BTreeMap<(i64, u64), EventRecord>,
     found_bytes: usize,
-    /// Position before which there may be events that are not in `found`.
+    /// Position (time and event number) before which there may be more events that are not in
+    /// `found`.
     rest: Option<(i64, u64)>,
 }
 
@@ -190,7 +191,7 @@ impl Page<'_> {
             return;
         }
         if self.is_full() && self.found.first_key_value().is_some_and(|(last, _)| place < *last) {
-            // A later page will find out whether it matches.
+            // Leave it to a later page to check whether this event matches.
             self.rest = self.rest.max(Some((place.0, place.1 + 1)));
             return;
         }
@@ -214,7 +215,8 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Whether the next page would begin earlier than this one if the search stopped at this time.
+    /// Whether stopping at this time would make progress, meaning that the next page would begin
+    /// earlier than this one.
     fn would_advance(&self, time_ms: i64) -> bool {
         (time_ms.saturating_add(1), 0) < self.before
     }
@@ -226,7 +228,8 @@ impl Page<'_> {
     }
 }
 
-/// The next files to fetch. Several at once, because the search starts over after each fetch.
+/// Lists the next files to fetch. It lists several at once, because the search starts over after
+/// each fetch.
 fn missing(sources: &[(i64, u64, Source)], open: RawOpener<'_>) -> FindStopped {
     let file = |source: &(i64, u64, Source)| match &source.2 {
         Source::File(kept) if open(kept).is_none() => Some(kept.clone()),
@@ -243,7 +246,7 @@ impl PinnedRaw {
         parts + files + self.left.iter().map(|kept| kept.file.bytes).sum::<u64>()
     }
 
-    /// Limits what is read to these texts.
+    /// Restricts reads to the given text fields of the events.
     pub fn with_texts(self, texts: TextsRead) -> Self {
         Self { texts, ..self }
     }
@@ -262,8 +265,8 @@ impl PinnedRaw {
         self
     }
 
-    /// The name of a damaged file on this disk. Reads all files, so call it only after a read has
-    /// failed.
+    /// Returns the name of a damaged file on this disk, if there is one. It reads all files, so
+    /// call it only after a read has failed.
     pub fn damaged(&self) -> Option<&str> {
         let reads = |file: &Arc<RawFile>| parts_of(file, &mut |_| Ok(())).is_ok();
         self.files.iter().find(|file| !reads(file)).map(|file| file.entry.file.name.as_str())
@@ -336,7 +339,7 @@ impl PinnedRaw {
         Ok(())
     }
 
-    /// Everything that has to be read, each with its newest event time and size, newest first.
+    /// Lists the sources to read, newest first, each with its newest event time and its size.
     fn sources(&self, asked: &ShardEventsQuery) -> Result<Vec<(i64, u64, Source)>, FindStopped> {
         let mut sources: Vec<(i64, u64, Source)> = self
             .parts

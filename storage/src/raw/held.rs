@@ -17,8 +17,9 @@ use super::save::RawFile;
 use crate::checksum;
 use crate::windows::{Piece, ScanStopped};
 
-/// Number of events in a piece. A piece is a range of event numbers, not a file: snapshots keep
-/// moving events to other files, and copies of a piece stay valid.
+/// Number of events in a piece, the unit in which events are exported. A piece is a range of event
+/// numbers rather than a file, so that its copies stay valid although snapshots keep moving events
+/// to other files.
 const PIECE_EVENTS: u64 = 4_096;
 
 /// The raw events as they were at one moment. The shard can continue while they are read.
@@ -89,7 +90,8 @@ impl HeldRaw {
         )
     }
 
-    /// Pieces with the numbers of their events.
+    /// Iterates over the complete pieces (fixed-size ranges of events), each with its range of
+    /// event numbers.
     fn numbered(&self) -> impl Iterator<Item = (Range<u64>, Piece)> {
         let here = self.numbers();
         let bytes = self.bytes * PIECE_EVENTS / (here.end - here.start).max(1);
@@ -100,12 +102,14 @@ impl HeldRaw {
         })
     }
 
-    /// The complete pieces, oldest first. No events are added to them any more.
+    /// Returns the complete pieces (fixed-size ranges of events), oldest first. No more events are
+    /// added to them.
     pub fn pieces(&self) -> Vec<Piece> {
         self.numbered().map(|(_, piece)| piece).collect()
     }
 
-    /// Numbers of the newest events, which do not fill a piece yet.
+    /// Returns the numbers of the newest events, which are not yet enough to fill a piece of
+    /// `PIECE_EVENTS` events.
     fn rest(&self) -> Range<u64> {
         self.next / PIECE_EVENTS * PIECE_EVENTS..self.next
     }

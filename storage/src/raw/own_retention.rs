@@ -32,7 +32,7 @@ impl OwnRaw {
             .is_some_and(|own| Some(arrived_ms) < self.gone_ms(own.of(tenant, name).raw))
     }
 
-    /// Like [`Self::is_gone`], by the home key of the event.
+    /// Like [`Self::is_gone`], but takes the tenant and event name from the event's home key.
     pub fn has_key_gone(&self, key: &KeyView<'_>, arrived_ms: i64) -> bool {
         self.is_gone(key.tenant, key.metric, arrived_ms)
     }
@@ -57,7 +57,8 @@ impl OwnRaw {
         gone_ms.is_some_and(|gone_ms| file.arrived_from_ms.saturating_add(OVERDUE_MS) < gone_ms)
     }
 
-    /// A value that changes when more events of a file expire, at most once an hour.
+    /// Returns a version stamp that changes when more events of a file expire, but at most once an
+    /// hour.
     pub fn mark_of<'a>(&'a self, file: &'a RawFileRef) -> impl Iterator<Item = u64> + 'a {
         self.mark_within(file.arrived_from_ms, file.arrived_ms)
     }

@@ -47,7 +47,7 @@ impl RawPart {
         Self { first, events, arrived_ms, from_ms, to_ms, skipped, batch: bytes }
     }
 
-    /// Number after the last event.
+    /// Returns one more than the number of the last event.
     pub fn end(&self) -> u64 {
         self.first + u64::from(self.events)
     }
@@ -90,7 +90,7 @@ impl RawPart {
         Ok(())
     }
 
-    /// Like [`Self::read`], but with only these texts in the events.
+    /// Like [`Self::read`], but fills in only the given text fields of the events.
     ///
     /// # Errors
     /// As [`Self::read`].

@@ -11,8 +11,8 @@ use tallymesh_protocol::event::batch::BATCH_ALIGN;
 const PIECE_BYTES: usize = 1 << 20;
 /// Maximum size of a pooled batch, in bytes. Larger batches would waste much of a block.
 const BATCH_BYTES_MAX: usize = PIECE_BYTES / 4;
-/// Number of full blocks that the pool tracks for reuse, over all shards. Others are freed as soon
-/// as nothing is in them.
+/// Maximum number of full blocks that the pool tracks for reuse, across all shards. Other blocks
+/// are freed as soon as nothing in them is in use.
 const PIECES_MAX: usize = 64;
 
 /// Blocks that are or were full, oldest first.

@@ -228,6 +228,9 @@ impl RawSave {
         })
     }
 
+    /// Writes the unsaved events to files, and rewrites files whose expired events are overdue for
+    /// removal.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<SavedRaw, StorageError> {

@@ -1,5 +1,6 @@
-//! All events from a number on, for exporters that copy them to another system. Events in history
-//! files come first, file by file, because they are no longer in order of arrival.
+//! Reads all events from a given event number onwards, for exporters that copy them to another
+//! system. Events in history files come first, file by file, because they are no longer in order of
+//! arrival.
 
 use std::sync::Arc;
 
@@ -12,9 +13,9 @@ use super::save::RawFile;
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
 
-/// The events from some number on, at one log index.
+/// The events from a given event number onwards, as of one log index.
 pub struct RawSince {
-    /// History files. Empty if all of them have only lower numbers.
+    /// The history files to read. Empty if they contain only events before the starting number.
     pub left: Vec<Arc<KeptFile>>,
     /// Number of the next event.
     pub next: u64,
@@ -26,7 +27,7 @@ pub struct RawSince {
 }
 
 impl RawStore {
-    /// Pins the events from number `from` on. `left` are all history files of raw events.
+    /// Pins the events from number `from` onwards. `left` lists all history files of raw events.
     pub fn since(&self, from: u64, left: &[Arc<KeptFile>]) -> RawSince {
         RawSince {
             left: if from < self.first { left.to_vec() } else { Vec::new() },
@@ -82,7 +83,8 @@ impl RawSince {
         Ok(self.next)
     }
 
-    /// Processes one part and returns its size in bytes.
+    /// Passes the requested events of one part to `each`. Returns the number of bytes read plus the
+    /// number decompressed.
     fn read_part(
         &self,
         part: &RawPart,

@@ -54,7 +54,7 @@ fn parts_are_read_aligned_and_small_ones_share_a_section() {
         sizes.into_iter().enumerate().map(|(n, size)| (n as u64 * 3, n, size)).collect::<Vec<_>>()
     );
 
-    // Another file takes over the stretches unchanged.
+    // Copy the stretches (groups of consecutive parts) unchanged into another file.
     let mut again = FileBuilder::default();
     stretches
         .iter()

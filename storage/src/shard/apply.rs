@@ -24,8 +24,8 @@ use crate::windows::Row;
 use crate::{StorageError, fail_point};
 use requests::RequestKey;
 
-/// Parts with events further than this from 1970 are refused, so that arithmetic on their time
-/// cannot overflow. The checks when an event is received are much stricter.
+/// Maximum distance of an event time from 1970. Parts with events beyond it are refused, so that
+/// time arithmetic cannot overflow. The checks on ingestion are much stricter.
 pub(super) const EVENT_TIME_MS_MAX: i64 = 4_000_000 * DAY_MS;
 
 /// Outcome of one log entry.
@@ -90,7 +90,7 @@ pub(super) struct PartKeys {
 }
 
 impl ShardState {
-    /// Like [`Self::apply_entry`], for a command that the caller keeps.
+    /// Like [`Self::apply_entry`], but for a borrowed command.
     ///
     /// # Errors
     /// See [`Self::apply_entry`].

@@ -130,7 +130,7 @@ pub fn audit(
     Err(Unknown::Overtaken)
 }
 
-/// One attempt. `None` if a snapshot was committed in the meantime.
+/// Makes one attempt at the audit. Returns `None` if a snapshot was committed in the meantime.
 fn attempt(
     copy: &ShardCopy<'_>,
     period: &Range<i64>,
@@ -148,8 +148,8 @@ fn attempt(
     };
     let from = files.as_ref().ok().and_then(|files| files.next_index);
     let log = read_log(copy, from, memory.applied_index, count, should_stop)?;
-    // The log is purged only after the snapshot that covers it is durable, and files are deleted
-    // only after the next one is.
+    // The log is purged only once the snapshot that covers it is durable, and a snapshot's files
+    // are deleted only once the next snapshot is durable.
     let is_whole = files.as_ref().is_ok_and(|files| files.damaged.is_empty()) && log.is_ok();
     if !is_whole && copy.files.read_manifest()? != before {
         return Ok(None);

@@ -26,13 +26,14 @@ use lru::{LruTable, NO_SLOT, Slot};
 
 /// Maximum number of changed (metric, hour) pairs that one shard tracks.
 pub const CHANGED_HOURS_MAX: usize = 32_768;
-/// Number of changed keys of closed hours that one shard tracks.
+/// Maximum number of changed keys in closed hours that one shard tracks.
 pub const LATE_KEYS_MAX: usize = 8_192;
 /// Maximum number of late keys recorded for one log entry. An entry with more is treated as an
 /// import, and all keys of its hours count as changed.
 pub const ENTRY_LATE_KEYS_MAX: usize = 256;
 
-/// Number of hours of each metric that are found without a hash lookup: a day and a bit.
+/// Number of hours per metric that can be found without a hash lookup. It covers a little more than
+/// a day.
 const RECENT_HOURS: usize = 32;
 
 /// An hour of a metric, given by the number of the metric in the shard's key table.
@@ -48,8 +49,8 @@ struct KeyHour {
     key: KeyId,
 }
 
-/// Recorded changes of an hour. The indexes are those of the last log entry with such a change; 0
-/// for none.
+/// The recorded changes of one hour. Each index field holds the last log entry that made that kind
+/// of change, or 0 if there was none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Hour {
     events: u64,
@@ -78,7 +79,8 @@ pub struct ChangeFeed {
     index: u64,
     closed_ms: i64,
     late_keys_left: usize,
-    /// Marks of each metric and its tenant. Not part of the state.
+    /// For each metric, the shard-independent identifiers of the metric and of its tenant. Not part
+    /// of the state.
     marks: Vec<[MetricMark; 2]>,
 }
 
@@ -201,7 +203,7 @@ impl ChangeFeed {
         self.late_keys_left < ENTRY_LATE_KEYS_MAX
     }
 
-    /// The closed hours that the current entry changed: metric and start.
+    /// Returns the closed hours that the current entry changed, as pairs of metric and start time.
     fn late_now(&self) -> impl Iterator<Item = (u32, i64)> {
         self.hours
             .after(self.index.saturating_sub(1))

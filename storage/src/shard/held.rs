@@ -17,7 +17,7 @@ use super::{Counters, ShardState};
 use crate::raw::HeldRaw;
 use crate::windows::{KeptFile, Leaving, Piece, WindowsSave};
 
-/// The content of a table.
+/// The kind of data that a table contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TableOf {
     Windows(Grain),
@@ -118,7 +118,8 @@ impl HeldShard {
         }
     }
 
-    /// The content of some pieces; with `None`, the data that is in no piece.
+    /// Returns the data of the given immutable pieces. If `pieces` is `None`, returns the data that
+    /// does not belong to any piece.
     pub fn copy<'a>(&'a self, pieces: Option<&'a BTreeSet<u64>>) -> Copying<'a> {
         match (self.of, pieces) {
             (TableOf::Windows(grain), Some(pieces)) => {

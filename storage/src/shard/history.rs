@@ -67,7 +67,7 @@ impl LeavingShard {
     }
 }
 
-/// The keys of a shard and their uses at one log index.
+/// The keys of a shard and everything that refers to them, as of one log index.
 pub struct KeysInUse {
     number: u64,
     known: Vec<KeyId>,
@@ -89,13 +89,14 @@ impl KeysInUse {
 }
 
 impl ShardState {
-    /// The windows to move so that the rest takes at most `bytes_max`; see
-    /// [`crate::windows::WindowStore::leaving`].
+    /// Selects the windows to move to history so that the remaining ones take at most `bytes_max`
+    /// bytes; see [`crate::windows::WindowStore::leaving`].
     pub fn leaving(&self, bytes_max: u64) -> Option<LeavingShard> {
         self.leaving_before(bytes_max, None)
     }
 
-    /// The windows to move so that unused keys can be removed, if keys use up most of a budget.
+    /// If the keys use up most of a cardinality budget, selects windows to move to history so that
+    /// their keys can be removed.
     pub fn leaving_for_keys(&self) -> Option<LeavingShard> {
         if self.is_nearly_full() {
             self.leaving_before(u64::MAX, Some(self.log_time_ms.saturating_sub(KEYS_STAY_MS)))
@@ -149,7 +150,8 @@ impl ShardState {
         }))
     }
 
-    /// History files that should be merged, and the number for the entry that does it.
+    /// Returns history files that should be merged, and the sequence number for the history entry
+    /// that merges them.
     pub fn mergeable(&self) -> Option<(u64, Vec<Arc<KeptFile>>)> {
         Some((self.windows.moves(), self.windows.mergeable()?))
     }
@@ -160,8 +162,8 @@ impl ShardState {
         self.windows.oldest_window_ms(grain, with_stored)
     }
 
-    /// The next entry that deletes windows before the times in `since`, because there is no room
-    /// for them ([`Move::GiveUp`]).
+    /// Returns the next log entry that deletes windows before the times in `since` for lack of
+    /// space ([`Move::GiveUp`]).
     pub fn given_up(&self, since: &WholeSince) -> Option<HistoryEntry> {
         let grain =
             Grain::ALL.into_iter().find(|grain| since.of(*grain) > self.whole_since.of(*grain))?;
@@ -190,7 +192,7 @@ impl ShardState {
         self.raw.went.expired
     }
 
-    /// Number of the next history entry.
+    /// Returns the sequence number of the next history entry.
     pub fn moves(&self) -> u64 {
         self.windows.moves()
     }
@@ -261,7 +263,7 @@ impl ShardState {
         self.raw.pin(asked, self.windows.raw_files(), now_ms)
     }
 
-    /// The raw events from a number on.
+    /// Returns the raw events from event number `number` onwards.
     pub fn raw_since(&self, number: u64) -> RawSince {
         self.raw.since(number, self.windows.raw_files())
     }
@@ -354,8 +356,8 @@ impl ShardState {
             self.used_keys = Some(BTreeSet::new());
             return true;
         }
-        // Either too many keys were in use to record them, or windows that are being recomputed may
-        // use keys that nothing else does.
+        // Remove no keys if too many were in use to record them, or if a replay is running, because
+        // the recomputed windows may use keys that nothing else uses.
         let Some(used) = used.filter(|_| !self.replays.is_running()) else { return false };
         let own: BTreeSet<KeyId> = self.keys.own().collect();
         let gone: BTreeSet<KeyId> =

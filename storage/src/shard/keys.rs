@@ -103,7 +103,7 @@ pub struct MetricKeys {
     pub metric: String,
     /// Index of the metric in [`KeyTable::metrics`].
     pub number: u32,
-    /// Number that all metrics of this kind and tenant share.
+    /// Id of the metric's family: all metrics with the same kind and tenant share it.
     pub family: u32,
     pub ids: Vec<KeyId>,
     /// The `__other__` keys of the metric: normally one, or several if its number of dimensions
@@ -289,7 +289,7 @@ impl KeyTable {
         KeyList { bytes: self.bytes.clone(), places: self.places.clone() }
     }
 
-    /// The keys that are not `__other__` keys, by metric.
+    /// Iterates over all keys except the `__other__` keys, metric by metric.
     pub fn own(&self) -> impl Iterator<Item = KeyId> + '_ {
         self.metrics.iter().flat_map(|metric| metric.ids.iter().copied())
     }
@@ -411,8 +411,10 @@ impl KeyTable {
         }
     }
 
+    /// Loads the key table from the files of a snapshot.
+    ///
     /// # Errors
-    /// I/O errors, or damage.
+    /// I/O errors, or a damaged file.
     pub fn load(manifest: &KeysManifest, files: &dyn ImmutableFiles) -> Result<Self, StorageError> {
         let mut table = Self { changes: manifest.changes, ..Self::default() };
         for SavedMetric(kind, tenant, metric) in &manifest.metrics {

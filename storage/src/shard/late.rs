@@ -39,7 +39,7 @@ impl MetricMark {
         Self(key_hash(&key) as u64)
     }
 
-    /// The mark for all metrics of a tenant.
+    /// Returns the identifier that stands for all metrics of a tenant.
     pub fn every(tenant: &str) -> Self {
         // No metric has an empty name.
         Self::new(MetricKind::Default, tenant, "")
@@ -50,12 +50,13 @@ impl MetricMark {
         [Self::new(kind, tenant, metric), Self::every(tenant)]
     }
 
-    /// The marks whose changes can change the answer to a query.
+    /// Returns the identifiers of all metrics whose changes can affect the answer to a query.
     pub fn all_of(query: &ShardQuery) -> Vec<Self> {
         let mark = |kind, metric: &str| Self::new(kind, &query.tenant, metric);
         match &query.metric {
             MetricSelector::All | MetricSelector::AllDefined => vec![Self::every(&query.tenant)],
-            // Events under `__other__` may have this name, which influences the receipt.
+            // Some events counted under `__other__` may have this name, which affects the receipt
+            // of the answer.
             MetricSelector::Event(name) => {
                 vec![mark(MetricKind::Default, name), mark(MetricKind::Default, OTHER)]
             }
@@ -181,8 +182,8 @@ impl LateChanges {
         self.everywhere.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Records that closed windows of these metrics ([`MetricMark::of_change`]) changed in the
-    /// hours with these times.
+    /// Records that closed windows have changed. Each item gives the identifiers of a metric
+    /// ([`MetricMark::of_change`]) and a time in the changed hour.
     pub fn changed(&self, hours: impl IntoIterator<Item = ([MetricMark; 2], i64)>) {
         let mut days = self.days.lock();
         let Days { by_day, metrics } = &mut *days;
@@ -207,7 +208,7 @@ impl LateChanges {
     }
 }
 
-/// Collects the late rows of one batch, because those of one day usually arrive together.
+/// Collects the late rows of one batch, because rows of the same day usually arrive together.
 pub struct LateRows<'a> {
     changes: &'a LateChanges,
     closed_ms: i64,
@@ -220,8 +221,8 @@ pub struct LateRows<'a> {
 }
 
 impl<'a> LateRows<'a> {
-    /// `closed_ms` is the event time before which windows were closed when the batch arrived.
-    /// Windows that it reopens stay open until `until_ms`.
+    /// Creates an empty collector. `closed_ms` is the event time before which windows were closed
+    /// when the batch arrived. Windows that the batch reopens stay open until `until_ms`.
     pub fn new(changes: &'a LateChanges, closed_ms: i64, until_ms: i64) -> Self {
         Self { changes, closed_ms, until_ms, hour_ms: 0, minutes: 0, hours: HashMap::new() }
     }
@@ -308,7 +309,7 @@ mod tests {
     #[test]
     fn beyond_the_limits_late_changes_count_for_all_days_and_metrics() {
         let changes = LateChanges::default();
-        // One of the marks is that of the tenant.
+        // The tenant's own identifier takes up one of the tracked slots.
         changes.changed((1..METRIC_DAYS_MAX).map(|n| (marks(&n.to_string()), 0)));
         let count = |metric: &str, range| changes.count(range, &marks(metric)[..1]);
         assert_eq!((count("1", days(0, 1)), count("one more", days(0, 1))), (1, 0));

@@ -1,5 +1,5 @@
-//! Metrics with a shorter retention than others: which windows have to be deleted, and what a query
-//! is missing because of it.
+//! Handles metrics that have a shorter retention than others: decides which windows have to be
+//! deleted, and which data a query lacks as a result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl ShardState {
         ))
     }
 
-    /// Which windows were deleted because of the retention of single metrics.
+    /// Returns which windows were deleted because of per-metric retention settings.
     pub fn own_gone(&self) -> &Arc<OwnGone> {
         self.windows.own_gone()
     }

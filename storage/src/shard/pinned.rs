@@ -46,8 +46,8 @@ impl From<&ChangedHour> for WindowsOf {
 pub struct PinnedWindows {
     applied_index: u64,
     views: Vec<PinnedView>,
-    /// Ids of the keys that history files may have and that the shard knows, by hash. Empty if no
-    /// file is read.
+    /// Maps key hashes to ids, for the keys that the shard knows and that history files may
+    /// contain. Empty if no file is read.
     numbers: HashMap<u128, KeyId>,
     /// Keys that only history files have, with ids above those of the shard.
     extra: ExtraKeys,
@@ -311,8 +311,8 @@ impl ShardState {
         RowKeys { changes: self.keys.changes(), keys: keys.collect() }
     }
 
-    /// The days (their start, UTC milliseconds) with windows of a grain in memory.
-    /// [`Self::departed`] has those in history files.
+    /// Returns the start times (UTC milliseconds) of the days that have windows of this grain in
+    /// memory. [`Self::departed`] returns the days in history files.
     pub fn days(&self, grain: Grain) -> BTreeSet<i64> {
         self.windows.days(grain)
     }

@@ -70,8 +70,8 @@ impl From<ScanStopped> for QueryFailed {
     }
 }
 
-/// Groups of `__other__` keys: those that the answer counts, and those for which it is unknown
-/// whether they match.
+/// The two groups of `__other__` keys: keys that the answer counts, and keys that may or may not
+/// match the query.
 const SELECTED: u32 = 0;
 const UNJUDGED: u32 = 1;
 
@@ -112,7 +112,8 @@ impl ShardState {
             kept_from_ms.map_or(i64::MIN, |kept_from_ms| dropped_before_ms(grain, kept_from_ms))
         });
         let is_dropped = |slice: &Slice| slice.from_ms < dropped_before_ms[slice.grain as usize];
-        // Slices are in order of time, and hardly any query begins this early.
+        // Slices are sorted by time, and few queries begin early enough to reach deleted windows,
+        // so this check usually ends at once.
         let newest_ms = dropped_before_ms.into_iter().fold(i64::MIN, i64::max);
         plan.slices.iter().take_while(|slice| slice.from_ms < newest_ms).any(is_dropped)
     }

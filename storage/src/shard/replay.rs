@@ -38,10 +38,10 @@ pub(super) struct Replays {
 struct Running {
     attempt: u64,
     of: ReplayOf,
-    /// Events from this number on are counted twice as they arrive, into the old and the new
-    /// windows.
+    /// New events, from this event number onwards, are counted into both the old and the new
+    /// windows as they arrive.
     border: u64,
-    /// Number of pieces with earlier events that were received so far.
+    /// Number of batches of earlier events, to count or to delete, that have been received so far.
     pieces: u64,
     is_whole: bool,
     windows: WindowStore,
@@ -55,14 +55,15 @@ struct Running {
 pub struct ReplayStatus {
     pub number: u64,
     pub attempt: u64,
-    /// Raw events below this number have to be supplied.
+    /// Raw events with a lower event number than this must be supplied to the replay.
     pub border: u64,
     pub is_whole: bool,
     /// Number of events to be deleted, so far.
     pub taken: u64,
     /// Memory of the new windows.
     pub bytes: u64,
-    /// Size of the blocks that the replacement rewrites, all in one entry.
+    /// Size of the blocks that have to be rewritten when the windows are replaced. They are all
+    /// rewritten by a single log entry.
     pub bytes_replaced: u64,
 }
 
@@ -130,7 +131,7 @@ impl ShardState {
         self.dedup.known(ids)
     }
 
-    /// How many more ids can be forgotten at the moment.
+    /// Returns how many more event ids deduplication can be told to forget at the moment.
     pub fn forgets_more(&self) -> usize {
         self.dedup.forgets_more()
     }

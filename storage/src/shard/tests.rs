@@ -178,8 +178,8 @@ fn a_repeated_request_gets_the_outcome_of_the_first_one() {
     state.mark_saved(&saved);
     let (mut state, _) =
         ShardState::open(&files, OPTIONS).expect("opens").expect("a snapshot was written");
-    // The first attempt; another client; a different request with the same number; and one without
-    // a number.
+    // The four requests are: the first attempt, one from another client, a different request with
+    // the same number, and one without a number.
     assert_eq!(
         apply(&mut state, 2, 100, &[(8, &others), (9, &others), (7, &others), (0, &some)]),
         [(1, 1), (0, 2), (0, 2), (0, 2)]

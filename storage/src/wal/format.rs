@@ -63,7 +63,7 @@ pub(super) struct Place {
     pub offset: u32,
 }
 
-/// The header of a record without its length, place and checksums.
+/// The header of a record, without its length, position and checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHead {
     pub kind: Kind,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::wal) struct GroupOnDisk {
-    /// Number of the last record.
+    /// Sequence number of the last record.
     pub sequence: u32,
     pub purged: Option<(u64, Bytes)>,
     pub vote: Option<Bytes>,

@@ -161,8 +161,8 @@ fn read(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StorageError> {
     Ok(Found { index: replayed.index, on_disk: replayed.on_disk, closed, number, recovered })
 }
 
-/// Two interpretations of a log: `whole` starts at the beginning. `behind` is used if the beginning
-/// has no valid checkpoint, and starts at the first segment that has one.
+/// Two interpretations of a log. `whole` reads it from the beginning. `behind` is the fallback if
+/// the beginning has no valid checkpoint, and starts at the first segment that has one.
 struct Reading {
     whole: Replay,
     behind: Option<Replay>,
@@ -255,7 +255,8 @@ fn read_segment(
     Ok(ClosedSegment { number, bytes: end as u64, is_bare })
 }
 
-/// End of the content of the last segment. Zeroes after the last record were written ahead.
+/// Returns the offset at which the content of the last segment ends, ignoring the preallocated
+/// zeroes after the last record. Removes those zeroes from `items`.
 fn without_ahead(bytes: &[u8], items: &mut Vec<Item<'_>>) -> usize {
     match items.last() {
         Some(&Item::Bad { offset, head: None, .. })
@@ -323,7 +324,7 @@ fn torn_at(items: &[Item<'_>]) -> Option<(usize, usize)> {
     torn
 }
 
-/// Whether the last record says that everything before it is synced.
+/// Whether the last record confirms that everything before it was synced.
 fn is_marked(items: &[Item<'_>]) -> bool {
     matches!(
         items.last(),

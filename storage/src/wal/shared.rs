@@ -86,7 +86,8 @@ struct State {
     /// Number of requests expected for the next batch: those in the last batch, plus those that
     /// arrived while it was written.
     expected: usize,
-    /// Whether the writer waits for the expected requests. It is not woken for fewer.
+    /// Whether the writer is waiting for an expected number of requests. It is not woken until that
+    /// many have arrived.
     is_gathering: bool,
     stats: WalStats,
     /// Oldest segment that an active group still needs.
@@ -277,8 +278,8 @@ impl Shared {
         stats.slowest_sync = stats.slowest_sync.max(took);
     }
 
-    /// Updates the segment statistics. `held` gets the stopped groups, and returns the oldest
-    /// segment that another group needs and the bytes from there on.
+    /// Updates the segment statistics. `held` is called with the stopped groups. It returns the
+    /// oldest segment that any other group needs, and the size of the log from that segment on.
     pub fn record_segments(
         &self,
         segments: u64,

@@ -47,7 +47,7 @@ fn small() -> WalOptions {
     }
 }
 
-/// The same limits, with zeroes written ahead of most batches.
+/// The same limits, but with zeroes preallocated for most batches.
 fn ahead() -> WalOptions {
     WalOptions { ahead_bytes: 4_096, ..small() }
 }

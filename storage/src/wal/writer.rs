@@ -53,7 +53,7 @@ pub struct WalWriter {
     /// End of the open segment, including the buffer that is not written yet.
     end: u32,
     synced: u32,
-    /// End of the zeroes written ahead in the open segment.
+    /// End of the preallocated zeroes in the open segment.
     ahead: u32,
     /// Offset of the first record after the checkpoint of the open segment.
     start: u32,
@@ -151,7 +151,7 @@ impl WalWriter {
         self.shared.end_work();
     }
 
-    /// Writes the last mark. Nothing may be written after it.
+    /// Writes a final checkpoint that marks the log as synced. Nothing may be written after it.
     pub fn close(&mut self) {
         if self.has_failed {
             return;
@@ -330,8 +330,8 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Writes zeroes ahead for more batches of this size. It is optional; if it fails, it is not
-    /// tried again in this segment.
+    /// Preallocates zeroes for further batches of this size. This is optional: if it fails, it is
+    /// not tried again in this segment.
     fn write_ahead(&mut self) {
         self.ahead = u32::MAX;
         let left = self.options.segment_bytes.saturating_sub(u64::from(self.end));

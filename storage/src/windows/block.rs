@@ -61,8 +61,8 @@ impl Block {
         out.extend_from_slice(&[0; 8]);
         let mut out = match rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Error>(columns, out) {
             Ok(bytes) => bytes,
-            // Serialising plain columns into memory can only fail by running out of it, which
-            // aborts the process.
+            // Serialising plain columns into memory can fail only if memory runs out, which aborts
+            // the process.
             Err(error) => unreachable!("encoding a block: {error}"),
         };
         let archive = (out.len() - HEADER_BYTES) as u64;
@@ -152,11 +152,11 @@ impl Block {
         &self.derived
     }
 
-    /// The same block, read from other bytes with equal content. The content is not compared, so
+    /// Returns the same block, backed by another copy of its bytes. The content is not compared, so
     /// that the pages of a mapped file are not loaded before they are needed.
     ///
     /// # Errors
-    /// The bytes have the wrong length or alignment.
+    /// Fails if the bytes have the wrong length or alignment.
     pub fn moved_to(&self, bytes: Bytes) -> Result<Self, BlockError> {
         if bytes.len() != self.bytes.len() || !(bytes.as_ptr() as usize).is_multiple_of(BLOCK_ALIGN)
         {
@@ -198,7 +198,7 @@ pub(super) struct WindowRef<'a> {
     start_ms: i64,
 }
 
-/// The values of a window that has any.
+/// The value aggregates of a window that has at least one value.
 pub(super) struct WindowValues {
     pub count: u64,
     pub sum: f64,
@@ -210,7 +210,8 @@ pub(super) struct WindowValues {
 }
 
 impl WindowValues {
-    /// Whether the window has the columns for several values.
+    /// Whether the window has entries in the columns that only windows with several values, or with
+    /// weights, use.
     pub fn is_several(&self) -> bool {
         self.several.is_some()
     }

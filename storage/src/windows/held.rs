@@ -42,7 +42,7 @@ impl WindowsSave {
             .collect()
     }
 
-    /// The content of some blocks.
+    /// Returns a copy of the blocks whose ids are in `pieces`.
     pub fn copy_of(&self, grain: Grain, pieces: &BTreeSet<u64>) -> Leaving {
         let blocks = self
             .of_grain(grain)
@@ -51,9 +51,10 @@ impl WindowsSave {
         Leaving::copy_of(grain, blocks.collect())
     }
 
-    /// A value that changes whenever [`Self::rest`] does.
+    /// Returns a version stamp that changes whenever the result of [`Self::rest`] changes.
     pub fn rest_mark(&self, grain: Grain) -> u64 {
-        // Rows are added at the end and removed from the front.
+        // Rows are only added at the end and removed from the front, so the row count and the last
+        // id reveal any change.
         let open = self.open.iter().flat_map(|hour| {
             let last = hour.rows.last().map_or(0, |row| row.id);
             [hour.hour_ms as u64, hour.rows.len() as u64, last]

@@ -101,7 +101,7 @@ impl KeptFile {
 /// The history files of a shard. Part of the replicated state.
 #[derive(Clone, Default)]
 pub(super) struct History {
-    /// Number of moves so far.
+    /// Number of history changes (moves) applied so far.
     pub number: u64,
     /// Files of windows, in order of their creation.
     pub files: Vec<Arc<KeptFile>>,
@@ -159,8 +159,9 @@ pub struct Departed {
 }
 
 impl Partition {
-    /// Fingerprint of the first blocks. It changes if they are replaced. Late blocks are added
-    /// after them, and a merge changes how events are distributed over blocks.
+    /// Returns a fingerprint of the first `blocks` blocks, which changes if they are replaced. Late
+    /// blocks are appended after them and do not affect it. A merge does, because it changes how
+    /// events are distributed over blocks.
     fn fingerprint(&self, blocks: usize) -> u64 {
         let of = self.blocks.iter().take(blocks).flat_map(|stored| {
             let block = &stored.block;
@@ -177,7 +178,8 @@ impl Partition {
 }
 
 impl WindowStore {
-    /// Number of moves so far. An entry that was prepared at another number is outdated.
+    /// Returns the number of history changes (moves) applied so far. An entry that was prepared
+    /// when this number was different is outdated.
     pub fn moves(&self) -> u64 {
         self.history.number
     }
@@ -218,7 +220,8 @@ impl WindowStore {
         self.history.raw.extract_if(.., |kept| kept.file.name == name).count() > 0
     }
 
-    /// Applies a move. Returns `false` and changes nothing if it does not fit the current state.
+    /// Applies a change to the history. Returns `false` and changes nothing if the change does not
+    /// fit the current state.
     pub fn apply_move(&mut self, what: &Move, contents: &[u8]) -> bool {
         match what {
             Move::Leave { grain, blocks, files } => {
@@ -386,7 +389,7 @@ impl WindowStore {
     }
 
     /// Drops files that are completely expired, with the same delay as partitions. Returns the
-    /// number of windows.
+    /// number of windows dropped.
     pub(super) fn expire_history(&mut self, grain: Grain, before_ms: i64) -> u64 {
         let border_ms = partition_start_ms(grain, before_ms);
         // This runs after every entry, but there is only work to do when a partition boundary is

@@ -10,8 +10,8 @@ use super::{
     WindowStore, make, partition_span_ms, partition_start_ms,
 };
 
-/// Capacity, in rows, of the empty buffers that are kept for reuse: some 10 MB for 16 shards.
-/// Without this limit they would hold a tenth of all memory.
+/// Maximum capacity, in rows, of the empty buffers that are kept for reuse: about 10 MB for 16
+/// shards. Without this limit they would hold a tenth of all memory.
 const SPARE_ROWS_MAX: usize = 16_384;
 /// Compaction splits its output at this size, in bytes. A single block for a whole partition would
 /// overlap with all later blocks and soon be too large to be merged with them.
@@ -72,7 +72,8 @@ impl WindowStore {
                 self.seal_closed_minutes(hour);
             }
         }
-        // Computed from the rows alone, as after loading a snapshot.
+        // Recompute the flag from the rows alone, so that it has the same value as after loading a
+        // snapshot.
         self.some_full = self.active_hours.iter().any(|t| t.rows.len() >= SEAL_ROWS);
     }
 
@@ -123,7 +124,8 @@ impl WindowStore {
         self.seal(hour, if 2 * closed < t.rows.len() { WHOLE_HOUR } else { u64::from(before) });
     }
 
-    /// Seals the rows of an hour before minute `minutes`. There must be at least one.
+    /// Seals the rows of an hour that lie before minute `minutes`. There must be at least one such
+    /// row.
     fn seal(&mut self, hour: usize, minutes: u64) {
         let t = &mut self.active_hours[hour];
         let (hour_ms, last_write_ms) = (t.hour_ms, t.last_write_ms);

@@ -23,13 +23,14 @@ const SEAL_DIGITS: [u32; 5] =
 /// Like `SEAL_DIGITS`, for merging. The lower half of that sort key is a sequence number.
 const MERGE_DIGITS: [u32; 4] = [u32::BITS, u32::BITS + 11, u32::BITS + 22, u64::BITS];
 
-/// Number of values of a digit.
+/// Number of values that one digit of the radix sort can take.
 const DIGITS: usize = 1 << 11;
 /// Minimum length for a radix sort. A comparison sort is faster for shorter lists.
 const DIGIT_SORT_MIN: usize = 512;
 
-/// Radix sort. The words must already be sorted by the bits below the first digit; each digit ends
-/// where the next one begins. It takes a quarter of the steps of a comparison sort.
+/// Sorts words with a radix sort, which takes a quarter of the steps of a comparison sort. `digits`
+/// lists the bit positions of the digit boundaries. The words must already be sorted by the bits
+/// below the first digit.
 fn sort_by_digits(words: &mut Vec<u64>, digits: &[u32]) {
     if words.len() < DIGIT_SORT_MIN {
         return words.sort_unstable();
@@ -41,7 +42,7 @@ fn sort_by_digits(words: &mut Vec<u64>, digits: &[u32]) {
             (word >> ends[0]) as usize & ((1 << (ends[1] - ends[0])) - 1) & (DIGITS - 1)
         };
         if digit(any ^ all) == 0 {
-            // All words have the same digit.
+            // All words have the same value in this digit, so the pass can be skipped.
             continue;
         }
         let mut starts = [0u32; DIGITS];
@@ -106,8 +107,8 @@ struct Run<'a> {
     start_ms: i64,
 }
 
-/// Merges blocks into one of `grain`, which is their own or a coarser one, in the partition at
-/// `partition_ms`. Values are added in the order of the blocks.
+/// Merges blocks into one block in the partition at `partition_ms`. `grain` is either the grain of
+/// the blocks or a coarser one. Values are added in the order of the blocks.
 pub(super) fn merge(blocks: &[&Block], grain: Grain, partition_ms: i64) -> Block {
     let mut whole = merge_cut(blocks, grain, partition_ms, usize::MAX);
     debug_assert_eq!(whole.len(), 1);

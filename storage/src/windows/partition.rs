@@ -118,7 +118,8 @@ impl Partition {
             .or_else(|| Some(picked(overlapping()?, Why::Overlapping)))
     }
 
-    /// Chooses the blocks at the moment where most of them overlap.
+    /// Finds the time at which the most blocks overlap, and chooses blocks to merge among those
+    /// that cover it.
     fn pick_overlapping(&self, rolled_up: bool) -> Option<Vec<usize>> {
         let blocks = || {
             self.blocks

@@ -18,8 +18,8 @@ pub(super) fn has_any(block: &Block, is_gone: IsGone<'_>) -> bool {
     })
 }
 
-/// Returns the rest of a block, if there is any, and passes the start of each removed window to
-/// `went`.
+/// Returns the block without the removed windows, or `None` if no window remains. Passes the start
+/// of each removed window to `went`.
 fn without(block: &Block, is_gone: IsGone<'_>, went: &mut dyn FnMut(i64)) -> Option<Block> {
     let columns = block.columns();
     let mut builder = BlockBuilder::new(block.grain, block.partition_ms, block.windows());

@@ -68,7 +68,7 @@ pub struct WindowsManifest {
 /// History files in the manifest; see [`super::history`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryManifest {
-    /// Number of moves so far.
+    /// Number of history changes (moves) applied so far.
     pub number: u64,
     pub files: Vec<HistoryRef>,
     #[serde(default)]
@@ -502,8 +502,8 @@ impl WindowsSave {
         let mut places: Vec<Place> = Vec::new();
         let mut batch: Vec<&Stored> = Vec::new();
         let mut batch_bytes = 0;
-        // Pages of a mapping stay in the memory of the process once they were read, and merging
-        // reads every block. A new mapping starts without pages.
+        // Map the files again. Once read, the pages of a mapping stay in the memory of the process,
+        // and merging reads every block. A new mapping starts with no pages loaded.
         let kept = self
             .partitions
             .iter()
@@ -637,7 +637,7 @@ impl WindowsSave {
     }
 }
 
-/// If the file cannot be mapped again, the existing mapping stays in use.
+/// Maps parts of a file again. If that fails, the existing mapping stays in use.
 fn map_again(files: &dyn ImmutableFiles, file: &FileRef, parts: &[(u64, u64)]) -> Vec<Bytes> {
     let mapped = files.map(file, parts);
     mapped.unwrap_or_else(|error| {
@@ -669,7 +669,8 @@ impl Maps {
         Ok(Self(maps.collect::<Result<_, StorageError>>()?))
     }
 
-    /// The next requested block. `None` if its file could not be mapped.
+    /// Returns the next requested block, backed by its new mapping, or `None` if its file could not
+    /// be mapped.
     fn next(&mut self, block: &Block, place: &Saved) -> Option<Result<Block, StorageError>> {
         let bytes = self.0.get_mut(&place.file.name)?.next()?;
         Some(moved(block, &place.file, bytes, place.offset))
@@ -708,7 +709,7 @@ fn write_blocks(
     Ok(())
 }
 
-/// A block read from its position in a file.
+/// Returns the block backed by `bytes`, which were read from its position in a file.
 fn moved(block: &Block, file: &FileRef, bytes: Bytes, offset: u64) -> Result<Block, StorageError> {
     block.moved_to(bytes).map_err(|_| {
         StorageError::damaged(&file.name, offset, "the block is not where it was written")
@@ -720,8 +721,8 @@ fn encode_open(open: &Vec<OpenHour>) -> AlignedVec<BLOCK_ALIGN> {
     let out = header(OPEN_MAGIC, 64 * open.len() + size_of::<OpenRow>() * rows);
     match rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Error>(open, out) {
         Ok(bytes) => bytes,
-        // Serialising plain columns into memory can only fail by running out of it, which aborts
-        // the process.
+        // Serialising plain columns into memory can fail only if memory runs out, which aborts the
+        // process.
         Err(error) => unreachable!("encoding open rows: {error}"),
     }
 }

@@ -24,7 +24,7 @@ use super::block::columns::ArchivedColumns;
 use super::block::totals::{Budget, Classes, KeyClass, Totaller, Unions, sketches_are_whole};
 use super::{ActiveHour, CachedRows, OpenRow, Partition, WindowStore, make, partition_span_ms};
 
-/// Group of keys that are not selected.
+/// The group number that marks a key as not selected.
 const NO_GROUP: u32 = u32::MAX;
 /// Up to this many selected keys are searched one by one in each block; more are looked up in a
 /// table by key.
@@ -62,8 +62,8 @@ impl ClassGroups {
 }
 
 impl KeyGroups {
-    /// Creates the selection from the group of each key id. `u32::MAX`, and ids past the end, are
-    /// not selected.
+    /// Creates the selection from a table that holds the group of each key id. Keys whose group is
+    /// `u32::MAX`, and ids past the end of the table, are not selected.
     pub fn dense(groups: Vec<u32>) -> Self {
         let selected = groups.iter().filter(|&&g| g != NO_GROUP).count();
         if selected > SEARCHED_KEYS_MAX {
@@ -142,7 +142,7 @@ struct ViewRow {
     bucket: u32,
     time_ms: i64,
     row: OpenRow,
-    /// In millionths.
+    /// The row's weight, in millionths.
     weight: u64,
 }
 
@@ -200,8 +200,8 @@ impl CachedRowsView {
     }
 }
 
-/// How the rows of an hour are read: the cached block, if one is used, and the number of rows in
-/// it. The others are read one by one.
+/// Decides how the rows of an hour are read. Returns the cached block, if one is used, and the
+/// number of rows in it. The remaining rows are read one by one.
 fn cached_rows_of(hour: &ActiveHour) -> (Option<CachedRowsView>, usize) {
     let held = hour.cached_rows.lock().clone();
     let covered = held.as_ref().map_or(0, |d| d.rows);
@@ -249,7 +249,8 @@ impl WindowStore {
             }
         }
         let (mut rows, mut cached_rows) = (Vec::new(), Vec::new());
-        // Limits the search, for callers that read hour by hour.
+        // Search only the hours that the slices cover, which matters for callers that read hour by
+        // hour.
         let reach = slices
             .first()
             .zip(slices.last())
@@ -540,7 +541,7 @@ impl WindowView {
         Ok(())
     }
 
-    /// Adds the weights if only counts are requested.
+    /// Adjusts the counts for windows that have weights. Used when only counts are requested.
     #[cold]
     fn weigh_windows(
         &self,
@@ -561,7 +562,8 @@ impl WindowView {
         Ok(())
     }
 
-    /// Adds the counts if only counts are requested, which is the most common query.
+    /// Adds the event counts of the windows. Used when only counts are requested, which is the most
+    /// common query.
     fn count_windows(
         &self,
         columns: &ArchivedColumns,

@@ -104,7 +104,7 @@ impl ValueSum {
         self.size += size;
     }
 
-    /// Whether both can be sums of the same values.
+    /// Whether the two sums are close enough to be sums of the same values.
     pub fn is_near(&self, other: &Self) -> bool {
         let apart = (self.sum - other.sum).abs();
         // Sums beyond the range of a double cannot be compared.
@@ -114,7 +114,8 @@ impl ValueSum {
 
 /// Size of a [`Fingerprint`], in bytes.
 const PLACES: usize = 64;
-/// Number of bits in a coupon below the register value.
+/// Number of low bits of a `HyperLogLog` coupon that hold the slot. The register value is stored
+/// above them.
 const COUPON_SLOT_BITS: u32 = 26;
 
 /// A condensed set of identities: each of its 64 positions holds the largest register among every

@@ -117,7 +117,7 @@ fn save(store: &mut WindowStore, files: &mut MemoryFiles) -> SavedWindows {
     saved
 }
 
-/// Everything that later behaviour and answers depend on.
+/// Returns the parts of the store's state that later behaviour and answers depend on.
 fn shape(store: &WindowStore) -> impl PartialEq + std::fmt::Debug {
     let blocks = |p: &Partition| {
         p.blocks.iter().map(|b| (b.rolled_up, crc32fast::hash(b.block.bytes()))).collect::<Vec<_>>()
@@ -167,7 +167,7 @@ fn total(store: &WindowStore, grain: Grain, from_ms: i64, to_ms: i64, keys: usiz
 #[derive(Default)]
 struct Expected {
     count: u64,
-    /// In millionths.
+    /// The total weight, in millionths.
     weight: i128,
     /// Values with the weights of their events.
     values: Vec<(f64, u64)>,
@@ -238,7 +238,7 @@ fn assert_same(got: &BTreeMap<(u32, u32), Accumulator>, want: &BTreeMap<(u32, u3
         assert_eq!((got.min, got.max), (min, max), "min and max of {cell:?}");
         assert_eq!(got.last.map(|l| (l.time_ms, l.id, l.value)), want.last, "last of {cell:?}");
         for (set, exact) in [(&got.users, want.users.len()), (&got.sessions, want.sessions.len())] {
-            // Three standard errors, because many cells are compared.
+            // Allow three standard errors, because many cells are compared.
             let tolerance = 1.5 * set.relative_error() * exact as f64;
             assert!(
                 (set.estimate() - exact as f64).abs() <= tolerance,

@@ -20,7 +20,7 @@ use crate::meta::group::META;
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It continues with this node's copy.
+    /// The shard continues with this node's copy.
     Here,
     /// These members have a copy, or a more complete one than this node, so the shard must be
     /// recovered there.
@@ -43,12 +43,12 @@ pub struct ShardLoss {
     pub as_of_ms: Option<i64>,
 }
 
-/// What is lost, and what continues.
+/// The recovery plan: what is lost, and which groups continue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// Members that are not connected.
     pub lost: Vec<u64>,
-    /// The metadata group has no majority either.
+    /// Whether the metadata group has lost its majority, too.
     pub metadata: bool,
     /// Shards without a majority; the others need no recovery.
     pub shards: Vec<ShardLoss>,
@@ -94,7 +94,8 @@ impl Cluster {
         let of = |logs: &[LastLog], group: ShardId| {
             logs.iter().find(|log| log.group == group.0).copied()
         };
-        // Members with a longer log than this node; with equal logs any of them will do.
+        // Finds the members whose log is longer than this node's. If the logs are equal, any of the
+        // nodes can do the recovery.
         let ahead = |group: ShardId| -> Vec<u64> {
             theirs
                 .iter()
@@ -159,7 +160,7 @@ impl Cluster {
     /// found. With `give_up`, shards without any copy left start empty.
     ///
     /// # Errors
-    /// Why it was refused, or what is incomplete; it can be run again.
+    /// Fails if the recovery is refused or remains incomplete. It can be run again.
     pub async fn recover(
         &self,
         by: &Author,
@@ -183,7 +184,7 @@ impl Cluster {
         };
         let command = with_audit_entry(&self.state(), command, by, self.inner.clock.wall_ms())
             .map_err(AdminError)?;
-        // Blocks opening and closing of replicas meanwhile.
+        // Keeps replicas from being opened or closed during the recovery.
         let _changing = self.local().lock_replicas().await;
         let address = self.inner.options.advertise.clone();
         tracing::warn!(
@@ -213,7 +214,8 @@ impl Cluster {
                 ))
             })?;
         }
-        // The forced metadata group elects its leader and applies the command a moment later.
+        // After its membership is forced, the metadata group takes a moment to elect a leader and
+        // apply the command.
         if let Some(meta) = self.meta() {
             meta.has_heard(|state| !state.present().any(|(member, _)| lost.contains(&member)))
                 .await;

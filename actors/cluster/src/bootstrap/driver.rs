@@ -36,8 +36,10 @@ const VERSION: u8 = 1;
 /// Decides, on a node that is already a member, whether other nodes may join. In production the
 /// metadata group decides, by the rules of [`super::join::decide`].
 pub trait JoinGate: Send + Sync + 'static {
+    /// Admits a node to the cluster.
+    ///
     /// # Errors
-    /// Why the node is rejected, for its operator.
+    /// Fails if the node is rejected, with the reason for its operator.
     fn admit(&self, joining: NodeDescriptor) -> BoxFuture<'static, Result<(), String>>;
 }
 
@@ -112,8 +114,7 @@ impl BootstrapService {
     /// Answers a request of kind [`RpcKind::Bootstrap`] or [`RpcKind::Join`].
     ///
     /// # Errors
-    /// An invalid request, a disk that cannot persist the state, or the reason why the node is
-    /// rejected.
+    /// Fails if the request is invalid, the state cannot be persisted, or the node is rejected.
     pub async fn handle(
         &self,
         request: Request,
@@ -149,10 +150,11 @@ impl BootstrapService {
         }
     }
 
-    /// Runs until this node is a member. The future can be dropped at any time without loss.
+    /// Runs until this node is a member. The future can be dropped at any time without losing
+    /// state.
     ///
     /// # Errors
-    /// A disk that cannot persist the state.
+    /// Fails if the state cannot be persisted.
     pub async fn run(self: Arc<Self>, peers: Peers) -> Result<Membership, Refusal> {
         let mut tick = tokio::time::interval(TICK);
         let mut calls: JoinSet<Option<Input>> = JoinSet::new();

@@ -12,7 +12,7 @@ pub struct KnownMember {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinDecision {
-    /// It is a member already, perhaps under a new name or address.
+    /// The node is already a member, perhaps under a different name or address.
     AlreadyMember,
     Add,
     /// The node replaces this dead member but keeps its own id. Its replicas start as learners,

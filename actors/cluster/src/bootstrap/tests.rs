@@ -46,7 +46,7 @@ struct World {
     now: Duration,
     agenda: BinaryHeap<Reverse<(Duration, u64, Happens)>>,
     sequence: u64,
-    /// Messages by index, because `Happens` must be ordered.
+    /// The messages. `Happens` refers to them by index, because it must be sortable.
     inputs: Vec<Input>,
     made: u64,
     loss: f64,
@@ -179,8 +179,9 @@ impl World {
         self.later(Duration::from_millis(down), Happens::Start(machine));
     }
 
-    /// Initial members only know each other. If all of them lose a cluster that others have joined,
-    /// nobody tells them of it, and a second cluster is possible.
+    /// Whether this machine is the last initial member to hold a cluster that other nodes have
+    /// joined or are joining. Initial members only know each other, so if all of them lose their
+    /// data, nobody tells them about the cluster and they may create a second one.
     fn is_last_founder_of_others(&self, machine: usize) -> bool {
         let holds = |at: &usize| self.machines[*at].durable.membership.is_some();
         let initial_members = 0..self.initial_members.len();
@@ -265,7 +266,7 @@ impl World {
         self.later(delay, Happens::Arrives { machine, node, run, input });
     }
 
-    /// The disks never contain two clusters.
+    /// Checks that the disks never contain two different clusters.
     fn check(&self) {
         let mut ids: Vec<&str> = self
             .machines

@@ -1,4 +1,4 @@
-//! What keeps a node from forming or joining a cluster, in words for operators.
+//! Explains to operators what keeps a node from forming or joining a cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;

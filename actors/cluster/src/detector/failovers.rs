@@ -32,11 +32,11 @@ pub struct Takeover {
 /// State of a member at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// It is connected and answers.
+    /// The member is connected and responds.
     Responding,
-    /// It is connected, but last answered at this monotonic time.
+    /// The member is connected, but has not responded since this monotonic time.
     SilentSince(Duration),
-    /// It is not connected.
+    /// The member is not connected.
     Unreachable,
 }
 
@@ -120,7 +120,7 @@ pub fn takeovers(told: impl IntoIterator<Item = (u64, Failover)>) -> Vec<Takeove
         };
         match takeovers.iter_mut().rev().find(together) {
             Some(takeover) => {
-                // A shard that has moved on to a third node is listed there.
+                // If the shard has since moved on to a third node, list it only under that node.
                 takeover.to.retain(|_, shards| {
                     shards.remove(&shard);
                     !shards.is_empty()

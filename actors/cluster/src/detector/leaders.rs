@@ -19,15 +19,15 @@ pub const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(2);
 pub struct KnownLeader {
     pub leader: u64,
     pub lead: GroupLeadership,
-    /// When the request behind the heartbeat was sent, in monotonic time.
+    /// When the request that this heartbeat answers was sent, in monotonic time.
     pub at: Duration,
 }
 
 #[derive(Default)]
 struct Known {
     shards: BTreeMap<u16, KnownLeader>,
-    /// The last known leader of each shard, kept after it was lost: its event count shows what may
-    /// be missing.
+    /// The last known leader of each shard. The entry is kept after the leader is lost, because its
+    /// event count shows how many events may be missing.
     last: BTreeMap<u16, KnownLeader>,
     heartbeats: BTreeMap<u64, (Heartbeat, Duration)>,
 }
@@ -73,12 +73,12 @@ impl Leaders {
             .cloned()
     }
 
-    /// The last known leader, however long ago.
+    /// Returns the last known leader of a shard, no matter how long ago it was heard from.
     pub fn last_of(&self, shard: u16) -> Option<KnownLeader> {
         self.0.read().last.get(&shard).cloned()
     }
 
-    /// When this member was last heard.
+    /// Returns the time of this member's last heartbeat.
     pub fn last_heartbeat(&self, member: u64) -> Option<Duration> {
         self.0.read().heartbeats.get(&member).map(|(_, at)| *at)
     }

@@ -31,8 +31,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(400);
 const VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time for the target to become leader. After that the old leader continues if it still can.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
-/// A leader can vote for its target only after it has led for this long, when its own lease has
-/// expired.
+/// A leader can vote for the transfer target only after it has led for this long, because its own
+/// lease must have expired.
 const LEAD_TIME_MIN: Duration = Duration::from_millis(1_600);
 
 /// Keeps a shard from accepting new batches. Dropping it resumes the shard, even after a panic.
@@ -59,7 +59,8 @@ impl Cluster {
         let Some(replica) = self.replica(shard).filter(|replica| replica.leadership().leads) else {
             return;
         };
-        // An earlier campaign would fail and leave the group without a leader for a while.
+        // If the target campaigned any earlier, it would fail and leave the group without a leader
+        // for a while.
         tokio::time::sleep(LEAD_TIME_MIN.saturating_sub(self.led_for(shard))).await;
         let _paused = PausedShard::new(&running);
         // Batches accepted so far must be in the log first: a target that lacks them would lose the
@@ -172,8 +173,8 @@ impl Cluster {
         }
     }
 
-    /// Asks voters to release their lease on this node, as many as the target needs besides itself
-    /// and this node. After that the transfer cannot be undone.
+    /// Asks enough voters to release their lease on this node that, together with this node and the
+    /// target, they form a majority. After that the transfer cannot be undone.
     pub(crate) async fn release_leases(
         &self,
         shard: ShardId,

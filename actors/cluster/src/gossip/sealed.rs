@@ -51,7 +51,8 @@ pub struct Seal {
 }
 
 impl Seal {
-    /// Takes one cookie per line. `None` if there is no cookie.
+    /// Creates a seal from a text with one cookie per line. Returns `None` if the text has no
+    /// cookie.
     pub fn new(text: &str) -> Option<Self> {
         let keyed = |cookie: &str| {
             let mut derive = Hmac::<Sha256>::new_from_slice(cookie.as_bytes()).ok()?;
@@ -127,7 +128,7 @@ impl Transport for SealedTransport {
             UdpSocket::bind(listen).await.with_context(|| format!("binding {listen}/UDP"))?;
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let (encoder, relay) = (Encoder::open(loopback).await?, UdpSocket::bind(loopback).await?);
-        // Connected, so that it receives only what the encoder sends.
+        // The relay socket is connected, so that it receives only what the encoder sends.
         relay.connect(encoder.local_addr()?).await?;
         let relay_at = relay.local_addr()?;
         Ok(Box::new(SealedSocket {
@@ -248,7 +249,7 @@ impl Socket for SealedSocket {
         Ok(SendOutcome { num_bytes_sent })
     }
 
-    /// If the future is dropped, at most one datagram is lost.
+    /// Receives the next message. If the future is dropped, at most one datagram is lost.
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         loop {
             let Some((from_addr, num_bytes_received)) = self.pending else {
@@ -256,7 +257,7 @@ impl Socket for SealedSocket {
                 continue;
             };
             match tokio::time::timeout(RELAY_TIMEOUT, self.encoder.recv()).await {
-                // Other processes on this host could send to the encoder's port. That is ignored.
+                // Ignores datagrams that other processes on this host send to the encoder's port.
                 Ok(read) if read.as_ref().is_ok_and(|read| read.from_addr != self.relay_at) => {}
                 Ok(read) => {
                     self.pending = None;

@@ -23,7 +23,8 @@ use super::sealed::{Dropped, Seal, SealedTransport};
 use super::{Effect, LiveNodes, NodeInfo, NodeState, View};
 
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
-/// Longer gaps are not used to estimate how regularly a node sends.
+/// Gaps between heartbeats that are longer than this are left out of the estimate of how regularly
+/// a node sends.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Heartbeat interval assumed for new nodes. Without it, a new node that dies would count as alive
 /// for many seconds.
@@ -58,8 +59,8 @@ pub struct GossipOptions {
     /// Secret shared by all nodes of the cluster. Gossip from nodes without it is dropped.
     pub cookie: String,
     pub clock: Arc<dyn Clock>,
-    /// Whether this run of a node has been heard over its session recently. If so it is alive: a
-    /// busy machine loses datagrams long before connections.
+    /// Tells whether this run of a node has recently sent anything over its session. If so, the
+    /// node is alive: a busy machine loses datagrams long before it loses connections.
     pub heard_recently: HeardRecently,
 }
 
@@ -90,7 +91,8 @@ enum Event {
     Seen(BTreeMap<ChitchatId, GossipState>),
     /// Members that have not been rediscovered by now are dead.
     RediscoveryOver,
-    /// Time to check whether suspects are still heard.
+    /// Time to recheck the nodes that gossip considers dead but that still send over their
+    /// sessions.
     CheckSuspects,
     Ended,
 }
@@ -139,7 +141,7 @@ impl Gossip {
     /// Publishes new information about this node.
     ///
     /// # Errors
-    /// It cannot be written as JSON.
+    /// Fails if the information cannot be serialized as JSON.
     pub async fn publish(&self, me: &NodeInfo) -> Result<(), String> {
         let said = serde_json::to_string(me).map_err(|e| e.to_string())?;
         said.clone_into(&mut self.shared.published.lock());
@@ -166,7 +168,8 @@ impl Shared {
                 })
                 .await;
             *self.last_version.lock() = Some(last_version);
-            // The reason has been reported already. When this returns, the port is free.
+            // The error that ended the old instance has already been reported. When this call
+            // returns, the port is free.
             let _ = ended.shutdown().await;
         }
         let GossipOptions { me, cluster_name, listen, advertise, seeds, clock, .. } = &self.options;
@@ -217,7 +220,7 @@ impl Shared {
         let mut slot = self.chitchat.lock().await;
         let is_over =
             |chitchat: &ChitchatHandle| chitchat.termination_watcher().now_or_never().is_some();
-        // Nodes known to an earlier instance, which the new one has to rediscover.
+        // Nodes known to an earlier instance of `chitchat`, which the new one has to rediscover.
         let mut before: Vec<NodeInfo> = Vec::new();
         if slot.as_ref().is_none_or(is_over) {
             before = self.view.borrow().alive().cloned().collect();
@@ -284,7 +287,8 @@ impl Shared {
     }
 }
 
-/// Skips nodes that have only sent heartbeats so far, or unreadable information.
+/// Converts the gossip state to a list of live nodes. Skips nodes that have only sent heartbeats so
+/// far, or whose information cannot be read.
 fn live_nodes_of(alive: &BTreeMap<ChitchatId, GossipState>) -> LiveNodes {
     let read = |(id, state): (&ChitchatId, &GossipState)| {
         let info: NodeInfo = serde_json::from_str(state.get(KEY)?).ok()?;
@@ -293,8 +297,8 @@ fn live_nodes_of(alive: &BTreeMap<ChitchatId, GossipState>) -> LiveNodes {
     LiveNodes { alive: alive.iter().filter_map(read).collect() }
 }
 
-/// Applies effects to connections and logs them. `seeds` are dialled, too, until they are known
-/// nodes.
+/// Returns a callback that applies effects to the connections and logs them. It also dials the
+/// `seeds` until they are known nodes.
 pub fn connect(peers: Peers, seeds: Vec<String>) -> impl Fn(&Effect) + Send + Sync + 'static {
     move |effect| match effect {
         Effect::Dial(targets) => {
@@ -333,7 +337,7 @@ pub fn connect(peers: Peers, seeds: Vec<String>) -> impl Fn(&Effect) + Send + Sy
 }
 
 impl NodeInfo {
-    /// Whether it belongs to a cluster.
+    /// Whether the node belongs to a cluster.
     pub fn is_member(&self) -> bool {
         matches!(self.state, NodeState::Member | NodeState::Draining)
     }

@@ -55,7 +55,7 @@ pub struct Standing {
     pub version: u64,
     /// The version of the rule's text that was evaluated.
     pub rule_version: u64,
-    /// JSON for the evaluating code.
+    /// The state as JSON, which the code that evaluates rules interprets.
     pub body: Arc<str>,
 }
 
@@ -64,7 +64,7 @@ pub struct Standing {
 pub struct Intent {
     pub tenant: Tenant,
     pub channel: String,
-    /// JSON for the sending code.
+    /// The notification as JSON, which the code that sends notifications interprets.
     pub body: Arc<str>,
     /// UTC milliseconds.
     pub at_ms: i64,
@@ -75,13 +75,13 @@ pub struct Intent {
     pub failed: Option<String>,
 }
 
-/// The node that is sending a notification.
+/// A node's claim on a notification that it is sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// A random number that each process chooses at start.
+    /// Identifies the claiming process: a random number that each process chooses at start.
     pub by: u64,
     pub at_ms: i64,
-    /// An earlier claim expired, so the notification may have been sent already.
+    /// Whether an earlier claim expired, in which case the notification may have been sent already.
     #[serde(default)]
     pub is_in_doubt: bool,
 }
@@ -97,7 +97,8 @@ pub struct Sent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlertsChange {
-    /// Results of evaluations. One that started from an outdated version changes nothing.
+    /// Records the results of evaluations. An evaluation that started from an outdated version
+    /// changes nothing.
     Judged(Vec<Judged>),
     /// Claims a notification. Refused while another node's claim lasts.
     Take {
@@ -121,7 +122,7 @@ pub struct Judged {
     pub from: u64,
     /// The version of the rule's text.
     pub rule_version: u64,
-    /// `None` for a deleted rule.
+    /// The new state of the rule; `None` if the rule was deleted.
     pub body: Option<Arc<str>>,
     /// The notifications to send, keyed by id.
     pub messages: BTreeMap<String, Intent>,

@@ -31,7 +31,7 @@ const VALUE_BYTES_MAX: usize = 8 << 10;
 /// Who asked for a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Author {
-    /// The id of the key; `None` where no key was needed.
+    /// The id of the author's API key; `None` if no key was needed.
     pub key: Option<String>,
     pub address: Option<IpAddr>,
 }
@@ -288,7 +288,7 @@ impl Subject {
             MetaCommand::Recover { survivor, .. } => {
                 new("cluster.recover", state.name_of(*survivor), Of::Cluster)
             }
-            // Nodes issue these by themselves.
+            // Nodes issue these commands on their own, not at a client's request.
             MetaCommand::Bootstrap { .. }
             | MetaCommand::Admit { .. }
             | MetaCommand::UpdateMember { .. }
@@ -323,7 +323,7 @@ impl Subject {
                     .flat_map(|record| record.schemas.iter());
                 json!(schemas.filter(|schema| schema.event == *event).collect::<Vec<_>>())
             }
-            // The version identifies the text, which may be long.
+            // The text may be long, so the entry identifies it by its version.
             Of::Document(change) => {
                 let document =
                     state.documents.get(change.tenant.as_str(), &change.kind, &change.name);
@@ -333,7 +333,7 @@ impl Subject {
             Of::Settings => {
                 let shards = state.settings.as_ref().map(|settings| {
                     let mut shards = json!(settings);
-                    // Changes of definitions have entries of their own.
+                    // Changes to definitions get audit entries of their own.
                     if let Some(fields) = shards.as_object_mut() {
                         fields.retain(|name, _| !name.starts_with("definitions"));
                     }

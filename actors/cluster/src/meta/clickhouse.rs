@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MetaState;
 
-/// From a month on, rollups are spread over this many ClickHouse shards.
+/// The number of ClickHouse shards that rollups are spread over, starting with a given month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spread {
     /// The start of the month, UTC milliseconds; `i64::MIN` for all earlier data.
@@ -14,13 +14,14 @@ pub struct Spread {
     pub over: u16,
 }
 
-/// The spreads of one ClickHouse cluster and database, by time.
+/// The history of `Spread` values for one ClickHouse cluster and database, in order of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Spreads(Vec<Spread>);
 
 impl Spreads {
-    /// The index of the ClickHouse shard for a shard's windows that start at this time.
+    /// Returns the index of the ClickHouse shard that stores those windows of `shard` that start at
+    /// `start_ms`.
     pub fn place_of(&self, shard: u16, start_ms: i64) -> usize {
         let spread = self.0.iter().rev().find(|spread| spread.from_ms <= start_ms);
         spread.map_or(0, |spread| usize::from(shard % spread.over.max(1)))
@@ -31,8 +32,10 @@ impl Spreads {
         self.0.last().map(|spread| spread.over)
     }
 
+    /// Appends `next` to the history, unless the number of ClickHouse shards is unchanged.
+    ///
     /// # Errors
-    /// Versions of a window would end up on two ClickHouse shards.
+    /// Fails if versions of one window would end up on two ClickHouse shards.
     fn add(&mut self, next: Spread) -> Result<(), String> {
         match self.0.last() {
             // Several nodes may propose the same spread.

@@ -1,6 +1,6 @@
-//! The dimensions that metrics have counted by. Stored keys refer to dimensions by position and
-//! outlive a change of the definition: with another order, queries would show the values of one
-//! dimension as those of another.
+//! The history of the dimensions that each metric has been counted by. Stored keys refer to
+//! dimensions by position, and outlive a change of the definition. If the order changed, queries
+//! would show the values of one dimension as those of another.
 
 use std::collections::BTreeMap;
 
@@ -79,14 +79,14 @@ impl MetaState {
         self.counted.0.get(tenant).is_some_and(|names| names.contains_key(metric))
     }
 
-    /// Definitions of a tenant that would mix up dimensions, if anything was counted under their
-    /// names.
+    /// Returns those definitions of a tenant that would mix up dimensions if any events were
+    /// counted under their names.
     pub fn incompatible_definitions(
         &self,
         tenant: &Tenant,
         definitions: &[MetricDefinition],
     ) -> Vec<IncompatibleDefinition> {
-        // Includes the built-in metric.
+        // The compiled set includes the built-in metric.
         let present = DefinitionSet::compile(0, self.definitions_of(tenant.as_str()).to_vec())
             .unwrap_or_default();
         let unfit = |new: &MetricDefinition| {

@@ -58,9 +58,9 @@ pub struct Document {
 pub struct Written {
     /// Starts at 1 and grows by one with every change.
     pub version: u64,
-    /// JSON in the format of its kind.
+    /// The document as JSON, in the format of its kind.
     pub body: Arc<str>,
-    /// The id of the author's key; `None` where no key was needed.
+    /// The id of the author's API key; `None` if no key was needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
     /// UTC milliseconds.
@@ -142,7 +142,7 @@ pub struct DocumentChange {
     pub name: String,
     /// The version that it replaces; 0 for a new document.
     pub from: u64,
-    /// `None` removes the document and its earlier versions.
+    /// The new content. `None` removes the document and its earlier versions.
     #[serde(default)]
     pub body: Option<Arc<str>>,
     #[serde(default)]
@@ -212,7 +212,8 @@ impl MetaState {
 
 impl MetaState {
     fn end_links_of(&mut self, tenant: &Tenant, kind: &str, name: &str) {
-        // A member with an older build would keep the links, and all states must agree.
+        // Links are only removed once all members support it. A member with an older build would
+        // keep them, and all replicas must have the same state.
         if kind == DASHBOARDS && self.all_read(FORMAT_LOST) {
             self.end_links(tenant, name);
         }

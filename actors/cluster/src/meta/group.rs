@@ -35,7 +35,7 @@ const LEARNER_LAG_MAX: u64 = 8;
 /// Number of entries between snapshots. It is small so that this group never keeps the shared log
 /// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
-/// How long to wait until this node has applied what was decided elsewhere.
+/// How long to wait for this node to apply a command that another node committed as leader.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Timeout for proposals on a node without peers. It is generous, because such a node waits only
 /// for its own disk.
@@ -43,18 +43,18 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const _: () = assert!(tallymesh_protocol::limits::SHARDS_MAX < META.0 as usize);
 
-/// Cheap to clone; all clones are the same replica.
+/// This node's replica of the metadata group. Cheap to clone; all clones refer to the same replica.
 #[derive(Clone)]
 pub struct MetaGroup {
     me: u64,
-    /// Replaced when the group is restarted.
+    /// The Raft instance, which is replaced when the group is restarted.
     raft: Arc<RwLock<Raft<ShardRaft>>>,
     machine: MetaMachine,
     wal: Wal,
     durable: DurableIndex,
     /// The stop reason of the current run, shared by the log and the state machine.
     stop: Arc<RwLock<StopReason>>,
-    /// A single node without peers, which is always the leader.
+    /// Whether this is a single node without peers, which is always the leader.
     is_alone: bool,
     /// Held during shutdown and restart.
     restart_lock: Arc<tokio::sync::Mutex<()>>,
@@ -155,7 +155,7 @@ impl MetaGroup {
             .is_some_and(|known| NodeDescriptor::from(known) == me);
         if self.is_behind() || (self.state().is_bootstrapped() && !knows_me) {
             // A new entry makes openraft apply everything before it. A cluster that is not
-            // bootstrapped yet refuses this one, which does no harm.
+            // bootstrapped yet refuses this command, which does no harm.
             let written =
                 self.propose(MetaCommand::UpdateMember { member: me }, PROPOSE_TIMEOUT).await;
             drop(written.map_err(|e| e.to_string())?);
@@ -248,7 +248,8 @@ impl MetaGroup {
     /// [`recovery`].
     ///
     /// # Errors
-    /// The log cannot be read or written. The group may have ended then, and restarts as it was.
+    /// Fails if the log cannot be read or written. The group may have stopped by then; if so, it
+    /// restarts unchanged.
     pub async fn go_on_alone(
         &self,
         address: String,
@@ -282,7 +283,8 @@ impl MetaGroup {
         )
         .await;
         if let Err(why) = &begun {
-            // Keeps an earlier reason, if there is one: it may be temporary.
+            // If the group had already stopped, this keeps the earlier reason, which may be a
+            // temporary one.
             stop.set(why);
         }
         *self.stop.write() = stop;
@@ -305,8 +307,8 @@ impl MetaGroup {
         let _ = tokio::time::timeout(APPLY_WAIT_MAX, state.wait_for(|state| is_there(state))).await;
     }
 
-    /// The index of the last entry in [`Self::state`]; zero before the first. openraft's own
-    /// metrics lag behind: it answers proposals first.
+    /// Returns the index of the last entry applied to [`Self::state`], or zero if there is none.
+    /// openraft's own metrics lag behind, because it answers proposals before it updates them.
     pub fn applied_index(&self) -> u64 {
         self.machine.applied_index()
     }
@@ -329,8 +331,8 @@ impl MetaGroup {
             && !self.stop.read().is_set()
     }
 
-    /// Why the replica has stopped for good. This node learns nothing that the cluster decides from
-    /// then on; what it knew before stays valid.
+    /// Returns why the replica has stopped for good, if it has. From then on this node learns of no
+    /// further decisions of the cluster; what it knew before stays valid.
     pub fn stopped(&self) -> Option<String> {
         let stop = self.stop();
         stop.get().filter(|_| !stop.may_restart())

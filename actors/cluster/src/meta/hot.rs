@@ -15,7 +15,8 @@ pub(super) fn is_none(hot: &Arc<HotEvents>) -> bool {
 }
 
 impl MetaState {
-    /// Widths that an operator configured and that are not in effect yet.
+    /// Returns the configured widths (numbers of shards that count an event) that are not in effect
+    /// yet, by event name.
     pub fn asked_widths(&self) -> BTreeMap<String, u16> {
         let asked = self.intake.hot_events.shards.iter();
         let asked = asked.map(|(event, shards)| (event, (*shards).min(self.width_max())));
@@ -91,8 +92,11 @@ impl MetaState {
         Ok(())
     }
 
+    /// Ends the planned change of widths (numbers of shards that count an event). The change takes
+    /// effect if the shards agreed (`agreed_ms`), and is dropped otherwise.
+    ///
     /// # Errors
-    /// These widths are no longer planned, or the shards agreed too late.
+    /// Fails if the change is no longer planned, or the shards agreed too late.
     pub(super) fn widened(
         &mut self,
         definitions_version: u64,

@@ -34,7 +34,7 @@ pub struct KeyRecord {
     #[serde(default)]
     pub narrowing: Narrowing,
     pub digest: KeyDigest,
-    /// UTC milliseconds, like `expires_ms`.
+    /// When the key was created, in UTC milliseconds like `expires_ms`.
     pub created_ms: i64,
     /// The key is invalid from this time on.
     #[serde(default)]
@@ -64,7 +64,7 @@ impl KeyRecord {
         self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
     }
 
-    /// Whether it can create other keys and never expires.
+    /// Whether this key can create other keys and never expires.
     fn is_permanent_admin(&self) -> bool {
         self.tenant == Tenant::default()
             && self.scopes.has(Scope::Admin)

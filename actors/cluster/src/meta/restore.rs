@@ -10,7 +10,8 @@ use super::{Member, MetaState, Placement};
 use crate::bootstrap::NodeDescriptor;
 
 impl MetaState {
-    /// The metadata for a cluster of one node, which has every shard. `backup` names the backup.
+    /// Returns the metadata for a restored cluster, in which a single node has every shard.
+    /// `backup` is the name of the backup.
     #[must_use]
     pub fn restored(
         mut self,

@@ -27,7 +27,7 @@ pub enum Copies {
     Fixed(u8),
 }
 
-/// Settings that nodes apply when events arrive; no shard's state depends on them.
+/// Settings that nodes apply when events arrive. No shard's state depends on them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntakeSettings {
     /// How far ahead of the cluster's time an event may be, in milliseconds.
@@ -37,7 +37,7 @@ pub struct IntakeSettings {
     /// Which events are sampled.
     #[serde(default, skip_serializing_if = "keeps_all")]
     pub sampling: Arc<Sampling>,
-    /// Which events several shards count.
+    /// Settings for hot events, whose counting is spread over several shards.
     #[serde(default, skip_serializing_if = "is_left_alone")]
     pub hot_events: Arc<HotSettings>,
     /// Retention of individual metrics and tenants. Shards keep all data for the longest of these
@@ -80,7 +80,7 @@ impl Default for IntakeSettings {
 /// together: the rules belong to the configuration and may differ between builds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsChange {
-    /// Refused unless the settings are still at this version.
+    /// If set, the change is refused unless the settings are still at this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_version: Option<u64>,
     /// The proposer's clock, in UTC milliseconds. It determines which data the old retention has
@@ -89,7 +89,7 @@ pub struct SettingsChange {
     pub at_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Copies>,
-    /// Everything but the definitions, which have a command of their own.
+    /// The shard settings, except for the definitions, which have a command of their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<ShardSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -159,7 +159,8 @@ impl MetaState {
         self.asked_copies == Copies::Auto && self.present().count() < usize::from(COPIES_AUTO)
     }
 
-    /// The retention of all metrics, including the common one.
+    /// Returns the retention of all metrics, including the general one for metrics without their
+    /// own.
     pub fn own_retention(&self) -> OwnRetention {
         let own = OwnRetention::clone(&self.intake.retention);
         match &self.settings {

@@ -16,7 +16,7 @@ use super::MetaState;
 /// Maximum number of tenants in a cluster.
 pub const TENANTS_MAX: usize = 1_000;
 
-/// What the cluster stores for a [`Tenant`].
+/// The data that the cluster stores for a [`Tenant`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantRecord {
     pub identity_secret: IdentitySecret,

@@ -115,7 +115,7 @@ fn least_loaded(
         .min_by_key(|member| (replica_counts.get(member).copied(), *member))
 }
 
-/// Shards that may be moved now, by number.
+/// Returns the shards that may be moved now, with their placements, in order of shard number.
 fn movable_shards<'a>(
     state: &'a MetaState,
     availability: &'a NodeAvailability,
@@ -236,8 +236,8 @@ fn balance_replicas(state: &MetaState, availability: &NodeAvailability) -> Optio
             placement.replicas.contains(&member) && !placement.replicas.contains(&fewest)
         };
         let all = movable_shards(state, availability).filter(|(_, placement)| movable(placement));
-        // Shards led by this member are moved last. They need two leadership transfers, and may
-        // have been put there by an operator a moment ago.
+        // Shards led by this member are moved last. They need two leadership transfers, and an
+        // operator may have placed them there a moment ago.
         let (shard, placement) = all.min_by_key(|(shard, placement)| {
             (placement.replicas.first() == Some(&member), *shard)
         })?;
@@ -458,7 +458,7 @@ mod tests {
             "all copies at once"
         );
         assert_eq!(counts(&state, |p| &p.replicas), [16, 16, 16]);
-        // The third node is removed. Its replicas go; those of the others stay.
+        // The third node is removed. Its replicas are moved; those of the other nodes stay.
         state
             .apply(MetaCommand::SetMemberState { member: 3, state: MemberState::Removed })
             .expect("removed");

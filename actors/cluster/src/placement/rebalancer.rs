@@ -175,7 +175,7 @@ impl Uptimes {
     }
 }
 
-/// Failed leadership transfers: how many in a row, and when to retry. Pure.
+/// Tracks failed leadership transfers by shard: how many failed in a row, and when to retry. Pure.
 #[derive(Default)]
 struct TransferBackoff(BTreeMap<ShardId, (u32, Duration)>);
 
@@ -198,8 +198,8 @@ impl TransferBackoff {
     }
 }
 
-/// Settings that were proposed to shards and not committed yet, by term and log index. Proposing
-/// them again would only make the log longer.
+/// The shards with proposed but uncommitted settings, each with the term and log index of the
+/// proposal. Proposing the settings again would only make the log longer.
 #[derive(Default)]
 struct PendingSettings(BTreeMap<ShardId, (u64, u64)>);
 
@@ -219,8 +219,8 @@ impl PendingSettings {
             return;
         };
         if cluster.inner.leaders.has_newer_settings(state, cluster.now()) {
-            // This node was away and has outdated settings. With a shorter retention the shard
-            // would delete data that is to be kept.
+            // This node was disconnected and has outdated settings. If their retention is shorter,
+            // the shard would delete data that must be kept.
             return;
         }
         let replicas = cluster.replicas();
@@ -283,9 +283,9 @@ pub async fn run(cluster: Cluster, mut context: Context) {
                 }) {
                     cluster.transfer_metadata(target).await;
                 }
-                // The current leader does this even if a transfer has just failed, because a drain
-                // depends on these decisions. A node that is shutting down starts nothing that
-                // others would have to finish.
+                // The current leader manages the cluster even if its leadership transfer has just
+                // failed, because a drain depends on these decisions. A node that is shutting down
+                // starts nothing that others would have to finish.
                 if meta.leads() && !cluster.is_leaving() {
                     lead_cluster(&cluster, meta, &mut absent).await;
                 }
@@ -445,8 +445,8 @@ async fn place_shards(cluster: &Cluster, meta: &MetaGroup, mut availability: Nod
         && let Some(step) = plan::next(&meta.state(), &availability)
     {
         let adds = matches!(step.reason, Reason::Missing | Reason::Lost | Reason::Removed);
-        // An operator may be working on the shards without a leader, so nothing is rebalanced
-        // meanwhile.
+        // Nothing is rebalanced while any shard has no leader, because an operator may be working
+        // on that shard.
         if !adds
             && (moving > 0 || !progress.leaderless.is_empty() && step.reason == Reason::Balance)
         {

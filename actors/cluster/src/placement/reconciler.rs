@@ -59,7 +59,7 @@ pub async fn open_missing(cluster: &Cluster, state: &MetaState) {
 async fn open_orphaned(cluster: &Cluster, state: &MetaState, orphaned: &mut OrphanedReplicas) {
     let (me, now) = (cluster.inner.me, cluster.now());
     for shard in (0..state.placement.len() as u16).map(ShardId) {
-        // `None` if the replica is open.
+        // `remains` returns `None` if the replica is open.
         let Some(remains) = cluster.local().remains(shard) else { continue };
         let heard = cluster.inner.leaders.of(shard.0, now);
         if orphaned.must_open(
@@ -93,8 +93,9 @@ async fn close_failed(cluster: &Cluster, reopened: &mut BTreeMap<ShardId, Durati
     }
 }
 
-/// Initialises the Raft groups of a new cluster. Only original placements may be initialised: any
-/// other group exists on other nodes, and an empty replica waits for its leader.
+/// Initialises the Raft groups of a new cluster. Only groups that still have their original
+/// placement may be initialised. Any other group already exists on other nodes, so an empty replica
+/// waits for its leader.
 async fn initialize_groups(cluster: &Cluster, state: &MetaState, waited: Duration) {
     for (shard, placement) in
         state.placement.iter().enumerate().filter(|(_, placement)| placement.generation == 0)

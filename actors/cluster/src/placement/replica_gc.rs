@@ -22,8 +22,8 @@ pub struct ReplicaGc {
 }
 
 impl ReplicaGc {
-    /// Takes the shards that exclude this node at the moment, and returns those whose data is to be
-    /// deleted now.
+    /// Takes the shards that this node has been removed from, and returns those whose grace period
+    /// is over and whose data should be deleted now.
     pub fn due(
         &mut self,
         removed: &BTreeSet<ShardId>,
@@ -46,7 +46,7 @@ impl ReplicaGc {
     }
 }
 
-/// A replica is opened if no leader of its shard has been heard of for this long.
+/// An orphaned replica is opened if this node has not heard of a leader of its shard for this long.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_millis(1_000);
 
 /// Replicas that are placed elsewhere but are still needed: a node that gives a shard away remains

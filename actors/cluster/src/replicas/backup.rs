@@ -67,7 +67,8 @@ impl Cluster {
             let sink = |block: Bytes, progress: Progress| {
                 let wanted = len - part.len();
                 part.extend_from_slice(&block[..block.len().min(wanted)]);
-                // Ends the transfer early; the rest is requested later.
+                // Ends the transfer once `len` bytes have arrived; the rest of the file is
+                // requested later.
                 let is_enough = part.len() == len && progress.done_bytes < progress.total_bytes;
                 if is_enough { Err(io::Error::from(io::ErrorKind::Interrupted)) } else { Ok(()) }
             };

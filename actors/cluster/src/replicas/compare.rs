@@ -24,7 +24,7 @@ pub struct Difference {
     /// Members that agree with a majority of the voters. Empty if there is no such majority, in
     /// which case it is unknown which copies are wrong.
     pub right: BTreeSet<u64>,
-    /// The other members; all of them if there is no majority.
+    /// The members that differ from the majority; all members if there is no majority.
     pub odd: BTreeSet<u64>,
 }
 
@@ -47,7 +47,7 @@ impl Difference {
     }
 }
 
-/// Compares what the members report for one shard.
+/// Compares the checksums that the members report for one shard.
 pub fn compare(said: &BTreeMap<u64, &ReplicaChecksums>, voters: &BTreeSet<u64>) -> Verdict {
     let running = compare_at(
         said.iter().flat_map(|(member, checksums)| {
@@ -102,7 +102,8 @@ fn compare_at(marks: impl Iterator<Item = (u64, Mark)>, voters: &BTreeSet<u64>) 
 mod tests {
     use super::*;
 
-    /// Marks of members 1, 2, ...; the hashes of those in `odd` differ from entry 50 on.
+    /// Compares members 1, 2, ..., which have checksums at the given log indexes. The checksums of
+    /// the members in `odd` differ from entry 50 on.
     fn judge(members: &[&[u64]], odd: &[u64], voters: u64) -> Verdict {
         let checksums = |(member, indices): (u64, &&[u64])| {
             let hash = |index: u64| {

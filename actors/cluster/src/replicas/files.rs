@@ -31,7 +31,7 @@ const TRIES_MAX: u32 = 50;
 /// The files that this node serves to peers.
 pub struct LocalFiles {
     pub disk: Arc<dyn Disk>,
-    /// Contains a directory for each shard.
+    /// The directory that contains one subdirectory for each shard.
     pub dir: PathBuf,
 }
 
@@ -69,8 +69,9 @@ pub struct PeerFiles {
     unverified: Arc<Mutex<BTreeSet<ShardId>>>,
 }
 
-/// While it is held, nobody else adds files to a shard's directory or deletes any. Blocking disk
-/// work holds a clone, because it continues when the future that started it is dropped.
+/// A lock on a shard's directory: while it is held, nobody else adds or deletes files there.
+/// Blocking disk work holds a clone, because that work continues when the future that started it is
+/// dropped.
 pub struct DirectoryLock {
     _held: Option<OwnedMutexGuard<()>>,
     shard: ShardId,

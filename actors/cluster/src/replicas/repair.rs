@@ -1,6 +1,6 @@
-//! Keeps comparing the replicas of this node with those of other members. One that differs from a
-//! majority is replaced by a snapshot of a correct one. Until then it gives up leadership and does
-//! not campaign. Its log and its vote stay.
+//! Continuously compares the replicas of this node with those of other members. A replica that
+//! differs from the majority is replaced by a snapshot of a correct one. Until then it gives up
+//! leadership and does not campaign. Its log and its vote are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +32,8 @@ const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 8;
 /// After this long without a repair, the backoff is reset to its minimum.
 const HEALTHY_AFTER: Duration = Duration::from_secs(6 * 3_600);
 
-/// Used in place of a log position when files on disk are damaged but the state is right. Equal
-/// checksums do not resolve it, only a repair does.
+/// Used in place of a log position when files on disk are damaged but the state is correct. Only a
+/// repair resolves such a difference; equal checksums do not.
 const DAMAGED: u64 = u64::MAX;
 
 /// Repair attempts by shard: how many, and when the last one ended.
@@ -169,7 +169,8 @@ impl Cluster {
             .is_some_and(|its| !its.right.is_empty() && its.odd.contains(&member))
     }
 
-    /// Checksums of the local replicas. Busy ones are left out until the next comparison.
+    /// Returns the checksums of the local replicas. Busy replicas are left out until the next
+    /// comparison.
     pub(crate) fn checksums(&self) -> Vec<ReplicaChecksums> {
         let checksums = |(shard, replica): (ShardId, Arc<RaftReplica>)| {
             let marks = replica.shared().try_read()?.state.marks();

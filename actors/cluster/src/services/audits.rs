@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 pub struct AuditOrder {
     /// When it was requested, Unix time in milliseconds. Identifies the audit.
     pub run: u64,
-    /// The event times to compare, UTC milliseconds: from the start of a day to the start of an
-    /// hour.
+    /// The range of event time to compare, in UTC milliseconds. It begins at the start of a day and
+    /// ends at the start of an hour.
     pub from_ms: i64,
     pub to_ms: i64,
 }
@@ -68,7 +68,7 @@ impl AuditQueue {
         inner.shown.clone()
     }
 
-    /// Waits for the next request. The flag that comes with it tells the audit to stop.
+    /// Waits for the next audit request. Also returns the flag that tells the audit to stop.
     pub async fn next(&self) -> (AuditOrder, Arc<AtomicBool>) {
         loop {
             let asked = self.asked.notified();
@@ -104,8 +104,8 @@ impl AuditQueue {
         is_kept
     }
 
-    /// Restores the result of an earlier run of this node, unless there is a newer one. Returns
-    /// whether it was used.
+    /// Restores an audit result from before this node restarted, unless there is a newer one.
+    /// Returns whether the result was used.
     pub fn remember(&self, found: NodeAudit) -> bool {
         let mut inner = self.inner.lock();
         let is_new = inner.shown.last.is_none();

@@ -19,8 +19,8 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(60);
 const OVERHEAD_BYTES: usize = 160;
 /// How long events wait for a profile: long enough to elect a new leader.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// A shard that did not answer in time is probed with one short request at these intervals; nothing
-/// else waits for it.
+/// Interval for probing a shard that did not answer in time. Each probe is one short request; no
+/// other request waits for that shard.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,8 @@ struct Cached {
 /// Cached profiles, and the shards that did not answer.
 pub struct ProfileCache {
     by_person: Cache<(Tenant, u64), Cached>,
-    /// Incremented with each change: a response requested earlier may be outdated.
+    /// Incremented whenever a profile changes, to detect responses that may be outdated because
+    /// they were requested before the change.
     changes: AtomicU64,
     /// Shards that did not answer, and when to probe them again.
     unresponsive: Mutex<BTreeMap<ShardId, Instant>>,
@@ -113,7 +114,7 @@ impl ProfileCache {
         (now.saturating_sub(known.since) < TIME_TO_LIVE).then_some(known.profile)
     }
 
-    /// The last known profile, however old.
+    /// Returns the last known profile, no matter how old it is.
     pub fn get_any(&self, tenant: &Tenant, person: u64) -> Option<Option<Profile>> {
         self.by_person.get(&(tenant.clone(), person)).map(|known| known.profile)
     }

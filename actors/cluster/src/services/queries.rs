@@ -22,7 +22,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::clock::Clock;
 use tokio::sync::oneshot;
 
-/// Cheap to clone; all clones share the same queries.
+/// The running queries of this node. Cheap to clone; all clones share the same queries.
 #[derive(Clone)]
 pub struct Queries {
     shared: Arc<Shared>,
@@ -30,7 +30,7 @@ pub struct Queries {
 
 struct Shared {
     clock: Arc<dyn Clock>,
-    /// `None` if the runtime was already shutting down.
+    /// The supervisor of all queries. `None` if the runtime was already shutting down.
     supervisor: Option<ActorCell>,
     is_closed: AtomicBool,
     /// The number of the next query.
@@ -54,7 +54,7 @@ pub struct QueryInfo {
 pub enum QueryKind {
     Metric,
     PromQl,
-    /// Evaluated again after every change, as long as a client is subscribed.
+    /// A live query: evaluated again after every change, as long as a client is subscribed.
     Live,
     Sql,
 }
@@ -94,14 +94,14 @@ pub struct QueryStatus {
 pub enum Ended {
     #[error("the query was cancelled")]
     Cancelled,
-    /// A bug; the panic has been logged.
+    /// The query panicked because of a bug. The panic has been logged.
     #[error("the query failed because of a bug; the node's log has details")]
     Failed,
     #[error("the node is shutting down and accepts no queries")]
     Closed,
 }
 
-/// A query, which stays in the list until this is dropped.
+/// Handle to a query. The query stays in the list of running queries until this is dropped.
 pub struct Query {
     queries: Queries,
     number: u64,
@@ -109,7 +109,7 @@ pub struct Query {
 }
 
 impl Queries {
-    /// Must be called within a runtime.
+    /// Starts the supervisor of queries. Must be called within a Tokio runtime.
     pub fn start(clock: Arc<dyn Clock>) -> Self {
         // The actor has no name, because names are global to the process and tests run several
         // nodes in one process.
@@ -197,7 +197,7 @@ impl Queries {
         running.iter().for_each(ActorCell::kill);
         // Without a timeout, waiting cannot fail.
         join_all(running.iter().map(|query| query.wait(None))).await;
-        // It fails only if the supervisor has already stopped.
+        // This only fails if the supervisor has already stopped.
         let _ = supervisor.stop_and_wait(None, None).await;
     }
 }
@@ -244,7 +244,7 @@ impl Query {
         let begun = supervisor.spawn_linked(None, QueryActor, (self.entry.clone(), work)).await;
         let answer = if begun.is_ok() { answer.await.ok() } else { None };
         if answer.is_some() {
-            // It is stopping by itself, so there is nothing to kill.
+            // The actor is stopping by itself, so there is nothing to kill.
             self.entry.actor.lock().take();
         }
         drop(running);
@@ -290,7 +290,7 @@ impl Actor for QueryActor {
         (entry, work): Self::Arguments,
     ) -> Result<Option<Work>, ActorProcessingErr> {
         *entry.actor.lock() = Some(myself.get_cell());
-        // Cancelled before the actor existed.
+        // The query may have been cancelled before the actor existed.
         if entry.is_cancelled.load(Ordering::Acquire) {
             Err(Ended::Cancelled.into())
         } else {

@@ -42,7 +42,8 @@ pub struct NodeOptions {
     pub shard_queue_bytes_max: usize,
     /// How often idle shards advance their time.
     pub tick_interval: Duration,
-    /// Memory for events in the form that funnels and sessions need, over all shards, in bytes.
+    /// Memory limit for the event rows that funnel and session queries use, over all shards, in
+    /// bytes.
     pub journey_bytes_max: u64,
 }
 
@@ -91,7 +92,7 @@ pub struct ClusterOptions {
     pub join: Vec<String>,
     /// Number of initial members, if one name in `join` stands for several.
     pub expect: Option<u16>,
-    /// HTTP address of this node, shown to people.
+    /// HTTP address of this node, for display.
     pub http: String,
     pub cookie: String,
     /// Mutual TLS between nodes. `None` only if all nodes run on one host.

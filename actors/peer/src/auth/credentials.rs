@@ -13,7 +13,7 @@ use crate::stream::{Stream, linger};
 pub struct Credentials {
     cookie: String,
     tls: Option<Arc<Tls>>,
-    /// Local address of outgoing connections. `None` lets the system choose.
+    /// Local address of outgoing connections. `None` lets the operating system choose.
     source: Option<IpAddr>,
 }
 
@@ -68,7 +68,7 @@ impl Credentials {
     /// Authenticates a peer that connected to this node.
     ///
     /// # Errors
-    /// As [`Self::greet`].
+    /// See [`Self::greet`].
     pub async fn accept(&self, mut stream: TcpStream, me: &Hello) -> Result<Made, HandshakeError> {
         let made = async {
             let Some(tls) = &self.tls else {

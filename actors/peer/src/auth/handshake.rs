@@ -33,8 +33,8 @@ const MAGIC: &[u8; 5] = b"TMESH";
 const OPENING_BYTES: usize = MAGIC.len() + 3 + 32;
 const PROOF_BYTES: usize = 32;
 const OK: &[u8] = b"ok";
-/// First byte of a TLS record that a client or an alert begins with. As a message length it is over
-/// the limit, which is how a peer that speaks TLS is recognised.
+/// The first bytes of a TLS handshake record and of a TLS alert. As the high byte of a message
+/// length, either exceeds the limit, which is how a peer that speaks TLS is recognised.
 const TLS_HANDSHAKE: usize = 0x16;
 const TLS_ALERT: usize = 0x15;
 const _: () = assert!(HANDSHAKE_BYTES_MAX < TLS_ALERT << 8);
@@ -53,10 +53,10 @@ pub struct Hello {
     pub node: NodeId,
     pub boot: BootId,
     pub name: String,
-    /// Address at which other nodes dial it.
+    /// The address at which other nodes dial this node.
     pub address: String,
     pub cluster_name: String,
-    /// `None` until it belongs to a cluster.
+    /// The id of the node's cluster; `None` until it belongs to one.
     pub cluster_id: Option<String>,
 }
 
@@ -169,7 +169,7 @@ impl<'a> Secret<'a> {
         Self { cookie, binding: &[] }
     }
 
-    /// One secret for each cookie.
+    /// Splits this into one secret for each cookie.
     fn each(self) -> impl Iterator<Item = Self> {
         cookies(self.cookie).map(move |cookie| Self { cookie, ..self })
     }
@@ -252,7 +252,8 @@ where
 {
     within_time(async {
         let opened = match receive(stream).await {
-            // The peer may read this reason before its TLS library fails on it.
+            // Sends the reason anyway: the peer may be able to read it before its TLS library
+            // rejects it.
             Err(HandshakeError::Refused(refused @ Refused::PeerRequiresTls)) => {
                 return refuse(stream, Err(refused)).await;
             }
@@ -282,7 +283,7 @@ where
             return Err(Refused::ByPeer(text(&message)).into());
         };
         let Some((cookie, secret)) = secret.proven_by(b"client", theirs, &ours, proof) else {
-            // Refusals are ASCII text, which a random proof is not.
+            // A refusal is ASCII text and a proof is random bytes, so the two can be told apart.
             let refused =
                 if message.is_ascii() { Refused::ByPeer(text(&message)) } else { Refused::Cookie };
             return refuse(stream, Err(refused)).await;

@@ -34,7 +34,7 @@ pub use files::{FileFingerprint, TlsError, TlsFiles, certificates, private_key};
 use files::{FileFingerprints, Loaded};
 pub(super) use reason::explained;
 
-/// ALPN protocol, which keeps other services with certificates of the same CA apart.
+/// The ALPN protocol name. It keeps out other services whose certificates come from the same CA.
 const PROTOCOL: &[u8] = b"tallymesh-peer/1";
 /// The library requires a server name. It is neither sent nor checked.
 const NAME: &str = "tallymesh-peer";
@@ -70,9 +70,11 @@ pub struct TlsEndpoints {
 }
 
 impl Tls {
+    /// Loads and checks the certificate files.
+    ///
     /// # Errors
-    /// What is wrong with the files: unreadable, a key that does not match, or a certificate that
-    /// peers with this CA would refuse.
+    /// Fails if a file is unreadable, the key does not match, or peers with this CA would refuse
+    /// the certificate.
     pub fn load(files: TlsFiles, clock: Arc<dyn Clock>) -> Result<Self, TlsError> {
         let loaded = files.load(&clock)?;
         let tls = Self {
@@ -84,8 +86,9 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Returns the current configuration after reloading changed files. The former one stays in use
-    /// as long as new files are invalid. Also warns of expiry. Blocks on file I/O.
+    /// Reloads changed files and returns the current configuration. The previous configuration
+    /// stays in use as long as the new files are invalid. Also warns if the certificate expires
+    /// soon. Blocks on file I/O.
     pub fn look(&self) -> TlsEndpoints {
         let mut state = self.state.lock();
         let fingerprints = self.files.fingerprints();
@@ -160,10 +163,10 @@ impl Tls {
     }
 
     /// Runs the client's side of the TLS handshake. It completes before the server has checked the
-    /// client's certificate; a refusal shows in the first read, see `explained`.
+    /// client's certificate, so a refusal only appears at the first read; see `explained`.
     ///
     /// # Errors
-    /// As [`Self::accept`].
+    /// See [`Self::accept`].
     pub async fn connect<S>(self: &Arc<Self>, stream: S) -> Result<Channel, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,

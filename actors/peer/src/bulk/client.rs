@@ -23,7 +23,7 @@ pub enum BulkError {
     Handshake(#[from] HandshakeError),
     #[error("the node at {address} is {found}, not {wanted}")]
     OtherNode { address: String, found: NodeId, wanted: NodeId },
-    /// Temporary: try again later.
+    /// The server is busy; try again later.
     #[error("the peer is serving as many files as it may at once")]
     Busy,
     #[error("the peer has no file {0}")]

@@ -42,7 +42,7 @@ pub struct BulkServer {
 }
 
 impl BulkServer {
-    /// `bytes_per_second` limits all transfers together.
+    /// Creates a server. `bytes_per_second` limits the total rate of all transfers.
     pub fn new(source: Arc<dyn BulkSource>, bytes_per_second: u64) -> Self {
         Self {
             source,
@@ -115,7 +115,8 @@ impl BulkServer {
             head[4..].copy_from_slice(&crc32fast::hash(&block).to_le_bytes());
             in_time(stream.write_all(&head)).await?;
             in_time(stream.write_all(&block)).await?;
-            // The next block may have to wait, and TLS would hold back the end of this one.
+            // Flushes now: the next block may be delayed, and until then TLS would buffer the end
+            // of this one.
             in_time(stream.flush()).await?;
             offset += len as u64;
             *self.given.lock().entry((member, shard)).or_default() += len as u64;

@@ -42,7 +42,7 @@ pub enum Effect {
     Abandon {
         request: u64,
     },
-    /// A call of this node has its result.
+    /// A call made by this node has completed.
     Complete {
         request: u64,
         result: Result<Bytes, PeerError>,
@@ -73,7 +73,7 @@ pub struct Link {
     next_request: u64,
     out: Outbox,
     reassembler: Reassembler,
-    /// Calls of this node without an answer.
+    /// Calls made by this node that have not been answered yet.
     pending: HashSet<u64>,
     /// Requests of the peer that are being processed.
     serving: HashMap<u64, Lane>,
@@ -101,7 +101,7 @@ impl Link {
     /// Sends a request and returns its number.
     ///
     /// # Errors
-    /// A limit was reached, and nothing was sent.
+    /// Fails without sending anything if a limit is reached.
     pub fn call(
         &mut self,
         rpc: Rpc,
@@ -249,7 +249,7 @@ impl Link {
         let is_answer = kind != FrameKind::Request;
         let request = head.request;
         if is_answer && !self.pending.contains(&request) {
-            // Cancelled meanwhile.
+            // The request was cancelled in the meantime.
             return;
         }
         match self.reassembler.push(is_answer, &head, body) {
@@ -339,7 +339,8 @@ impl Link {
         self.out.push(lane, head, detail);
     }
 
-    /// Counts received bytes, and returns credit in quarters of a window.
+    /// Counts received bytes, and returns flow-control credit to the peer a quarter of a window at
+    /// a time.
     fn give_back(&mut self, lane: Lane, bytes: usize, effects: &mut Vec<Effect>) {
         let due = &mut self.credit_due[slot(lane)];
         *due += bytes;
@@ -355,8 +356,8 @@ impl Link {
         }));
     }
 
-    /// Encodes a control frame. Such frames have no body and need no credit: there is at most one
-    /// for each call or quarter of a window.
+    /// Encodes a control frame. Such frames have no body and need no credit, because their number
+    /// is bounded: at most one per call or per quarter of a window.
     fn control(&self, head: Head) -> Effect {
         Effect::Send(wire::encode(head, &[]))
     }

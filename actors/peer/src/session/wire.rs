@@ -28,7 +28,8 @@ pub enum FrameKind {
     Credit = 5,
 }
 
-/// Describes the body. Has only integers, because names and enums would become part of the format.
+/// The head of a frame, which describes its body. It has only integers, because otherwise names and
+/// enums would become part of the wire format.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]

@@ -1,5 +1,5 @@
-//! Strangers and misbehaving peers at the peer port. They are refused or disconnected, stay within
-//! their limits, and do not disturb others.
+//! Unknown clients and misbehaving peers at the peer port. They must be refused or disconnected,
+//! stay within their limits, and not disturb others.
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -38,13 +38,14 @@ async fn still_answers(a: &Node, b: &Node) {
 async fn ended(mut stream: TcpStream) {
     let mut sink = vec![0; 1 << 16];
     let read_all = async {
-        // A reset counts, too.
+        // A connection reset also counts as closed.
         while matches!(stream.read(&mut sink).await, Ok(bytes) if bytes > 0) {}
     };
     tokio::time::timeout(2 * HANDSHAKE_TIME_MAX, read_all).await.expect("the port lets go in time");
 }
 
-/// The first message of a handshake, altered, truncated or followed by noise; or only noise.
+/// Returns the first message of a handshake, either altered, truncated or followed by random bytes,
+/// or else only random bytes.
 fn noise(random: &mut StdRng) -> Vec<u8> {
     let mut opening = vec![0, 40];
     opening.extend_from_slice(b"TMESH\x01\x01\x01");
@@ -80,7 +81,7 @@ async fn noise_at_the_port_ends_and_disturbs_nobody() {
                 async move {
                     let mut stream =
                         TcpStream::connect(&address).await.expect("the port takes connections");
-                    // It may have been refused already.
+                    // The connection may have been refused already.
                     let _ = stream.write_all(&bytes).await;
                     if hangs_up {
                         let _ = stream.shutdown().await;

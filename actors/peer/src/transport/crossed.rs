@@ -6,8 +6,9 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::limits::CROSS_TIME_MAX;
 
-/// Order of connections, the same at both ends. Of crossed connections the lowest is kept: the one
-/// dialled by the node with the lower id, which dials first.
+/// Ranks connections in the same way at both ends. If two nodes dial each other at the same time,
+/// they keep the connection with the lowest rank: the one dialled by the node with the lower id,
+/// which dials first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     by_higher: bool,
@@ -15,7 +16,7 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// `is_server` is true if the peer dialled.
+    /// Computes the rank of a connection. `is_server` is true if the peer dialled.
     pub fn new(me: NodeId, peer: NodeId, is_server: bool, connection: u64) -> Self {
         Self { by_higher: is_server == (me < peer), connection }
     }

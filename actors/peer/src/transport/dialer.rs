@@ -1,4 +1,4 @@
-//! Decides whom to dial, and when. Pure: time goes in, addresses come out.
+//! Decides which addresses to dial, and when. Pure: the current time is an input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::limits::{DIAL_GRACE, REDIAL_WAIT_MAX, REDIAL_WAIT_MIN};
 /// A node or address to stay connected to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// `None` for addresses from the configuration.
+    /// The node at the address; `None` for addresses from the configuration.
     pub node: Option<NodeId>,
     pub address: String,
 }
@@ -99,7 +99,7 @@ impl Dialer {
         }
     }
 
-    /// The session with a node ended: it is dialled again.
+    /// Records that the session with a node has ended, so that the node is dialled again.
     pub fn lost(&mut self, node: NodeId, now: Duration) {
         let head_start = self.head_start(Some(node));
         for dial in self.dials.values_mut().filter(|dial| dial.node == Some(node)) {

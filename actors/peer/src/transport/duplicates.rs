@@ -1,5 +1,6 @@
-//! Detects copies of a data directory that run beside the original. As long as the original is
-//! connected, copies are refused. When it restarts, a copy must not take its place meanwhile. Pure.
+//! Detects nodes that run on a copy of another node's data directory. As long as the original is
+//! connected, copies are refused. While the original restarts, a copy must not take its place.
+//! Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +42,8 @@ impl DuplicateNodes {
         run.is_duplicate |= now >= run.first + OVERLAP_MIN;
     }
 
-    /// Whether this run, which connects while no other is connected, is a known copy.
+    /// Whether this run is a known copy. Called when it connects while no other run of its node is
+    /// connected.
     pub fn is_duplicate(&mut self, node: NodeId, boot: BootId, now: Duration) -> bool {
         self.forget(now);
         let Some(run) = self.0.get_mut(&(node, boot)).filter(|run| run.is_duplicate) else {

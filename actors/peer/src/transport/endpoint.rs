@@ -26,7 +26,7 @@ impl ractor::Message for ReceivedFrame {
     fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> {
         match message {
             SerializedMessage::Cast { args, .. } => Ok(Self(args)),
-            // Answers travel as frames of their own.
+            // Calls and replies of `ractor` are not used: answers are sent as frames of their own.
             SerializedMessage::Call { .. } | SerializedMessage::CallReply(..) => {
                 Err(BoxedDowncastErr)
             }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use crate::{BootId, NodeId};
 
-/// Peers send something at least four times a second. One that has been silent for this long may be
-/// dead, which gossip takes longer to notice.
+/// A peer that has been silent for this long may be dead, since peers send something at least four
+/// times a second. Gossip takes longer to notice a dead peer.
 const SILENCE_MIN: Duration = Duration::from_millis(300);
 /// After a silence of up to this length, a peer is allowed silences 1.5 times as long for a while.
 /// A longer silence means that the peer was away, not slow.
 const STALL_MAX: Duration = Duration::from_millis(1_500);
-/// The remembered silence shrinks by a twentieth of the time that passes.
+/// The longest recent silence recorded for a peer decays by a twentieth of the elapsed time.
 const STALL_DECAY: u32 = 20;
 /// A run of a node is forgotten after this time without a frame.
 const FORGET_AFTER: Duration = Duration::from_secs(60);

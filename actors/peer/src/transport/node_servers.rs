@@ -37,15 +37,17 @@ impl NodeEventSubscription for Subscription {
 
 /// The `ractor_cluster` actors of one run. Dropping this stops them.
 pub(super) struct NodeServers {
-    /// One for each cookie, in the same order.
+    /// One node server for each cookie, in the order of the cookies.
     pub(super) servers: Vec<ActorRef<NodeServerMessage>>,
     /// The servers, followed by the endpoint.
     actors: Vec<(ActorCell, JoinHandle<()>)>,
 }
 
 impl NodeServers {
+    /// Starts the endpoint actor, and one node server for each cookie.
+    ///
     /// # Errors
-    /// An actor did not start.
+    /// Fails if an actor does not start.
     pub(super) async fn start(
         start: &TransportOptions,
         events: &mpsc::UnboundedSender<Event>,

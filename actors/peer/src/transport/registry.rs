@@ -19,7 +19,7 @@ use crate::session::wire::Frame;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerTable {
     pub connected: BTreeMap<NodeId, Hello>,
-    /// The node that answered at each dialled address, including this one.
+    /// The node that answered at each dialled address, which may be this node itself.
     pub at: BTreeMap<String, NodeId>,
     /// Why the last dial of each address failed.
     pub failed: BTreeMap<String, String>,
@@ -34,8 +34,8 @@ pub struct Registry {
 }
 
 enum Slot {
-    /// The peer may be ready before this side is. Its first frames are kept, at most as many as its
-    /// windows allow.
+    /// The session is being opened. The peer may be ready before this side is, so its first frames
+    /// are buffered, up to the size of its flow-control windows.
     Opening {
         frames: Vec<Frame>,
         bytes: usize,
@@ -102,7 +102,7 @@ impl Registry {
     }
 
     /// Ends the session whose peer violated the protocol. Only the two ends know a connection's
-    /// number, so nobody can end the session of others.
+    /// number, so a peer cannot end another peer's session.
     pub fn end_for_violation(&self, connection: u64, what: &str) {
         let session = match self.by_connection.lock().get(&connection) {
             Some(Slot::Ready(session)) => session.clone(),

@@ -19,13 +19,14 @@ pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Outcome = Result<AppendOutcome, AppendError>;
 
-/// Space for one part in its shard's queue and in the log, or the reason why the shard does not
-/// accept it.
+/// The space reserved for one part (one shard's batch of a request) in the shard's queue and in the
+/// log, or the reason why the shard does not accept it.
 pub type Reservation = Result<(Arc<Shard>, QueuePermit), AppendError>;
 
 impl LocalShards {
-    /// Appends parts to shards that this node leads, and waits until all are durable and applied,
-    /// or have failed. Nothing is sent unless every working shard has space for its part.
+    /// Appends parts (one batch per shard) to shards that this node leads, and waits until all are
+    /// durable and applied, or have failed. Nothing is sent unless every working shard has space
+    /// for its part.
     pub async fn append(
         &self,
         cluster: &dyn ClusterContext,
@@ -68,11 +69,11 @@ impl LocalShards {
         }
     }
 
-    /// Reserves space for all parts, or for none. Shards that do not work do not keep the others
-    /// from being written.
+    /// Reserves space for all parts, or for none. A shard that is not working does not block writes
+    /// to the others.
     ///
     /// # Errors
-    /// A queue or the log is full.
+    /// Fails if a queue or the log is full.
     pub fn reserve_all(
         &self,
         cluster: &dyn ClusterContext,

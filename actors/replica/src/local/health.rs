@@ -18,7 +18,8 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// snapshot might take the space that the log needs, and the events are safe in the log.
 pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
-/// How long the disk has been busy with its current write, if that is too long.
+/// Returns how long the current write to the log has taken, if that is long enough for the disk to
+/// count as hung.
 pub fn disk_hangs_for(log: &Wal, now: Duration) -> Option<Duration> {
     Some(log.at_work_for(now)).filter(|time| *time >= DISK_TIME_MAX)
 }
@@ -34,10 +35,10 @@ impl LocalShards {
         disk_hangs_for(&self.inner.log, self.inner.options.clock.monotonic()).is_some()
     }
 
-    /// Checks whether this node can write to its log.
+    /// Checks that this node can write to its log.
     ///
     /// # Errors
-    /// Why it cannot, as text for operators.
+    /// Fails with a message for operators if it cannot.
     pub fn log_works(&self) -> Result<(), String> {
         if self.inner.log.has_lost_writer() {
             return Err(StorageError::WriterLost.to_string());

@@ -27,8 +27,8 @@ const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The replicas of shards on other nodes.
 pub trait OtherCopies: Send + Sync {
-    /// Fetches a file of a shard that is damaged on this node. Returns the first copy for which
-    /// `is_whole` is true. The replica here is then repaired.
+    /// Fetches another node's copy of a shard file that is damaged on this node. Returns the first
+    /// copy for which `is_whole` is true. The local replica is then repaired.
     fn copy_elsewhere<'a>(
         &'a self,
         name: &'a str,
@@ -36,11 +36,11 @@ pub trait OtherCopies: Send + Sync {
     ) -> BoxFuture<'a, Option<Bytes>>;
 }
 
-/// Opens files of history.
+/// Opens history files.
 pub trait HistoryReader: Send + Sync {
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
-    /// Opens a file, and downloads it first if necessary. Returns why it cannot be read.
+    /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.
     fn fetch<'a>(
         &'a self,
         others: &'a dyn OtherCopies,
@@ -61,17 +61,17 @@ pub trait HistoryReader: Send + Sync {
 pub struct HistoryStatus {
     /// Bucket or directory of the store. Empty if there is none.
     pub place: String,
-    /// Files that this node has uploaded since it started, and the time of the last upload, UTC
-    /// milliseconds.
+    /// The number of files that this node has uploaded since it started, and the time of the last
+    /// upload in UTC milliseconds.
     pub stored: u64,
     pub stored_ms: Option<i64>,
     /// Files that this node has deleted because no shard refers to them any more.
     pub deleted: u64,
-    /// Why uploads fail, as long as they do.
+    /// The current upload error, if uploads are failing.
     pub failure: Option<String>,
     /// Any other problem with the store.
     pub warning: Option<String>,
-    /// Files of a bucket that are cached on this machine.
+    /// The number of files from a bucket that are cached on this machine.
     pub shelf_files: u64,
     pub shelf_bytes: u64,
 }
@@ -80,8 +80,8 @@ pub struct HistoryStatus {
 pub(super) type Fetched = HashMap<String, Arc<dyn OpenHistory>>;
 
 impl LocalShards {
-    /// Sets the reader for files of history. Until then, queries that need one fail. Only the first
-    /// call has an effect.
+    /// Sets the reader for history files. Until it is set, queries that need such a file fail. Only
+    /// the first call has an effect.
     pub fn read_history_with(&self, reader: Arc<dyn HistoryReader>) {
         let _ = self.inner.history.set(reader);
     }
@@ -167,18 +167,18 @@ impl LocalShards {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Opens the files that pinned windows need, wherever they are. Costs nothing if all windows
-    /// are in memory.
+    /// Opens the files that pinned windows need, fetching them if necessary. Costs nothing if all
+    /// windows are in memory.
     ///
     /// # Errors
-    /// Why one of them is not available.
+    /// Fails if one of the files is not available.
     pub async fn open_history(
         &self,
         others: &dyn OtherCopies,
         pinned: &mut PinnedWindows,
         timeout: Duration,
     ) -> Result<(), Problem> {
-        // By name, because many windows may need the same file.
+        // Keyed by name to remove duplicates, because many windows may need the same file.
         let needed: BTreeMap<String, Arc<KeptFile>> = pinned
             .open_history(&|kept| self.open_kept(kept))
             .into_iter()
@@ -194,10 +194,10 @@ impl LocalShards {
         Ok(())
     }
 
-    /// The days (their start, UTC milliseconds) for which a file has windows.
+    /// Returns the start of each day for which a file has windows, in UTC milliseconds.
     ///
     /// # Errors
-    /// Why the file is not available or cannot be read.
+    /// Fails if the file is not available or cannot be read.
     pub async fn days_of_history(
         &self,
         others: &dyn OtherCopies,
@@ -283,7 +283,7 @@ impl LocalShards {
         self.running().iter().find_map(|shard| file_of(shard, name)?.content().cloned())
     }
 
-    /// The shard on this node that has a file of this name.
+    /// Returns the local shard that has a file with this name.
     pub fn shard_of_file(&self, name: &str) -> Option<ShardId> {
         self.running()
             .iter()

@@ -127,12 +127,12 @@ impl LocalShards {
         }
     }
 
-    /// Replaces the state of the replica here with another replica's snapshot, whose files are
+    /// Replaces the state of the local replica with another replica's snapshot, whose files are
     /// already in its directory. The log and the vote are kept, and log entries after the snapshot
     /// are applied again.
     ///
     /// # Errors
-    /// Why it failed. The replica is unchanged.
+    /// On failure, returns the reason and leaves the replica unchanged.
     pub async fn replace_state(
         &self,
         shard: ShardId,
@@ -152,15 +152,15 @@ impl LocalShards {
         replaced
     }
 
-    /// What is left of a replica that was moved to another node. `None` while a replica is open
-    /// here.
+    /// Returns what is left of a replica that was moved to another node, or `None` while the
+    /// replica is open on this node.
     pub fn remains(&self, shard: ShardId) -> Option<ClosedReplica> {
         let is_elsewhere = matches!(self.slot(shard), Some(Slot::Elsewhere { .. }));
         // The remains of a group that was stopped because of damage are kept for repair.
         is_elsewhere.then(|| ClosedReplica::of(&self.inner.log, shard).ok()).flatten()
     }
 
-    /// The last log entry that this node has of a Raft group.
+    /// Returns the id of this node's last log entry for a Raft group.
     pub fn last_of(&self, group: ShardId) -> Option<LogId> {
         LogEnd::new(&self.inner.log, group).last().ok().flatten()
     }
@@ -177,7 +177,7 @@ impl LocalShards {
     /// voter. If there is none, the shard starts empty. See [`recovery`].
     ///
     /// # Errors
-    /// Why it failed. It can be repeated.
+    /// On failure, returns the reason. The recovery can be retried.
     pub async fn recover_as_only_voter(
         &self,
         shard: ShardId,
@@ -223,7 +223,8 @@ impl LocalShards {
         }
     }
 
-    /// Returns the size of the deleted files, or `None` if there was nothing to delete.
+    /// Deletes the data of a removed replica. Returns the size of the deleted files, or `None` if
+    /// there was nothing to delete.
     async fn try_to_remove(&self, shard: ShardId) -> Result<Option<u64>, String> {
         let directory = tokio::time::timeout(DIRECTORY_TIME_MAX, self.lock_directory(shard)).await;
         let _directory =

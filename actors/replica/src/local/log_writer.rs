@@ -26,7 +26,7 @@ struct Driver {
     wal: Wal,
     clock: Arc<dyn Clock>,
     blocking: Blocking,
-    /// The writer for the first run. Later runs read the files again.
+    /// The writer for the actor's first run. After a restart, the log files are read again instead.
     opened: Mutex<Option<WalWriter>>,
     thread: Mutex<Option<WalThread>>,
 }
@@ -82,7 +82,7 @@ impl Driver {
     async fn read_again(self: &Arc<Self>) -> Result<WalWriter, ActorProcessingErr> {
         let this = self.clone();
         let read = move || {
-            // Makes sure that the old writer does not continue, whatever panicked.
+            // Makes sure that the old writer does not continue, no matter where the panic occurred.
             this.wal.lose_writer();
             let thread = this.thread.lock().take();
             drop(thread);
@@ -105,7 +105,7 @@ impl Driver {
     ) -> Result<(), ActorProcessingErr> {
         let (held, gone) = oneshot::channel::<()>();
         *self.thread.lock() = Some(WalThread::spawn_with(writer, held)?);
-        // The writer reports its end by dropping the sender.
+        // The writer signals that it has stopped by dropping the sender.
         let has_gone = context.wait(gone).await.is_some();
         if has_gone && self.wal.has_lost_writer() {
             return Err(StorageError::WriterLost.into());

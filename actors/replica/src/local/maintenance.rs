@@ -26,8 +26,8 @@ use scheduler::{LogUsage, SnapshotScheduler};
 /// time.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// With less free disk space than this, shards propose no ticks. A tick is a log entry, and an
-/// entry that does not fit stops the log for good.
+/// With less free disk space than this, shards propose no ticks. A tick is a log entry that only
+/// advances time, and an entry that does not fit on the disk stops the log for good.
 pub(super) const TICK_FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// Name of the actor in the supervision tree.
@@ -94,7 +94,7 @@ impl Maintenance {
         }
     }
 
-    /// Warns once for each metric.
+    /// Logs a warning, once per metric, when a metric exceeds its cardinality budget.
     fn warn_of_budgets(&mut self) {
         for metric in self.shards.running().iter().flat_map(|shard| shard.metrics_over_budget()) {
             if self.warned.insert((metric.kind, metric.tenant.clone(), metric.metric.clone())) {
@@ -124,7 +124,8 @@ impl Maintenance {
         }
     }
 
-    /// Assumes that there is space if the disk cannot tell.
+    /// Whether the disk has `bytes` of free space. Assumes so if the free space cannot be
+    /// determined.
     fn has_room(&self, bytes: u64) -> bool {
         self.disk.space(&self.dir).map_or(true, |space| space.free_bytes >= bytes)
     }

@@ -23,16 +23,16 @@ use crate::raft::{
 };
 use crate::shard::{Shard, ShardParts};
 
-/// Space in the log's own queue beyond the queues of the shards, for votes, marks and ticks, in
-/// bytes.
+/// Extra space in the log's own queue, on top of the shards' queues, in bytes. It is for votes, log
+/// markers and ticks.
 const LOG_QUEUE_SPARE_BYTES: usize = 16 << 20;
 
 /// What a replica needs to take part in a Raft group with members on other nodes.
 pub struct ReplicaContext {
     /// The number of this node in Raft groups.
     pub member: u64,
-    /// Makes the names of new files unique, even among replicas that were opened earlier by the
-    /// same process.
+    /// A number that makes the names of new files unique, even among replicas that the same process
+    /// opened earlier.
     pub run: u64,
     pub channel: Arc<dyn ReplicaChannel>,
     /// The cluster's clock.
@@ -92,7 +92,7 @@ impl LocalShards {
     /// Opens a replica on a node without peers. Call [`Self::register`] to make it available.
     ///
     /// # Errors
-    /// The [`StopReason`], with the reason set.
+    /// Returns the [`StopReason`], which then records why the replica did not open.
     pub async fn open_alone(
         &self,
         member: u64,
@@ -127,7 +127,8 @@ impl LocalShards {
         })
     }
 
-    /// Makes an opened shard available, or shows why it did not open.
+    /// Makes an opened shard available. If it failed to open, registers it as stopped, with the
+    /// reason.
     pub fn register(&self, opened: Result<ShardParts, StopReason>) {
         match opened {
             Ok(parts) => self.inner.replicas.set(
@@ -143,7 +144,7 @@ impl LocalShards {
         self.inner.replicas.set(stop.shard(), Slot::Stopped(stop));
     }
 
-    /// Opens a replica of a larger Raft group, without waiting for the other members.
+    /// Opens a replica of a Raft group with members on other nodes, without waiting for them.
     pub(super) async fn open_member(
         &self,
         context: ReplicaContext,

@@ -8,7 +8,7 @@ pub fn unavailable(detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::ShardUnavailable, detail)
 }
 
-/// The shard did not answer before the deadline.
+/// Returns the problem for a shard that did not answer before the deadline.
 pub fn timed_out() -> Problem {
     Problem::new(
         ErrorCode::QueryTimeout,

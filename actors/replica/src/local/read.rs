@@ -81,7 +81,8 @@ impl QueryRun {
 
     /// Computes the answer of a shard. Also returns the time at which its state was read.
     fn answer(&self, shard: &Shard) -> (ShardAnswer, Duration) {
-        // Read before the state, so that all events that the state lacks get a later log time.
+        // The closed timestamp is read before the state, so that every event missing from the state
+        // has a later log time.
         let closed_timestamp_ms = shard.closed_timestamp_ms().unwrap_or(i64::MIN);
         let (mut prepared, watermark_ms, seen_at) = {
             let applied = shard.parts.state.read();
@@ -116,7 +117,7 @@ impl QueryRun {
                 .extend(missing.into_iter().map(|kept| (kept.file.name.clone(), kept)));
             return (Err(unreadable_file()), seen_at);
         }
-        // Getting the lock may have taken long.
+        // Checks for cancellation, because acquiring the lock may have taken a long time.
         let scanned = if self.should_stop() {
             Err(QueryFailed::Cancelled)
         } else {
@@ -226,7 +227,7 @@ impl LocalShards {
                 break;
             }
             // The shards that need these files are queried again from the start, so that each
-            // answer shows a single moment.
+            // answer reflects a single point in time.
             let (events, windows): (Vec<_>, Vec<_>) =
                 missing.into_iter().partition(|kept| kept.file.is_raw());
             let problem = if events.is_empty() {
@@ -317,7 +318,8 @@ impl LocalShards {
                 Ok(Err(_)) | Err(_) => return failed(timed_out()),
             };
         let work = move || {
-            // Held until the computation ends, even if the caller has gone.
+            // The permit is held until the computation ends, even if the caller has stopped
+            // waiting.
             let _permit = permit;
             let mut oldest: Option<Duration> = None;
             let answer = |shard: Arc<Shard>| {
@@ -342,7 +344,7 @@ impl LocalShards {
     pub fn revision(&self) -> u64 {
         let seconds = self.options().clock.monotonic().as_secs();
         let of = |slot: &Slot| match slot {
-            // Indexes only grow, so an equal sum means an equal state.
+            // Log indexes only grow, so an unchanged sum means an unchanged state.
             Slot::Running(replica) => {
                 let status = replica.shard.parts.replica.status();
                 status
@@ -405,7 +407,8 @@ impl LocalShards {
                 Ok(Err(_)) | Err(_) => return Err(timed_out()),
             };
         let work = move || {
-            // Held until the computation ends, even if the caller has gone.
+            // The permit is held until the computation ends, even if the caller has stopped
+            // waiting.
             let _permit = permit;
             work(&|| cancelled.load(Ordering::Relaxed) || clock.monotonic() >= deadline)
         };

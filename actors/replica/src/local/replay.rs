@@ -16,12 +16,12 @@ const ENTRY_TIME_MAX: Duration = Duration::from_secs(30);
 const ROOM_PAUSE: Duration = Duration::from_millis(200);
 
 impl LocalShards {
-    /// Proposes a replay entry in a shard that this node leads, with a batch of rows if it has one,
-    /// and waits until it is applied. Waits while the log is full.
+    /// Proposes a replay entry, with its batch of rows if it has one, in a shard that this node
+    /// leads, and waits until it is applied. If the log is full, first waits for space.
     ///
     /// # Errors
-    /// `ShardUnavailable`. The entry may still be applied later, so the caller has to start a new
-    /// attempt.
+    /// Fails with `ShardUnavailable`. The entry may still be applied later, so the caller has to
+    /// start a new attempt.
     pub async fn replay(
         &self,
         shard: ShardId,
@@ -43,7 +43,8 @@ impl LocalShards {
         match tokio::time::timeout(ENTRY_TIME_MAX, applied).await {
             Ok(Ok(())) => {
                 if matches!(entry.step, ReplayStep::Swap { .. }) {
-                    // The log only has the rows of the old windows, which nobody needs any more.
+                    // After the swap, the replayed rows in the log are no longer needed. A snapshot
+                    // lets the log drop them.
                     running.parts.replica.trigger_snapshot();
                 }
                 Ok(())

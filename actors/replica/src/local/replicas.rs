@@ -26,8 +26,8 @@ pub enum Slot {
 #[derive(Clone)]
 pub struct Replica {
     pub shard: Arc<Shard>,
-    /// `None` on a single node, and while the replica is being closed, when it no longer takes part
-    /// in its Raft group.
+    /// The replica's membership in its Raft group. `None` on a single node, and while the replica
+    /// is being closed and no longer takes part in the group.
     pub member: Option<Arc<Member>>,
 }
 
@@ -77,7 +77,7 @@ struct ShardEntry {
 pub struct Replicas(Arc<[ShardEntry]>);
 
 impl Replicas {
-    /// Starts without any open replica.
+    /// Creates the table with no replica open.
     pub fn new(shards: u16) -> Self {
         let entry = |shard| ShardEntry {
             slot: RwLock::new(Slot::Elsewhere { shard }),

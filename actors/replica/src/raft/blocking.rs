@@ -5,7 +5,7 @@ use super::runtime;
 /// Where blocking or long-running work is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocking {
-    /// On the runtime's threads for blocking work.
+    /// On the runtime's blocking thread pool.
     Threads,
     /// On the current thread. A simulation runs everything on one thread, in a fixed order, with
     /// delays from its hooks.

@@ -113,7 +113,7 @@ impl TransferProgress {
     }
 }
 
-/// Records when a voter last rejected this replica because the voter's log is longer. Clones share
+/// Records when a voter last rejected this replica because the voter's log was longer. Clones share
 /// the record.
 #[derive(Clone, Debug, Default)]
 pub struct Behind(Arc<Mutex<Option<Instant>>>);
@@ -194,7 +194,7 @@ struct AppendKey {
 
 struct InFlight {
     key: AppendKey,
-    /// Shared, so that several attempts can wait for it.
+    /// The pending answer. It is shared, so that several attempts can wait for it.
     answer: Shared<BoxFuture<'static, Result<Bytes, PeerError>>>,
 }
 
@@ -255,7 +255,8 @@ fn codec_error(error: impl std::error::Error + 'static) -> CallError {
     NetworkError::new(&error).into()
 }
 
-/// The type of the error decides whether openraft retries at once.
+/// Converts a peer error for openraft. The type of the result decides whether openraft retries at
+/// once.
 fn call_error(error: &PeerError) -> CallError {
     match error {
         PeerError::Lost(_) | PeerError::Timeout(_) => NetworkError::new(error).into(),
@@ -299,8 +300,8 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
             None => (&mut in_flight.answer).await,
             Some(heartbeat) => {
                 let heartbeat = async {
-                    // Only a higher vote ends the wait. If a heartbeat is lost, the next one
-                    // replaces it.
+                    // The answer to a heartbeat only ends the wait if it reports a higher vote. If
+                    // a heartbeat is lost, the next one replaces it.
                     match heartbeat
                         .await
                         .ok()

@@ -24,12 +24,11 @@ use super::{Command, Peer};
 /// elections since.
 const TERMS_SKIPPED: u64 = 1 << 20;
 
-/// Makes this node the only voter of a group, and appends `commands` after that. The replica must
-/// not be open. If this node has no data of the group, it starts empty. Can be repeated after a
-/// failure.
+/// Makes this node the only voter of a group, and then appends `commands`. The replica must not be
+/// open. If this node has no data of the group, it starts empty. Can be retried after a failure.
 ///
 /// # Errors
-/// An error of the disk, or a log that cannot be read.
+/// Fails on a disk error, or if the log cannot be read.
 pub async fn make_only_voter(
     wal: &Wal,
     group: ShardId,

@@ -47,7 +47,8 @@ pub fn config(name: &str, kept: u64) -> openraft::Config {
         election_timeout_min: ELECTION_MIN_MS,
         election_timeout_max: ELECTION_MAX_MS,
         max_payload_entries: PAYLOAD_ENTRIES_MAX,
-        // Snapshots are scheduled over all shards, by how much log each one holds.
+        // openraft takes no snapshots by itself. They are scheduled across all shards, by how much
+        // of the log each one needs.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: kept,
         purge_batch_size: 1,
@@ -85,7 +86,7 @@ pub struct Group {
     pub is_joint: bool,
     /// Whether the current membership is committed, as far as this replica has applied the log.
     pub is_membership_committed: bool,
-    /// The last entry that each member is known to have. Only on the leader.
+    /// The index of the last entry that each member is known to have. Only available on the leader.
     pub matched: BTreeMap<u64, u64>,
 }
 
@@ -142,9 +143,9 @@ pub struct RaftReplica {
     leader_commit: Arc<AtomicU64>,
 }
 
-/// The term and the last log index of a single node that resumed its leadership after a restart.
-/// openraft then only counts the entries of its snapshot as committed, so a read would miss
-/// acknowledged ones. All of those are in the recovered log.
+/// The term and the last log index of a single node that resumed its leadership after a restart. In
+/// that case openraft only counts the entries in the snapshot as committed, so a read would miss
+/// acknowledged entries. The recovered log has all of them, so reads wait for its last index.
 #[derive(Clone, Copy, Debug, Default)]
 struct Resumed(Option<(u64, u64)>);
 
@@ -292,10 +293,10 @@ impl RaftReplica {
         Leadership { leader: metrics.current_leader, leads, term: metrics.current_term }
     }
 
-    /// Makes one step of a membership change.
+    /// Carries out one step of a membership change.
     ///
     /// # Errors
-    /// This replica does not lead, or the step is not allowed now.
+    /// Fails if this replica is not the leader, or the step is not allowed now.
     pub async fn change(
         &self,
         change: ChangeMembers<u64, Peer>,
@@ -321,8 +322,8 @@ impl RaftReplica {
         self.vote_threshold.clone()
     }
 
-    /// Whether the replica may start an election. One that was removed and has not received its old
-    /// entries again could win without them.
+    /// Whether the replica may start an election. A replica that was removed and added again may
+    /// not until it has received its old entries, because it could win without them.
     pub fn may_campaign(&self) -> bool {
         self.vote_threshold.as_ref().is_none_or(VoteThreshold::is_reached)
     }
@@ -480,8 +481,8 @@ impl Replicator for RaftReplica {
             let mut is_current = alone && applied >= self.recovered_index;
             fail_point!(ReadWithoutBarrier => is_current = true);
             if is_current && metrics.state == ServerState::Leader && metrics.running_state.is_ok() {
-                // The only voter leads until it stops, and applies a proposal before it answers it.
-                // So the state already includes every acknowledged write.
+                // The only voter leads until it stops, and applies each proposal before answering
+                // it. So the state already includes every acknowledged write.
                 return futures::future::ready(Ok(applied)).boxed();
             }
         }
@@ -544,7 +545,7 @@ mod tests {
 
     use super::*;
 
-    /// A round that waits for a permit and returns its own number.
+    /// Creates a test round that waits for a permit and returns its own number.
     fn round(
         rounds: &Arc<AtomicU64>,
         gate: &Arc<Semaphore>,

@@ -48,7 +48,7 @@ pub struct StateChange<'a> {
 }
 
 pub enum ChangedBy<'a> {
-    /// `None` for entries of Raft itself.
+    /// An entry was applied: its command and outcome, or `None` for Raft's internal entries.
     Entry(Option<(&'a Bytes, &'a CommandOutcome)>),
     Snapshot,
 }
@@ -112,7 +112,7 @@ impl<F: Future> Future for Scoped<F> {
 pub struct ReplicaRuntime;
 
 impl ReplicaRuntime {
-    /// Spawns a task that the hooks can see. The caller owns the handle.
+    /// Spawns a task and reports it to the simulation hooks. The caller owns the handle.
     pub fn spawn_task<T>(future: T) -> tokio::task::JoinHandle<T::Output>
     where
         T: Future + Send + 'static,

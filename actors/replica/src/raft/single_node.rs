@@ -55,14 +55,15 @@ struct Inner {
     /// Entries that are written or being written, but not applied yet, in order. Bounded, because
     /// callers hold permits for them and the log's own queue has a limit.
     queue: Mutex<VecDeque<PendingEntry>>,
-    /// Index of the last entry that was submitted, synced and applied, respectively.
+    /// This field and the next two are the indexes of the last entry that was submitted, synced and
+    /// applied, respectively.
     last: AtomicU64,
     durable: AtomicU64,
     applied: AtomicU64,
     /// Index of the last entry that a snapshot covers.
     saved: watch::Sender<u64>,
     saving: Mutex<Saving>,
-    /// Only set while `queue` is locked.
+    /// Whether new commands are rejected. Only set while `queue` is locked.
     is_closed: AtomicBool,
     /// Notified when there is something to apply, or the replica ends.
     work: Notify,
@@ -83,11 +84,11 @@ struct PendingEntry {
 }
 
 impl SingleNodeReplica {
-    /// Takes over from `raft`, which is shut down. It must be the leader and have applied its whole
-    /// log. `log` and `state` are the ones that it was opened with.
+    /// Takes over from `raft` and shuts it down. `raft` must be the leader and have applied its
+    /// whole log. `log` and `state` are the ones that it was opened with.
     ///
     /// # Errors
-    /// `raft` was not in that state.
+    /// Fails if `raft` is not the leader or has not applied its whole log.
     pub async fn take_over(
         raft: &RaftReplica,
         node: u64,
@@ -145,8 +146,8 @@ impl Inner {
         self.work.notify_one();
     }
 
-    /// Called on the log's thread, or within [`Wal::append`] if that rejects the entry. Takes no
-    /// lock.
+    /// Handles the result of writing an entry. Called on the log's thread, or within
+    /// [`Wal::append`] if that rejects the entry. Takes no lock.
     fn on_written(&self, index: u64, result: Result<(), StorageError>) {
         match result {
             Ok(()) => drop(self.durable.fetch_max(index, Ordering::Release)),
@@ -193,7 +194,8 @@ impl Inner {
         waiting.into_iter().for_each(|waiting| self.notify(waiting.done, Err(self.ended())));
     }
 
-    /// Reports an outcome. If the receiver panics, the others are still notified.
+    /// Passes an outcome to its callback. If the callback panics, the other callbacks are still
+    /// called.
     fn notify(&self, done: Done, outcome: Result<Committed, ReplicatorError>) {
         if std::panic::catch_unwind(AssertUnwindSafe(|| done(outcome))).is_err() {
             self.stop.set(&"whoever waited for an entry panicked");
@@ -219,7 +221,8 @@ impl Inner {
         if !self.has_ended() {
             let _ = self.log.lock().await.purge(last).await;
         }
-        // Published last, because a waiting caller may request the next snapshot at once.
+        // The index is published last, because a waiting caller may request the next snapshot at
+        // once.
         self.saved.send_replace(last.index);
     }
 

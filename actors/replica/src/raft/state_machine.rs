@@ -53,11 +53,11 @@ pub struct SnapshotGauges {
     pub finished_wall_ms: Option<i64>,
     /// Events counted up to this snapshot.
     pub events: u64,
-    /// Values of the state's counters at this snapshot: windows deleted for lack of space, and
-    /// expired raw events. The snapshot does not include them any more.
+    /// The numbers of windows deleted for lack of space and of expired raw events, as counted at
+    /// the time of this snapshot. The snapshot no longer includes that data.
     pub given_up: u64,
     pub raw_expired: u64,
-    /// Value of the state's counter of replaced files at this snapshot.
+    /// The number of replaced files, as counted at the time of this snapshot.
     pub replaced: u64,
 }
 
@@ -87,8 +87,8 @@ pub struct Snapshots {
     gauges: Mutex<SnapshotGauges>,
     /// Set if the newest state is not in a snapshot because the disk had no space for one.
     out_of_space: Mutex<Option<OutOfSpace>>,
-    /// Locked while a snapshot is built or installed, so that an older one never replaces a newer
-    /// one. False once the replica is closed and its directory must not be changed.
+    /// Whether the replica is open; once it is closed, its directory must not be changed. Locked
+    /// while a snapshot is built or installed, so that an older one never replaces a newer one.
     is_open: tokio::sync::Mutex<bool>,
     daily_checksum: DailyChecksum,
 }
@@ -122,7 +122,8 @@ impl Snapshots {
             || self.clock.monotonic().saturating_sub(*at) >= RETRY_AFTER
     }
 
-    /// Returns the previous snapshot, which stays the newest. Logs the error the first time.
+    /// Handles a failed snapshot by returning the previous one, which stays the newest. Logs the
+    /// error the first time.
     fn keep_last_snapshot(&self, error: &StorageError) -> Snapshot<ShardRaft> {
         let (why, free_bytes) = (error.to_string(), self.files.free_bytes().unwrap_or_default());
         if self
@@ -181,18 +182,18 @@ impl Snapshots {
     /// Checks that this replica's log can continue after another replica's snapshot.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// Fails with the reason if the log cannot continue there.
     pub fn check_follows(&self, manifest: &[u8], log: &LogEnd) -> Result<(), String> {
         let checked =
             ShardState::log_meta_of(&self.files, manifest).and_then(|tail| check_tail(&tail, log));
         checked.map_err(|e| e.to_string())
     }
 
-    /// Replaces the snapshot of a closed replica with another replica's. When it is opened again,
-    /// it continues with its own log; see [`ShardState::replace_saved`].
+    /// Replaces the snapshot of a closed replica with another replica's. When the replica is opened
+    /// again, it continues with its own log; see [`ShardState::replace_saved`].
     ///
     /// # Errors
-    /// Why it failed. Nothing has changed.
+    /// On failure, returns the reason and changes nothing.
     pub async fn replace(&self, manifest: Bytes, log: LogEnd) -> Result<(), String> {
         let (files, options) = (self.files.clone(), self.options);
         let fits = move |tail: &[u8]| check_tail(tail, &log);
@@ -244,7 +245,7 @@ impl StateMachine {
     /// Loads the newest snapshot, or starts with an empty state.
     ///
     /// # Errors
-    /// An error of the disk, or a damaged file, which is named.
+    /// Fails on a disk error or a damaged file. The error names the damaged file.
     pub fn open(open: OpenState) -> Result<Self, StorageError> {
         let OpenState { files, options, clock, blocking, stop, durable } = open;
         let (applied, current) = match ShardState::open(&files, options)? {
@@ -315,8 +316,8 @@ impl StateMachine {
 
     fn apply_entry(&self, entry: Entry<ShardRaft>) -> Result<CommandOutcome, ApplyError> {
         let mut applied = self.shared.write();
-        // Dropped before the lock is released, so that the next reader knows that the entry was
-        // only partly applied.
+        // On a panic, this guard is dropped before the lock is released, so the next reader knows
+        // that the entry was only partly applied.
         let _unwinding = StopOnUnwind(&self.snapshots.stop, entry.log_id.index);
         let (index, before_ms) = (entry.log_id.index, applied.state.log_time_ms());
         let done = match &entry.payload {

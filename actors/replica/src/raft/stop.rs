@@ -32,7 +32,7 @@ pub struct StopReason {
 #[derive(Debug)]
 struct Stopped {
     why: String,
-    /// Whether the data on disk is fine, as far as is known.
+    /// Whether the replica may restart, because the data on disk is intact as far as is known.
     may_restart: bool,
     /// The entry that panicked.
     entry: Option<u64>,
@@ -61,7 +61,7 @@ impl StopReason {
         }
     }
 
-    /// Creates the record for the replica that is opened next.
+    /// Creates the stop reason for the next replica of this shard.
     pub fn next(&self) -> Self {
         Self {
             restarts: self.restarts + u32::from(self.may_restart()),
@@ -165,7 +165,7 @@ impl StopReason {
         self.stopped.get().map(|stopped| stopped.why.clone())
     }
 
-    /// Why the replica stopped, or else why the previous one did.
+    /// Returns why the replica stopped or, if it has not, why the previous one did.
     pub fn last(&self) -> Option<String> {
         self.get().or_else(|| self.previous.clone())
     }

@@ -19,7 +19,8 @@ use crate::replicator::{Committed, ReplicatorError};
 /// advance in whole days, and each tick costs a log entry.
 const IDLE_TICK_MS: i64 = 10 * 60 * 1_000;
 
-/// Where to send the result of an append, and the permit that is released with it.
+/// The channel for the result of an append, and the permit that is released when the result is
+/// sent.
 pub struct Reply {
     pub sender: oneshot::Sender<Result<AppendOutcome, AppendError>>,
     pub permit: QueuePermit,
@@ -164,7 +165,7 @@ impl State {
         if !self.engine.is_idle() || !self.parts.replica.status().is_leader {
             return false;
         }
-        // Never blocks on the state: the next timer comes soon.
+        // Never blocks on the state: if it is locked, the next timer event tries again soon.
         let Some(applied) = self.parts.state.try_read() else { return false };
         let now_ms = self.parts.clock.wall_ms();
         let is_due = applied.state.due_ms().is_some_and(|due_ms| due_ms <= now_ms);

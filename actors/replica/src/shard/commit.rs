@@ -24,7 +24,8 @@ const _: () = assert!(MERGED_ENTRY_BYTES_MAX <= ENTRY_BYTES_MAX);
 /// The batch of one request for this shard. `reply` is whatever the caller needs to answer it.
 #[derive(Debug)]
 pub struct Part<T> {
-    /// See [`tallymesh_protocol::command::PartView`].
+    /// The number that identifies the request across retries; see
+    /// [`tallymesh_protocol::command::PartView`].
     pub request: u64,
     pub bytes: Bytes,
     /// Monotonic time of arrival.
@@ -53,8 +54,8 @@ pub enum Input<T> {
 
 #[derive(Debug)]
 pub enum Effect<T> {
-    /// Merge the parts into one entry and propose it, in the order of these effects. Without parts
-    /// it is a tick.
+    /// Merge the parts into one entry and propose it. Entries must be proposed in the order of
+    /// these effects. An entry without parts is a tick, which only advances time.
     Propose {
         proposal: u64,
         /// Batches, each with the number of its request.

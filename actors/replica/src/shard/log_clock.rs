@@ -1,6 +1,6 @@
 //! The clock of a shard's log. Deduplication, windows and retention use log time as the current
-//! time. So it travels in the entries and is the same on all replicas, never goes back, and does
-//! not jump ahead with the wall clock of one machine.
+//! time. So log time is stored in the entries and is the same on all replicas. It never goes back,
+//! and does not jump ahead with the wall clock of one machine.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ pub struct LogClock {
 }
 
 impl LogClock {
-    /// `log_time_ms` is the newest log time, UTC milliseconds.
+    /// Creates a clock that starts at `log_time_ms`, the newest log time in UTC milliseconds.
     pub fn new(log_time_ms: i64) -> Self {
         Self { last_us: log_time_ms.saturating_mul(1_000), last_at: None }
     }
 
-    /// Begins a new term. Its first entry takes the wall clock, but is never earlier than
-    /// `log_time_ms`, the newest log time, or than the last time that this clock returned.
+    /// Begins a new term. Its first entry gets the wall-clock time, but never a time earlier than
+    /// `log_time_ms` (the newest log time) or than the last time that this clock returned.
     pub fn begin_term(&mut self, log_time_ms: i64) {
         self.last_us = self.last_us.max(log_time_ms.saturating_mul(1_000));
         self.last_at = None;

@@ -28,8 +28,9 @@ impl<S, M> Mailbox<S, M> {
         Self { inbox: Mutex::new(Inbox { waiting: Vec::new(), handler: Handler::Idle(state) }) }
     }
 
-    /// Handles `message` on this thread or, if another one is handling messages, leaves it to that
-    /// one. `handle` must not block. Messages that it delivers itself are handled after this one.
+    /// Handles `message` on this thread, or leaves it to the thread that is already handling
+    /// messages. `handle` must not block. Messages that `handle` itself delivers are handled after
+    /// this one.
     pub fn deliver(&self, message: M, mut handle: impl FnMut(&mut S, M)) {
         let mut state = {
             let mut inbox = self.inbox.lock();
@@ -38,7 +39,8 @@ impl<S, M> Mailbox<S, M> {
                 Handler::Busy => return inbox.waiting.push(message),
                 Handler::Panicked => {
                     inbox.handler = Handler::Panicked;
-                    // Dropped outside the lock, because that may notify others.
+                    // The lock is released before the message is dropped, because dropping it may
+                    // notify others.
                     drop(inbox);
                     return drop(message);
                 }

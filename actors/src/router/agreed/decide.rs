@@ -70,8 +70,9 @@ impl ShardRouter {
         Ok(())
     }
 
-    /// Waits until this node has definitions newer than `version`, and returns them. `None` after
-    /// `wait`. A shard may have new definitions before this node does.
+    /// Waits until this node has definitions newer than `version`, and returns them. Returns `None`
+    /// if that takes longer than `wait`. The wait is needed because a shard may have new
+    /// definitions before this node does.
     pub async fn definitions_after(
         &self,
         tenant: &Tenant,

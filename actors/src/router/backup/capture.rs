@@ -23,7 +23,7 @@ pub struct CapturedShard {
 }
 
 enum Source {
-    /// The files are kept until this is dropped.
+    /// The snapshot is on this node. Its files are kept until this is dropped.
     Here(Arc<HeldFiles>),
     /// The files are on another member, which may delete some of them before they are read. The
     /// shard then has to be captured again.

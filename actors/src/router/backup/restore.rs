@@ -32,7 +32,8 @@ use crate::router::{NodeOptions, ShardRouter, StartError};
 
 const NOTE: &str = "restoring.json";
 const VERSION: u32 = 1;
-/// Names that an empty directory may contain: the lock, and what file systems create themselves.
+/// Entries that a directory may contain and still count as empty: the lock file, and what file
+/// systems create themselves.
 const IGNORED_NAMES: [&str; 2] = ["LOCK", "lost+found"];
 /// Files from the last steps of an earlier attempt. They are written again.
 const LAST_FILES: [&str; 2] = ["cluster.json", "metadata.json"];
@@ -44,7 +45,7 @@ struct Note {
     cluster_id: String,
 }
 
-/// A restore in progress; see the module.
+/// A restore in progress; see the module documentation.
 pub struct Restoring {
     options: NodeOptions,
     note: Note,
@@ -190,10 +191,10 @@ impl Restoring {
         &self.note.cluster_id
     }
 
-    /// The files of a shard, to which the backup is copied.
+    /// Returns the files of a shard, which are the destination for its data from the backup.
     ///
     /// # Errors
-    /// An error of the disk.
+    /// Fails on a disk error.
     pub fn files(&self, shard: ShardId) -> Result<ShardFiles, StorageError> {
         ShardFiles::open(self.options.disk.clone(), self.local_options().shard_dir(shard))
     }

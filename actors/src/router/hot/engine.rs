@@ -18,8 +18,8 @@ const HOT_LOAD_RATIO: f64 = 1.6;
 const HOT_EVENTS_PER_S: f64 = 500.0;
 /// A shard has to be hot in this many checks in a row before anything is changed.
 const HOT_CHECKS: u32 = 3;
-/// A name is spread over more shards while one of its shards is expected to have more than this
-/// many times the average load, unless the name has less than [`SPREAD_LOAD_MIN`].
+/// An event name is spread over more shards as long as one of its shards is expected to exceed this
+/// multiple of the average load. Names with less load than [`SPREAD_LOAD_MIN`] are exempt.
 const TARGET_LOAD_RATIO: f64 = 1.25;
 /// Minimum load of an event name on a shard that is worth spreading, as a fraction of the average
 /// shard load.
@@ -53,7 +53,7 @@ impl Engine {
             return have_agreed
                 .then_some(MetaCommand::Widened { definitions_version, agreed_ms: Some(now_ms) });
         }
-        // A shard that does not answer would not agree either.
+        // A shard that does not answer could not agree to a change either.
         if seen.agreed.is_none() || now_ms < self.pause_until_ms || !state.all_read(FORMAT_HOT) {
             return None;
         }
@@ -92,7 +92,7 @@ impl Engine {
     }
 }
 
-/// How events are distributed over the shards, with all agreed changes in effect.
+/// The load of the hottest shard and the average load, with all agreed changes in effect.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Spread {
     pub hottest: f64,
@@ -119,8 +119,8 @@ pub(super) fn widen(hot: &HotEvents, load: &Load) -> (Spread, BTreeMap<String, u
             usize::from(width(event)) < expected.shards.len()
                 && (wider.contains_key(event) || wider.len() < NAMES_MAX)
         };
-        // On each shard with too much load, take the name with the most events. Of these, choose
-        // the one on the hottest shard.
+        // On each overloaded shard, find the event name with the most events. Of these names,
+        // choose the one on the hottest shard.
         let largest = |events: &BTreeMap<String, f64>| {
             let growing = events.iter().filter(|(event, count)| {
                 may_grow(event) && **count >= SPREAD_LOAD_MIN * expected.average

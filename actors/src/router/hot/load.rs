@@ -41,7 +41,7 @@ struct Counted {
 }
 
 impl Meter {
-    /// The log entry from which a shard should report changes.
+    /// Returns the log index after which a shard should report changes.
     pub fn since(&self, shard: u16) -> u64 {
         self.shards.get(usize::from(shard)).map_or(u64::MAX, |counted| counted.until)
     }
@@ -83,7 +83,8 @@ impl Counted {
         self.hours.retain(|(_, hour_ms), _| *hour_ms > earliest_ms);
         for hour in changes.hours.iter().filter(|hour| hour.hour_ms > earliest_ms) {
             let before = self.hours.insert((hour.metric, hour.hour_ms), hour.events);
-            // If the hour had begun before it was first seen, it is not known which events are new.
+            // If the hour began before the first check that saw it, we cannot tell which of its
+            // events are new.
             let new = match before {
                 Some(before) => hour.events.saturating_sub(before),
                 None if hour.hour_ms >= looked_ms => hour.events,
@@ -150,8 +151,8 @@ mod tests {
             load.shards[0].get("view").copied()
         };
         assert_eq!(look(&[(1, 100, 1_000)]), None, "since when is not known");
-        // Events of one name from two tenants; another metric; an hour that has just begun; an hour
-        // of yesterday.
+        // The rows are: one event name from two tenants (the second in an hour that has just
+        // begun), another metric, and an hour from yesterday.
         assert_eq!(look(&[(1, 100, 1_300), (2, 101, 40), (9, 100, 70), (1, 76, 5_000)]), Some(340));
         assert_eq!(look(&[]), None);
         assert_eq!(meter.take(now_ms, vec![changes(9, &[]), None]), Seen::default());

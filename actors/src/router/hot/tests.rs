@@ -60,7 +60,7 @@ struct World {
     /// The shards that counted each event.
     counted: BTreeMap<u64, Vec<u16>>,
     engine: Engine,
-    /// The engine does not wait for the shards to agree.
+    /// If set, the engine does not wait for the shards to agree.
     is_hasty: bool,
 }
 
@@ -291,7 +291,8 @@ fn every_event_is_counted_once_while_widths_change() {
     let runs: Vec<(usize, usize)> = (0..SEEDS).map(|seed| World::new(seed, false).run()).collect();
     let wrong: Vec<u64> = (0..SEEDS).filter(|seed| runs[*seed as usize].0 > 0).collect();
     assert!(wrong.is_empty(), "seeds {wrong:?}: {runs:?}");
-    // The two home keys are on at most two shards unless more shards count the name.
+    // Normally the two home keys use at most two shards, so more shards mean that the name was
+    // spread.
     let widened = runs.iter().filter(|(_, shards)| *shards > 2).count();
     assert!(widened > SEEDS as usize / 4, "{runs:?}");
 }

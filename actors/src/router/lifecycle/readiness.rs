@@ -25,7 +25,7 @@ impl ShardRouter {
         self.readiness().is_ok()
     }
 
-    /// Like [`Self::is_ready`], with the reason.
+    /// Like [`Self::is_ready`], but also returns the reason if the node is not ready.
     ///
     /// # Errors
     /// Why the node is not ready, as text for operators.

@@ -66,7 +66,7 @@ impl ShardRouter {
     /// Reopens a replica of a node without peers.
     async fn open_alone(&self, stop: StopReason) {
         let (inner, local) = (&self.inner, self.local());
-        // No decision can change the settings while the shard is opened.
+        // The lock keeps the settings from changing while the shard is being opened.
         let _guard = inner.settings_lock.lock().await;
         let shard = stop.shard();
         local.log().take_up(shard.0);

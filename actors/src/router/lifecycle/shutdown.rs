@@ -54,7 +54,7 @@ impl ShardRouter {
         services.queries.shutdown().await;
         services.supervisor.stop_actor(SHARDS).await;
         if let Some(cluster) = self.cluster() {
-            // Stopped first, so that no replica is opened any more.
+            // Stop the actors first, so that they open no more replicas.
             cluster.stop_actors().await;
         }
         self.local().shutdown(&services.supervisor).await;

@@ -133,8 +133,8 @@ async fn open_cluster_of_one(
                 .map(|state| state.cluster_id);
             let cluster =
                 ClusterFile { cluster_id: known.unwrap_or_else(|| new.cluster_id.clone()), ..new };
-            // Written after the log exists. So a directory with this file but without a log must
-            // have lost it.
+            // This file is written after the log is created, so a directory that has the file but
+            // no log must have lost the log.
             cluster.write(disk, dir)?;
             cluster
         }

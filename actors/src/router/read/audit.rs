@@ -19,8 +19,8 @@ use tallymesh_storage::shard::audit::CopyAudit;
 
 use crate::router::ShardRouter;
 
-/// Number of attempts to get an answer from every replica. One that is applying an entry does not
-/// answer.
+/// Number of attempts to get an answer from every replica. A replica does not answer while it is
+/// applying an entry.
 const HEAR_TRIES: usize = 20;
 const HEAR_PAUSE: Duration = Duration::from_millis(100);
 

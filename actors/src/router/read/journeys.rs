@@ -29,7 +29,7 @@ type Found = Result<FoundRows, Problem>;
 
 /// Name of the actor in the supervision tree.
 const JOURNEYS: &str = "journeys";
-/// Pause between two rounds of preparing the rows of all shards.
+/// Pause between two passes that prepare the rows of all shards.
 const PREPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Preparing rows may use at most `1 / PREPARE_SHARE` of one thread's time.
 const PREPARE_SHARE: u32 = 5;

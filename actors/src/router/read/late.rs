@@ -63,7 +63,7 @@ impl RemoteLateChanges {
         let tracked = shards
             .entry(shard)
             .or_insert_with(|| TrackedShard { until: 0, late: LateChanges::begin().into() });
-        // Nothing is known about changes before this, so the counters are reset.
+        // Earlier changes are unknown, so the counters are reset.
         if changes.everything || since == NO_ENTRY {
             tracked.late.replaced();
         }
@@ -110,7 +110,7 @@ impl ShardRouter {
         sum
     }
 
-    /// Polls the leaders of these shards, unless that was done a moment ago.
+    /// Polls the leaders of these shards, unless they were polled a moment ago.
     fn poll_leaders(&self, shards: Vec<ShardId>) {
         let now = self.inner.options.clock.monotonic();
         let mut last = self.inner.remote_late_changes.last.lock();

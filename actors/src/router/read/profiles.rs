@@ -35,7 +35,7 @@ impl ShardRouter {
         self.inner.meta.state().all_read(FORMAT_PROFILES)
     }
 
-    /// The profiles that are cached on this node, as a function for the encoder.
+    /// Returns a function with which the encoder looks up profiles in this node's cache.
     pub fn profiles_at_hand(&self, tenant: &Tenant) -> AtHand {
         let (services, clock, tenant) =
             (self.inner.services.clone(), self.inner.options.clock.clone(), tenant.clone());
@@ -123,7 +123,7 @@ impl ShardRouter {
         let Some(cluster) = self.cluster() else { return };
         let others = cluster.connected().into_iter().filter(|member| *member != cluster.me());
         let forget = || Ask::ForgetProfiles { tenant: tenant.clone(), people: people.to_vec() };
-        // A node that misses the message asks again within a minute.
+        // A node that misses the message refreshes its cached profiles within a minute.
         join_all(others.map(|member| cluster.ask(member, forget(), FORGET_TIME_MAX))).await;
     }
 }

@@ -22,7 +22,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Returns a free address that nothing else will take. On the usual loopback address, a port that
 /// was free a moment ago may already be used by an outgoing connection.
 fn free_address() -> String {
-    // Two callers may get the same port before either listens on it, so each gets its own host.
+    // Two callers may get the same port before either listens on it, so each gets its own loopback
+    // address.
     static CALLS: AtomicU8 = AtomicU8::new(0);
     let [_, a, b, c] = std::process::id().to_be_bytes();
     let host = 1 + a.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed)) % 250;
@@ -257,7 +258,7 @@ async fn decision_is_visible_at_once_on_the_node_that_proposed_it() {
     assert!(router.decide(define(from_version)).await.is_err(), "somebody else was faster");
     assert_eq!(cluster.state().definitions_version(), from_version + 1, "what it was refused for");
 
-    // As if the leader had ended after the decision, but before its answer.
+    // Simulates a leader that died after committing the change but before answering.
     let change = with_audit_entry(
         &cluster.state(),
         define(from_version + 1),
@@ -340,7 +341,7 @@ async fn leaving_node_transfers_leadership_of_the_metadata_group(size: usize) {
         .position(|(_, cluster, _)| cluster.meta().is_some_and(|meta| meta.leads()))
         .expect("somebody leads");
     let (router, leaves, _) = &nodes[leader];
-    // Only a node that is known to stay can be the successor.
+    // Leadership can only be transferred to a node that is known not to be leaving.
     until("the others are heard", || leaves.metadata_target().is_some()).await;
     let (term, version) =
         (metadata_term(leaves), router.definitions_of(&Tenant::default()).version());

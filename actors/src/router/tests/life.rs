@@ -264,7 +264,7 @@ async fn log_is_truncated_automatically_without_losing_data() {
     let router = ShardRouter::start(small()).await.expect("start");
     let mut sent = 0u64;
     let mut highest = 0;
-    // An idle shard must not keep the log of busy ones from being truncated.
+    // An idle shard must not prevent the log entries of busy shards from being truncated.
     assert!(router.append(vec![(ShardId(3), batch(0..1))], TIMEOUT).await[0].is_ok());
     while sent < 200_000 {
         let part = batch(sent..sent + 500);

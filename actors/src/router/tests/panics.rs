@@ -167,7 +167,8 @@ fn poison() -> Rc<Cell<u64>> {
     entry
 }
 
-/// Lets the next entry of shard 1 panic every time, and checks that only this shard stops.
+/// Makes the next entry of shard 1 panic every time it is applied, and checks that only this shard
+/// stops.
 async fn stops_at_a_poisoned_entry(router: &ShardRouter, poisoned: &Cell<u64>) {
     let both = |events: std::ops::Range<u64>| {
         [0, 1].map(|shard| (ShardId(shard), batch(events.clone()))).to_vec()
@@ -264,7 +265,7 @@ fn has_tenant(router: &ShardRouter, name: &str) -> bool {
 async fn lives_with_a_poisoned_decision(router: &ShardRouter, poison: &'static str) {
     router.add_tenant(&Author::default(), Tenant::new("before")).await.expect("added");
     planted::TENANTS.lock().insert(poison.to_owned());
-    // The call retries until its time limit, which is long.
+    // The call would keep retrying until its own long time limit, so it is cut short here.
     let refused = tokio::time::timeout(
         Duration::from_secs(1),
         router.add_tenant(&Author::default(), Tenant::new(poison)),

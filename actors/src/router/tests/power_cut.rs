@@ -100,7 +100,7 @@ fn check_after(disk: &SimDisk, acked: &[u64], context: &str) {
                 range.start()
             );
         }
-        // Sending an acknowledged batch again counts nothing.
+        // Resending an acknowledged batch must not count any event again.
         for &n in acked {
             let outcome = router.append(part(n), TIMEOUT).await;
             assert_eq!(

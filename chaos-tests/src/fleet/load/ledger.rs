@@ -28,7 +28,7 @@ pub struct Entry {
     pub standing: Standing,
     /// Attempts that did not end with an ack, or have not ended yet.
     pub unsettled: u32,
-    /// Newly counted events according to the acks of all attempts.
+    /// Number of newly counted events, summed over the acks of all attempts.
     pub counted: u64,
     pub events: u32,
 }
@@ -87,7 +87,7 @@ impl Ledger {
         }
     }
 
-    /// Called before a batch is sent for the first time.
+    /// Registers a batch before it is first sent, and returns its index.
     pub fn open(&self, batch: Batch, request: &Request) -> Place {
         Bounds::add(&self.bounds.tried, request);
         self.sources.lock().entry(batch.writer).or_default()[1] += request.events.len() as u64;
@@ -97,12 +97,12 @@ impl Ledger {
         entries.len() - 1
     }
 
-    /// Called before every attempt.
+    /// Records that an attempt to send the batch is starting.
     pub fn attempt(&self, place: Place) {
         self.entries.lock()[place].unsettled += 1;
     }
 
-    /// Called after an attempt that was acked.
+    /// Records that an attempt was acked, and checks the ack.
     pub fn acked(&self, place: Place, request: &Request, ack: &Value, node: &str) {
         let mut entries = self.entries.lock();
         let entry = &mut entries[place];

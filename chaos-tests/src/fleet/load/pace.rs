@@ -18,7 +18,7 @@ const AROUND_MS: f64 = 1_000.0;
 pub struct Pace(Mutex<Vec<(f64, f64)>>);
 
 impl Pace {
-    /// Measures until the clients stop.
+    /// Keeps measuring the machine's slowdown until the clients stop.
     pub async fn watch(load: &Load) {
         while load.pause(LOOK_EVERY).await {
             // The task only computes and cannot panic.

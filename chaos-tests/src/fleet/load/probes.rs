@@ -19,7 +19,8 @@ const FIRST_PROBE: u16 = 10_000;
 /// Maximum number of home keys to try when looking for one for each shard.
 const KEYS_MAX: u16 = 2_000;
 
-/// Finds the number of a home key for each shard by sending events, as a client would.
+/// Finds, for each shard, the number of a home key that maps to it. It does so by sending events,
+/// as a client would.
 ///
 /// # Errors
 /// An ack is missing, or some shard received nothing.

@@ -83,7 +83,7 @@ pub async fn read_new(load: Arc<Load>, every: Duration) {
     }
 }
 
-/// Reads a client's own write from another node than the one that acked it.
+/// Reads a client's own write back from a node other than the one that acked it.
 pub async fn read_back(load: &Load, node: usize, writer: u16, token: &str) {
     let [least, _] = load.ledger.of_source(writer);
     let filter = format!("source:w{writer}");

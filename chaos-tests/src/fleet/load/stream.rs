@@ -18,7 +18,8 @@ pub const NAMES: [(&str, u32); 6] = [
     ("signup", 60_000),
     ("probe", 1),
 ];
-/// The last of [`NAMES`]: single events that test whether a shard accepts writes.
+/// Index of the last of [`NAMES`], which is used for single events that test whether a shard
+/// accepts writes.
 pub const PROBE: usize = NAMES.len() - 1;
 const DEVICES: [&str; 3] = ["mobile", "desktop", "tablet"];
 const COUNTRIES: [&str; 8] = ["DE", "US", "IN", "BR", "JP", "NG", "FR", "NP"];
@@ -28,7 +29,7 @@ const MINUTE_MS: i64 = 60_000;
 pub const LATE_MS_MAX: i64 = 40 * 60 * MINUTE_MS;
 /// A metric in addition to the default ones, see [`DEFINITIONS`].
 pub const REVENUE: &str = "revenue";
-/// Configuration for a fleet that receives these events.
+/// Metric definitions for a fleet that receives these events.
 pub const DEFINITIONS: &str = r#"
 [[metrics]]
 name = "revenue"

@@ -10,6 +10,9 @@ use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail, ensure};
 
+/// Checks that this process runs as root. `what` names the feature that needs root, for the error
+/// message.
+///
 /// # Errors
 /// This process does not run as root.
 pub fn need_root(what: &str) -> Result<()> {

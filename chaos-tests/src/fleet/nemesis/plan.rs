@@ -169,7 +169,7 @@ impl Kind {
         matches!(self, Self::KillAll | Self::KillMajority | Self::SetBackAll)
     }
 
-    /// Shortest and longest duration in seconds.
+    /// Returns the minimum and maximum duration of the fault, in seconds.
     const fn lasts(self) -> (f64, f64) {
         match self {
             Self::KillLeader | Self::Kill => (0.5, 4.0),
@@ -216,8 +216,8 @@ impl FromStr for Kind {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Step {
     pub kind: Kind,
-    /// For faults of a leader and for [`Kind::Move`]: the shard, whichever node leads it by then.
-    /// Otherwise the affected node, or the first of several.
+    /// For faults that hit a leader, and for [`Kind::Move`], this is the shard, whichever node
+    /// leads it at the time. Otherwise it is the affected node, or the first of several.
     pub target: usize,
     /// A second node, if the fault needs one. For [`Kind::OneWay`], an even value drops what the
     /// node sends, and an odd value drops what it receives. For [`Kind::Move`], it selects one of

@@ -58,6 +58,8 @@ pub struct Body {
 }
 
 impl Http {
+    /// Creates a client.
+    ///
     /// # Errors
     /// Creating the HTTP client failed.
     pub fn new() -> Result<Self> {
@@ -98,7 +100,7 @@ impl Http {
         }
     }
 
-    /// `GET` that must be answered with 200 and JSON, possibly after retries.
+    /// Sends a `GET` request that must be answered with 200 and JSON, possibly after retries.
     ///
     /// # Errors
     /// Any other outcome.
@@ -114,7 +116,7 @@ impl Http {
         }
     }
 
-    /// A metric of the node, summed over its series.
+    /// Reads a metric from the node's `/metrics`, summed over its series.
     ///
     /// # Errors
     /// The node does not report it.
@@ -226,7 +228,7 @@ impl Http {
     }
 }
 
-/// The innermost cause is the most informative one.
+/// Returns the innermost cause of the error, which is the most informative.
 fn cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "no answer in time".to_owned();
@@ -248,10 +250,10 @@ fn shown(text: &str) -> String {
     }
 }
 
-/// One value of an answer without groups.
+/// Returns the value named `label` from an answer with a single row.
 ///
 /// # Errors
-/// The value is missing.
+/// The answer does not have exactly one row, or the value is missing.
 pub fn single(answer: &Value, label: &str) -> Result<f64> {
     let rows = answer["data"].as_array().context("data")?;
     ensure!(rows.len() == 1, "one row: {answer}");

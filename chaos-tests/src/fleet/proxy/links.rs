@@ -72,7 +72,7 @@ impl Links {
     }
 }
 
-/// Both directions between every node of one side and every node of the other.
+/// Returns both directions between every node in `one` and every node in `other`.
 pub fn between(one: &[usize], other: &[usize]) -> Vec<Way> {
     one.iter()
         .flat_map(|&a| other.iter().flat_map(move |&b| [(a, b), (b, a)]))

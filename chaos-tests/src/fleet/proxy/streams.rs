@@ -63,8 +63,9 @@ pub async fn carry(
     Ok(())
 }
 
-/// Forwards one direction; `begins` is called with its first byte. Data that was read before a
-/// partition and not yet written arrives after it, and so does the end of the stream.
+/// Forwards one direction of a stream, and calls `begins` with its first byte. Data that was read
+/// but not yet written when a partition began is delivered after the partition ends, and so is the
+/// end of the stream.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

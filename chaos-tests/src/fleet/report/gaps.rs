@@ -54,7 +54,7 @@ impl Acks {
         Self(acks)
     }
 
-    /// See [`longest`].
+    /// Returns the longest time without an ack for this shard; see [`longest`].
     pub fn gap(&self, shard: u16, from: f64, to: f64) -> f64 {
         longest(self.0.get(&shard).map_or(&[], Vec::as_slice), from, to)
     }

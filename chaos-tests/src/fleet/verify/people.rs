@@ -51,7 +51,7 @@ impl Expected {
         doubtful.retain(|session, at_ms| {
             owners.get(session).is_some_and(|(first_ms, _)| first_ms == at_ms)
         });
-        // By person and step, the times of the events.
+        // Event times by person and step.
         let mut done: BTreeMap<Person, (Vec<i64>, [Vec<i64>; STEPS.len()])> = BTreeMap::new();
         for event in truth.events() {
             let of_visit = || {

@@ -147,8 +147,8 @@ impl Truth {
     }
 }
 
-/// Compares a complete answer: it must have the same groups with the same values. `labels` name the
-/// dimensions of the groups; `time` stands for the time of the row.
+/// Compares a complete answer with `want`: both must have the same groups with the same values.
+/// `labels` names the dimensions of the groups; `time` stands for the time of the row.
 ///
 /// # Errors
 /// The answer is malformed.

@@ -56,7 +56,8 @@ impl Acked {
         }
     }
 
-    /// `totals` are counts that were read from the replicas, by shard and event name.
+    /// Checks that exactly the acked events were counted. `totals` holds the counts that were read
+    /// from the replicas, by shard and event name.
     pub fn settled(&self, totals: &BTreeMap<(ShardId, usize), u64>) -> Vec<Result<(), String>> {
         let compare = |(key, found): (&(ShardId, usize), &u64)| {
             let acked = self.events.get(key).map_or(0, |events| events.len() as u64);

@@ -1,5 +1,6 @@
-//! Answers are correct: counts, sums, minima and maxima of every step match plain lists at the log
-//! index that the answer names, and a writer is told the true effect of its write.
+//! Checks that answers are correct. The counts, sums, minima and maxima of every step must match an
+//! independent count at the log index that the answer names, and a writer must be told the true
+//! effect of its write.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! No damage without a cause: logs and snapshots are damaged, and replicas stop, only on nodes with
-//! an injected disk fault.
+//! Checks that logs and snapshots are damaged, and replicas stop, only on nodes with an injected
+//! disk fault.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! The log of a shard as it was first applied on any node, and its effect in plain lists.
-//! Everything else is compared with it.
+//! The reference for all other checks: each shard's log as it was first applied on any node, and
+//! its effect, kept in plain lists.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -38,7 +38,7 @@ pub struct Net {
 struct State {
     random: Random,
     conditions: NetConditions,
-    /// Pairs (from, to) whose messages are blocked, by the fault that blocked them.
+    /// Blocked (from, to) pairs, keyed by the fault that blocked them.
     cuts: BTreeMap<u64, Vec<(u64, u64)>>,
     next_cut: u64,
 }

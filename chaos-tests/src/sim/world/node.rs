@@ -39,7 +39,7 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 /// How a process ends.
 #[derive(Clone, Copy, Debug)]
 pub enum End {
-    /// Its writes stay in the page cache of the machine.
+    /// The process is killed; its writes stay in the machine's page cache.
     Kill,
     Power(PowerCut),
 }
@@ -112,7 +112,7 @@ impl Node {
         })
     }
 
-    /// How often the node was started.
+    /// Returns how many times the node has been started.
     pub fn run(&self) -> u64 {
         self.boots.load(Ordering::Relaxed)
     }
@@ -233,7 +233,7 @@ impl Node {
 
     /// Ends the process; writes that had not reached the disk are lost.
     pub async fn end(&self, world: &World, how: End) {
-        // Writes that its tasks still make while they end must have no effect.
+        // Any writes that the node's tasks make while shutting down must have no effect.
         self.disk.fail_after(1);
         let running = self.running.lock().take();
         world.end_tasks(self.id).await;

@@ -119,7 +119,8 @@ struct Made {
     acked: u64,
 }
 
-/// Asks one node after the other for a backup, until one succeeds. Faults may interrupt them.
+/// Asks one node after another for a backup until one succeeds, because faults may interrupt a
+/// backup.
 async fn back_up_somewhere(load: &Load, dir: &Path) -> Result<Made> {
     let (mut patience, mut node) = (Patience::new(2 * PATIENCE), 0);
     loop {
@@ -168,7 +169,8 @@ async fn backups_made_under_faults_are_restored_into_fleets_of_other_sizes() -> 
         let events = answer["data"][0]["values"]["events"].as_u64().context("a count")?;
         eprintln!("{id} on {nodes} nodes: {events} events, {acked} were acked before it");
         ensure!(events >= *acked, "{id} has {events} of {acked} events");
-        // A node that has just been given its replicas is lost while the rest is sent again.
+        // Lose a node that has just received its replicas, while the remaining events are being
+        // resent.
         let lose = async {
             let Some(last) = fleet.nodes.get(3) else { return Ok(()) };
             last.kill().await?;

@@ -134,7 +134,7 @@ async fn a_node_with_a_certificate_of_another_ca_is_kept_out_and_let_in_with_one
         ]))
         .await;
     guest.start().await?;
-    // Both sides log the reason, and no other node does.
+    // Both sides log the reason for the refusal.
     test.logged(3, "signed by another CA").await?;
     test.logged(0, "signed by another CA").await?;
     test.write_some(&[0, 1, 2], 5).await?;
@@ -242,7 +242,7 @@ async fn a_setting_that_the_cluster_has_otherwise_is_told_by_every_node() -> Res
     for via in 0..3 {
         so_many_differ(&test.fleet, via, 1).await?;
     }
-    // The node takes part nevertheless.
+    // The node still takes part in the cluster.
     test.write_some(&[0, 1, 2], 3).await?;
     test.settle_and_compare().await
 }

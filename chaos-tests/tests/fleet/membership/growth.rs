@@ -55,8 +55,8 @@ async fn one_node_with_data_becomes_three_of_which_any_may_die() -> Result<()> {
     test.settle_and_compare().await
 }
 
-/// The first node hands shards over and restarts before the new replicas are complete: it has the
-/// only copies.
+/// The first node, which has the only copies, hands shards over and restarts before the new
+/// replicas are complete.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_that_is_disturbed_while_it_grows_keeps_its_promises() -> Result<()> {
     let mut options = light_campaign(6)?;
@@ -212,7 +212,7 @@ async fn five_that_become_three_again_can_replace_their_next_dead_node() -> Resu
     test.fleet.all_ready(PATIENCE).await?;
     may_lose(&test, 0, 1).await?;
     test.write_some(&[0, 1, 2], 5).await?;
-    // They may return under the same names, with empty directories.
+    // The nodes may rejoin under the same names, with empty directories.
     for node in [3, 4] {
         test.fleet.nodes[node].wipe().await?;
         test.fleet.nodes[node].start().await?;

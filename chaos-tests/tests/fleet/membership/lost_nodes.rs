@@ -20,7 +20,8 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
         matches!(&nothing, HttpOutcome::Problem(_, why) if why.contains("nothing to recover")),
         "{nothing:?}"
     );
-    // An acked event is on two of three nodes; this test needs it on all.
+    // An ack only guarantees that an event is on two of the three nodes; this test needs it on all
+    // three.
     may_lose(&test, 0, 1).await?;
     for node in [1, 2] {
         test.fleet.nodes[node].kill().await?;

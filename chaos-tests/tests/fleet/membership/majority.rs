@@ -1,5 +1,5 @@
-//! Without a majority nothing is acked and no answer claims more than is known; with a majority the
-//! cluster recovers by itself.
+//! Without a majority, nothing is acked and no answer claims more than is known. Once a majority is
+//! back, the cluster recovers by itself.
 
 use anyhow::{Result, ensure};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;

@@ -63,7 +63,7 @@ async fn a_shard_that_went_elsewhere_leaves_no_bytes_and_comes_back_whole() -> R
     gone.await?;
     test.logged(2, "deleted the remaining data of a replica").await?;
     for figure in ["tallymesh_replica_gc_total", "tallymesh_replica_gc_bytes_total"] {
-        // The metric follows the disk with a delay, after the removal has been logged.
+        // The metric lags behind the disk: it is updated after the removal has been logged.
         let counted = test.fleet.until(figure, PATIENCE, async || {
             match test.fleet.http.figure(&test.fleet.nodes[2], figure).await {
                 Ok(value) if value >= 1.0 => Ok(()),
@@ -74,7 +74,7 @@ async fn a_shard_that_went_elsewhere_leaves_no_bytes_and_comes_back_whole() -> R
         counted.await?;
     }
     test.write_some(&[0, 1, 2], 20).await?;
-    // A node that starts with votes but without log entries is a normal member.
+    // A node that restarts with stored votes but no log entries must be a normal member.
     test.fleet.nodes[2].kill().await?;
     test.fleet.nodes[2].start().await?;
     test.fleet.all_ready(PATIENCE).await?;

@@ -67,7 +67,7 @@ async fn found(fleet: &Fleet, node: usize, filter: &str) -> Result<BTreeMap<usiz
 async fn every_acked_event_is_kept_once_whoever_was_lost() -> Result<()> {
     let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
     ensure!(send(&fleet, 0, 0..500).await? == 500);
-    // Sends some of them again, with new ones, to another node.
+    // Resend some of the events, along with new ones, to another node.
     ensure!(send(&fleet, 1, 300..800).await? == 300);
     let mut sent = 800;
     for lost in 0..3 {

@@ -1,5 +1,5 @@
-//! Events are counted by the latest attributes of their users, whichever nodes received them and
-//! whichever were lost in between.
+//! Events are counted by the latest attributes of their users, no matter which nodes received them
+//! or which nodes were lost in between.
 
 use std::collections::BTreeMap;
 

@@ -33,7 +33,7 @@ async fn plan_run(fleet: &Fleet, node: usize, sql: &str) -> Result<String> {
     Ok(rows(fleet, node, &format!("explain analyze {sql}")).await?.to_string())
 }
 
-/// Statements that aggregate single events, and their rows.
+/// Returns SQL statements that aggregate raw events, each with its expected rows.
 fn aggregates() -> [(&'static str, Value); 5] {
     let by_plan = (0..5).map(|plan| json!([format!("p{plan}"), EVENTS / 5, 7]));
     [
@@ -47,13 +47,14 @@ fn aggregates() -> [(&'static str, Value); 5] {
             "select avg(event_id::int), quantile(event_id::int, 1.0) from events",
             json!([[(EVENTS - 1) as f64 / 2.0, EVENTS - 1]]),
         ),
-        // Two fragments that differ only in their filter.
+        // Two distributed subqueries (fragments) that differ only in their filter.
         (
             "select (select count(*) from events where plan = 'p1') as of_plan,
                     (select count(*) from events where user_id = 'u1') as of_user",
             json!([[EVENTS / 5, EVENTS / 7]]),
         ),
-        // The inner aggregate is a fragment. The outer one needs its result, and stays here.
+        // The inner aggregate is distributed as a fragment. The outer one needs its result, so it
+        // runs on this node.
         (
             "select count(*) from events where user_id = (select max(user_id) from events)",
             json!([[EVENTS / 7]]),

@@ -119,7 +119,7 @@ async fn what_is_taken_back_is_gone_whoever_is_lost_meanwhile_and_may_come_again
     ensure!(sales(&fleet, 1).await? == Some(sent.expected(imported, 100)), "before");
 
     post(&fleet, 0, "/v1/events/delete", &json!({"import": IMPORT})).await?;
-    // Each node in turn leads shards in which it deletes events.
+    // Kill each node in turn, while it leads shards in which it deletes events.
     for lost in [2, 1, 0] {
         fleet.nodes[lost].kill().await?;
         sent.send(&fleet, lost + 1, sent.rounds, None).await?;

@@ -42,7 +42,7 @@ async fn the_past_of_a_metric_is_whole_whoever_is_lost_while_it_is_counted() -> 
         rounds += 1;
     }
     post(&fleet, 0, KEEP, &json!({})).await?;
-    // Each node in turn leads shards for which it computes past values.
+    // Kill each node in turn, while it leads shards for which it computes past values.
     for lost in [2, 1, 0] {
         fleet.nodes[lost].kill().await?;
         buy(&fleet, lost + 1, rounds, now_ms).await?;

@@ -276,7 +276,11 @@ pub(super) fn expose(app: &App, out: &mut Exposition) {
     let help = "1 if the last audit of this node compared everything and found no differences.";
     out.single("tallymesh_audit_agrees", Kind::Gauge, help, f64::from(u8::from(last.agrees())));
     let differences = "tallymesh_audit_differences";
-    out.family(differences, Kind::Gauge, "Differences found by the last audit, by layer.");
+    out.family(
+        differences,
+        Kind::Gauge,
+        "Differences listed by the last audit, by layer; at most 200 in all.",
+    );
     for layer in &last.layers {
         let count = last
             .differences

@@ -164,7 +164,7 @@ impl From<&Running> for RunningBackup {
             dry_run: running.dry_run,
             began: rfc3339(running.began_ms),
             total_bytes: (total > 0).then_some(total),
-            // Files that are read again count twice.
+            // Files that are read again count twice, so the count is capped at the total.
             done_bytes: read(&progress.done).min(total),
             new_bytes: read(&progress.new),
         }

@@ -160,7 +160,7 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
             at: rfc3339(document.newest.at_ms),
             by: document.newest.by.as_ref().map(called),
         };
-        // Both times have the same format, so that comparing the texts finds the later one.
+        // Both times have the same format, so a string comparison finds the later one.
         row.changed = row.changed.take().max(Some(written));
     }
     Json(List { data: rows })

@@ -196,7 +196,7 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
 }
 
-/// The selected events, and a name for the deletion.
+/// Returns a query for the events to delete, and a name for the deletion.
 fn which(
     app: &App,
     caller: &Caller,
@@ -536,7 +536,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
         stays: Vec::new(),
         people,
     };
-    // No windows are recomputed, but an order needs a day.
+    // No windows are recomputed, but the job must cover at least one day.
     let days = vec![Days { from_ms: today_ms, to_ms: today_ms + DAY_MS }];
     let order = order_of(app, caller, name, Vec::new(), days, 0, back);
     order::begin(&app.router, &caller.author(), &caller.tenant, &order)

@@ -103,7 +103,8 @@ struct ShardCounts {
 async fn health(State(app): State<AppState>, caller: Caller) -> (StatusCode, Json<Health>) {
     let mut health = Health::of(&app);
     if caller.runs_the_cluster(Scope::Query).is_err() {
-        // These contain names of nodes, metrics and files.
+        // Only operators may see these fields, because they contain names of nodes, metrics and
+        // files.
         (health.reasons, health.warnings, health.unreached) = Default::default();
         health.buffered_events = None;
     }

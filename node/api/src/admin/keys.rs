@@ -473,7 +473,7 @@ async fn rotate(
     let old = find(&app, &caller, &id)?;
     let created_ms = app.now_ms();
     let ends_ms = after(created_ms, "overlap", &overlap.unwrap_or_else(|| OVERLAP.to_string()))?;
-    // The new key is valid for as long as the old one was meant to be.
+    // The new key gets the same lifetime that the old one was created with.
     let expires_ms =
         old.original_expiry_ms().map(|ends_ms| created_ms + (ends_ms - old.created_ms).max(0));
     let scopes = old.scopes;

@@ -677,8 +677,8 @@ const METRIC_SERIES: [MetricSeries; 2] = [
 
 /// Exposes the largest metrics. `metrics` has to be sorted by size.
 fn expose_metrics(metrics: &[MetricInfo], out: &mut Exposition) {
-    // `__other__` has few keys, but shows that event names exceed the budget. So it always comes
-    // first.
+    // `__other__` has few keys, but is always listed first, because it shows that event names
+    // exceed the budget.
     let (unnamed, named): (Vec<_>, Vec<_>) = metrics.iter().partition(|m| m.metric == OTHER);
     for (name, kind, help, value) in METRIC_SERIES {
         out.family(name, kind, help);
@@ -696,8 +696,8 @@ fn expose_metrics(metrics: &[MetricInfo], out: &mut Exposition) {
     }
 }
 
-/// Only nodes with a replica expose figures of a shard. If the replica could not be opened, all
-/// that is known is that it is down.
+/// Exposes the statistics of shards that have a replica on this node. A replica that could not be
+/// opened is only reported as down.
 fn expose_shards(shards: &[ShardStatus], out: &mut Exposition) {
     for (name, kind, help, value) in SHARD_GAUGES {
         out.family(name, kind, help);
@@ -717,7 +717,7 @@ mod tests {
         let shard = |shard| ShardStatus { shard, ..ShardStatus::default() };
         let shards = [
             ShardStatus { is_open: true, events: 7, ..shard(0) },
-            // Its replica is on another node.
+            // This shard's replica is on another node.
             ShardStatus { leader: Some(2), ..shard(1) },
             ShardStatus { stopped: Some("damaged".to_owned()), ..shard(2) },
         ];

@@ -133,7 +133,7 @@ fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, Str
     let agreed = app.router.agreed();
     let config = Config::of_cluster(&agreed).with_shared(&set).map_err(|e| e.to_string())?;
     Ok(SettingsChange {
-        // The new values were checked together with those of this version.
+        // The new values were validated against this version of the settings.
         from_version: request.version.or(Some(agreed.state().settings_version)),
         shards: Some(config.shard_settings()),
         intake: Some(config.intake_settings()),

@@ -16,7 +16,8 @@ fn labels(name: &str, rule: &Rule, group: &Group) -> Value {
     labels
 }
 
-/// The query of a rule: a PromQL expression as it is, everything else as text for people.
+/// Returns the query of a rule: a PromQL expression unchanged, and anything else as human-readable
+/// text.
 fn query(rule: &Rule) -> String {
     let asked = [&rule.query.promql, &rule.query.formula, &rule.query.funnel, &rule.query.metric]
         .into_iter()
@@ -48,7 +49,7 @@ fn firing(alert: &Alert) -> Vec<Value> {
         .collect()
 }
 
-/// `/prometheus/api/v1/rules`
+/// Returns the response to `/prometheus/api/v1/rules`.
 pub fn rules(app: &App, caller: &Caller) -> Value {
     let now = rfc3339(app.now_ms());
     let one = |alert: &Alert| {
@@ -88,7 +89,7 @@ pub fn rules(app: &App, caller: &Caller) -> Value {
     })
 }
 
-/// `/prometheus/api/v1/alerts`
+/// Returns the response to `/prometheus/api/v1/alerts`.
 pub fn alerts(app: &App, caller: &Caller) -> Value {
     json!({"alerts": all(app, caller).iter().flat_map(firing).collect::<Vec<_>>()})
 }

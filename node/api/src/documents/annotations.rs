@@ -117,7 +117,7 @@ impl AnnotationRequest {
         if until_ms.is_some_and(|until_ms| until_ms < at_ms) {
             return Err(bad("until", "`until` must be after `at`"));
         }
-        // Pages show it as a link, so it must not be able to run a script.
+        // Pages show the URL as a link, so it must not be able to run a script.
         let is_link = |link: &str| {
             link.len() <= LINK_BYTES_MAX
                 && (link.starts_with("https://") || link.starts_with("http://"))

@@ -178,7 +178,7 @@ async fn get(
     };
     let mut answered = held(&app, &name, written)?;
     if caller.is_narrowed() {
-        // People with a link must not see the names of keys.
+        // People who view the dashboard through a shared link must not see the names of keys.
         answered.1.0.by = None;
     }
     Ok(answered)

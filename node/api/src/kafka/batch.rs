@@ -18,7 +18,8 @@ const MAGIC_AT: usize = 16;
 const HEAD_BYTES: usize = 61;
 const CHECKED_FROM: usize = 21;
 
-/// Sequence of an idempotent producer. A batch that is sent again has the same one.
+/// Identifies a batch from an idempotent producer. A batch that is sent again has the same
+/// sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sequence {
     pub producer: i64,
@@ -117,6 +118,8 @@ impl Batch {
         })
     }
 
+    /// Returns a reader that decompresses the batch's records as it goes.
+    ///
     /// # Errors
     /// The compression type is unknown, or does not match the data.
     pub fn records(&self, limits: Limits) -> io::Result<Records> {
@@ -177,6 +180,8 @@ pub struct Records {
 }
 
 impl Records {
+    /// Returns the next record, or `None` at the end of the batch.
+    ///
     /// # Errors
     /// The batch is damaged, or exceeds the size limit when decompressed.
     pub fn next(&mut self) -> io::Result<Option<Record<'_>>> {
@@ -205,7 +210,7 @@ impl Records {
             let source = self.packed.as_mut().unwrap_or(&mut self.source);
             if source.fill_buf()?.is_empty() {
                 let Some(packed) = self.packed.take() else { return Ok(None) };
-                // The limit applies to all sets together.
+                // The size limit applies to all message sets together.
                 self.limits.unpacked_bytes_max = packed.get_ref().limit();
                 continue;
             }

@@ -69,7 +69,8 @@ impl From<Malformed> for Ended {
 /// A request, with the memory reserved for it.
 struct Frame {
     bytes: Bytes,
-    /// Length of a request that exceeds the limit and is therefore incomplete.
+    /// The announced length, if the request exceeds the size limit and was therefore not read
+    /// completely.
     too_long: Option<usize>,
     _room: Option<Permit>,
 }
@@ -79,7 +80,8 @@ enum Next {
     Answer(Vec<u8>),
     /// The client expects no response.
     Nothing,
-    /// Closes the connection, so that requests already sent cannot overtake the failed one.
+    /// Sends the response and closes the connection, so that requests already sent cannot overtake
+    /// the failed one.
     AnswerAndEnd(Vec<u8>),
 }
 
@@ -310,8 +312,8 @@ impl Connection {
         caller
     }
 
-    /// Like `caller`, but waits when the key is over its rate limit. Clients treat this error as
-    /// permanent and would drop their events.
+    /// Like `caller`, but waits and retries while the key is over its rate limit. Clients would
+    /// treat that error as permanent and drop their events.
     async fn caller_with_retry(&mut self) -> Result<Caller, Problem> {
         let until = self.shared.app.monotonic() + KAFKA_RETRY_TIME_MAX;
         loop {
@@ -439,8 +441,8 @@ impl Connection {
                 None => Ok(Next::Nothing),
             };
         }
-        // The sequence numbers of unreadable batches are unknown, so later ones could overtake
-        // them.
+        // The sequence numbers of unreadable batches are unknown, so the connection is closed to
+        // keep later batches from overtaking them.
         let ends = !all_read || self.gaps.are_too_many();
         let answer = messages::produce_response(head, &request.parts, &outcomes);
         Ok(if ends { Next::AnswerAndEnd(answer) } else { Next::Answer(answer) })

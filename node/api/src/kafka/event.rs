@@ -17,11 +17,11 @@ use crate::ingest::decode::Encoding;
 /// What is known about a record besides its value.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'r> {
-    /// Used as the name of an event without one.
+    /// Used as the event name if the event has none.
     pub topic: &'r str,
     pub partition: i32,
     pub position: Position,
-    /// Used as the time of an event without one, in UTC milliseconds.
+    /// Used as the event time if the event has none, in UTC milliseconds.
     pub time_ms: Option<i64>,
     /// Only headers for which [`is_of_interest`] is true.
     pub headers: &'r [(&'r str, &'r [u8])],
@@ -30,7 +30,7 @@ pub struct Origin<'r> {
 /// Position of a record. An event without an id gets one derived from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
-    /// The record cannot be told apart from an equal one, so the event gets no id.
+    /// The record cannot be told apart from an identical one, so the event gets no id.
     Unknown,
     /// The sequence of an idempotent producer. `first` is the sequence number of this record.
     Sequence(Sequence),
@@ -52,7 +52,7 @@ pub fn append_line(value: Option<&[u8]>, origin: &Origin<'_>, out: &mut Vec<u8>)
         _ => b"null",
     };
     if out.is_empty() && Encoding::by_magic(value).is_some() {
-        // Prevents the whole body from being taken for a compressed one.
+        // A leading space keeps the whole body from being mistaken for compressed data.
         out.push(b' ');
     }
     let start = out.len();
@@ -102,8 +102,8 @@ impl Origin<'_> {
         let Self { topic, partition, .. } = self;
         match self.position {
             Position::Unknown => None,
-            // Includes the value, because some clients abandon a batch and reuse its sequence
-            // numbers for other records.
+            // The id also depends on the value, because some clients abandon a batch and reuse its
+            // sequence numbers for other records.
             Position::Sequence(Sequence { producer, epoch, first }) => {
                 let text = format!(
                     "{producer}/{epoch}/{topic}/{partition}/{first}/{:032x}",
@@ -111,8 +111,8 @@ impl Origin<'_> {
                 );
                 Some(format!("{:032x}", key_hash(text.as_bytes())))
             }
-            // Includes the time, because a topic that is deleted and created again restarts at
-            // offset 0.
+            // The id also depends on the time, because a topic that is deleted and created again
+            // restarts at offset 0.
             Position::Offset(offset) => {
                 let id =
                     format!("{topic}-{partition}-{offset}-{}", self.time_ms.unwrap_or_default());

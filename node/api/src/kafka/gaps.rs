@@ -11,8 +11,8 @@ use crate::limits::KAFKA_GAPS_MAX;
 /// Identifies a sequence: producer id, epoch, topic and partition.
 type SequenceKey = (i64, i16, String, i32);
 
-/// The first sequence number of the failed batch, by sequence. Kept for one connection: after a
-/// reconnect, a producer starts at the failed batch.
+/// The first sequence number of the failed batch, for each producer and partition. This is kept per
+/// connection, because after a reconnect a producer starts at the failed batch.
 #[derive(Debug, Default)]
 pub struct Gaps(HashMap<SequenceKey, i32>);
 

@@ -51,8 +51,8 @@ impl<'f> Produce<'f> {
     }
 }
 
-/// Parses the beginning of a request that exceeded the size limit. Returns its part if there is
-/// only one.
+/// Parses the beginning of a request that exceeded the size limit. If the request is for a single
+/// partition, returns that part, without its records.
 pub fn only_part<'f>(reader: &mut Reader<'f>, version: i16) -> Read<Option<Part<'f>>> {
     if version >= 3 {
         reader.string()?;
@@ -72,7 +72,7 @@ pub fn only_part<'f>(reader: &mut Reader<'f>, version: i16) -> Read<Option<Part<
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub code: Code,
-    /// An error message for people.
+    /// A human-readable error message.
     pub message: Option<String>,
     /// Positions of rejected records in their batch, each with the reason.
     pub refused: Vec<(i32, String)>,

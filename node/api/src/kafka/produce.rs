@@ -70,7 +70,7 @@ impl Events {
     }
 }
 
-/// Totals for the events of a part.
+/// Totals for the events of one partition in a request.
 #[derive(Debug, Default)]
 struct Totals {
     records: u32,
@@ -95,7 +95,7 @@ impl Totals {
     }
 }
 
-/// Results for the parts of a request.
+/// Results for the partitions of a request.
 pub struct Produced {
     pub outcomes: Vec<Outcome>,
     /// Whether all batches could be read. If not, the sequence numbers that failed are unknown.
@@ -103,8 +103,8 @@ pub struct Produced {
 }
 
 impl Shared {
-    /// Ingests the records of a request, each part on its own. `frame` is the buffer that holds
-    /// them.
+    /// Ingests the records of a request, each partition separately. `frame` is the buffer that
+    /// holds the records.
     pub(super) async fn produce(
         &self,
         caller: &Caller,
@@ -303,12 +303,12 @@ impl Shared {
     }
 }
 
-/// Maps an error to the Kafka code that makes the client retry or not.
+/// Maps an error to a Kafka error code, which tells the client whether to retry.
 pub fn failed(problem: &Problem) -> Outcome {
     let code = match problem.code {
         ErrorCode::Unauthorized | ErrorCode::Forbidden => Code::TopicAuthorizationFailed,
         ErrorCode::BodyTooLarge | ErrorCode::TooManyEvents => Code::MessageTooLarge,
-        // These guarantee that nothing was counted.
+        // These errors guarantee that nothing was counted.
         ErrorCode::Overloaded | ErrorCode::RateLimited | ErrorCode::DiskFull => {
             Code::NotEnoughReplicas
         }

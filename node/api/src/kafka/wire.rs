@@ -48,7 +48,7 @@ impl<'f> Reader<'f> {
         Ok(slice)
     }
 
-    /// Seven bits per byte, lowest first.
+    /// Reads an unsigned varint: seven bits per byte, lowest bits first.
     fn uvarint(&mut self) -> Read<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
@@ -125,7 +125,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// `correlation` is the id of the request.
+    /// Starts a response. `correlation` is the id of the request.
     pub fn new(correlation: i32, is_flexible: bool) -> Self {
         let mut out = Vec::with_capacity(128);
         // The length, which `finish` fills in.

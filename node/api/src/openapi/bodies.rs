@@ -126,7 +126,7 @@ schemas! {
             }
         },
     }]}), [Answer, Problem];
-    /// The answer to a named query: a built-in one has a form of its own, all others return rows.
+    /// The answer to a named query. Built-in queries have their own format; all others return rows.
     NamedQueryAnswer: json!({"description": "The answer to a built-in query, or the rows of a named query in SQL.", "oneOf": [component("NamedAnswer"), {
         "type": "object",
         "required": ["columns", "rows", "row_count", "is_truncated"],

@@ -97,7 +97,7 @@ problems! {
     KeepProblems: QUERY, WRITE, BODY;
     /// Errors of changing a named object.
     ChangeOneProblems: BODY, WRITE, [NotFound, EmptyBody, BadJson, BadParameter];
-    /// Errors of saving an alert rule, which is tried first.
+    /// Errors of saving an alert rule, whose queries are run first as a check.
     RuleProblems: QUERY, BODY, WRITE, [NotFound, EmptyBody, BadJson, Conflict];
     /// Errors of deleting events, which are looked up first.
     TakeBackProblems: QUERY, BODY, WRITE, [NotFound, EmptyBody, BadJson];

@@ -75,13 +75,13 @@ static FILES: LazyLock<HashMap<String, File>> = LazyLock::new(|| {
 impl File {
     fn new(name: &str, embedded: rust_embed::EmbeddedFile) -> Self {
         let cache = if name.starts_with(SDK) {
-            // Sites need not revalidate on every page view, and a fixed client reaches all of them
-            // within the hour.
+            // Sites need not revalidate on every page view, and a bug fix in the client still
+            // reaches all of them within an hour.
             "public, max-age=3600, stale-while-revalidate=86400"
         } else if name.starts_with(ASSETS) && !FIXED_NAMES.contains(&name) {
             "public, max-age=31536000, immutable"
         } else {
-            // A new version of the node changes the content behind fixed names.
+            // The name stays the same when a new version of the node changes the content.
             "no-cache"
         };
         let hash = embedded.metadata.sha256_hash();
@@ -201,7 +201,8 @@ fn index(headers: &HeaderMap) -> Response {
 fn file(folder: &str, name: &str, headers: &HeaderMap) -> Response {
     match FILES.get(&format!("{folder}{name}")) {
         Some(file) => serve(file, headers),
-        // Not `index.html`: browsers must not get a page in place of a missing script.
+        // Do not fall back to `index.html`: browsers must not get a page in place of a missing
+        // script.
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }

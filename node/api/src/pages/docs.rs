@@ -48,7 +48,7 @@ fn file(media_type: &'static str, content: &'static str) -> impl IntoResponse {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // A new version of the node brings new content under the same names.
+        // The names stay the same when a new version of the node changes the content.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, content)

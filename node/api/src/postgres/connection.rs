@@ -25,7 +25,7 @@ use crate::Wire;
 use crate::limits::WRITE_STALL_MAX;
 use portal::{Portal, Prepared};
 
-/// Output is flushed in pieces of about this many bytes.
+/// Output is flushed in chunks of about this many bytes.
 const PIECE_BYTES: usize = 16 << 10;
 
 pub struct Connection {
@@ -80,6 +80,8 @@ impl Connection {
         }
     }
 
+    /// Handles the client's messages until the session ends.
+    ///
     /// # Errors
     /// The client is gone.
     pub async fn run(mut self) -> io::Result<()> {

@@ -62,12 +62,12 @@ impl Refusal {
         Self::new(CANCELLED, "canceling statement due to user request")
     }
 
-    /// Resolves the position within the failed statement.
+    /// Converts the error's position to a character offset in `sql`, the failed statement.
     pub fn within(self, sql: &str) -> Self {
         Self { at: self.place.and_then(|place| characters(sql, place)), ..self }
     }
 
-    /// Shifts the position by the text before the statement.
+    /// Shifts the position by the length of `text`, which precedes the statement.
     pub fn behind(self, text: &str) -> Self {
         Self { at: self.at.map(|at| at + text.chars().count()), ..self }
     }

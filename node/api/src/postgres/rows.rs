@@ -231,7 +231,8 @@ impl Rows {
                             self.buffer[at] = COPIED_ROW;
                         }
                         if self.copy_end == EMPTY_COPY {
-                            // Clients expect the signature in one message with the first row.
+                            // Clients expect the signature of binary `COPY` in the same message as
+                            // the first row.
                             let row = self.buffer.split_off(at + HEAD_BYTES);
                             self.open += SIGNATURE.len();
                             self.buffer[at + 1..]

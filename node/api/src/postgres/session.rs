@@ -11,7 +11,7 @@ use super::Shared;
 use super::input::Input;
 use super::settings::Settings;
 
-/// Reads what the client still sends, until it closes.
+/// Reads and discards input until the client closes the connection.
 pub async fn drain(from: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     let mut rest = [0; 1 << 10];
     while from.read(&mut rest).await? > 0 {}

@@ -44,7 +44,8 @@ async fn read_startup_packet(from: &mut (impl AsyncRead + Unpin)) -> io::Result<
         .map(|four| i32::from_be_bytes([four[0], four[1], four[2], four[3]]));
     let length =
         usize::try_from(length).ok().filter(|length| (8..=STARTUP_BYTES_MAX).contains(length));
-    // Bytes that cannot be a length are kept: HTTP clients get an HTTP response.
+    // If the length is invalid, the error carries the bytes, so that HTTP clients can be given an
+    // HTTP response.
     let length = length.ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidData, String::from_utf8_lossy(&head))
     })?;
@@ -223,7 +224,7 @@ impl Handshake<'_> {
             let hint = "Use any user name, and a key with the scope `sql` as password. `tallymesh \
                         keys create --scope sql` creates one.";
             return Ok(Err(match problem.code {
-                // Clients match this wording.
+                // Clients depend on this exact wording.
                 ErrorCode::Unauthorized if self.shared.app.auth.keyring.asks() => Refusal::new(
                     WRONG_PASSWORD,
                     format!("password authentication failed for user \"{user}\""),

@@ -137,7 +137,7 @@ fn set(sql: &str, tokens: &[Token<'_>]) -> Command {
     Command::Set { name, value, is_local }
 }
 
-/// `declare "name" [binary] [no scroll] cursor [with hold] for select …`
+/// Parses `declare "name" [binary] [no scroll] cursor [with hold] for select …`.
 fn declare(sql: &str, tokens: &[Token<'_>]) -> Command {
     let end = tokens.iter().position(|token| token.is("for"));
     match (tokens.get(1), end.and_then(|end| tokens.get(end + 1))) {
@@ -151,7 +151,8 @@ fn declare(sql: &str, tokens: &[Token<'_>]) -> Command {
     }
 }
 
-/// `prepare name (text, int) as select …`. The types are not needed: the query implies them.
+/// Parses `prepare name (text, int) as select …`. The types are not needed, because the query
+/// implies them.
 fn prepare(sql: &str, tokens: &[Token<'_>]) -> Command {
     let end = tokens.iter().position(|token| token.is("as"));
     match (tokens.get(1), end.and_then(|end| tokens.get(end + 1))) {
@@ -162,7 +163,7 @@ fn prepare(sql: &str, tokens: &[Token<'_>]) -> Command {
     }
 }
 
-/// `execute name ('text', 12, null)`
+/// Parses `execute name ('text', 12, null)`.
 fn execute(tokens: &[Token<'_>]) -> Command {
     let [_, name, arguments @ ..] = tokens else { return Command::Query };
     let arguments = match arguments {
@@ -196,7 +197,7 @@ fn literal(tokens: &[Token<'_>]) -> Option<Literal> {
     }
 }
 
-/// `fetch [forward] [count | all | next] [from | in] name`
+/// Parses `fetch [forward] [count | all | next] [from | in] name`.
 fn fetch(tokens: &[Token<'_>]) -> Command {
     let (Some((first, rest)), Some(name)) = (tokens.split_first(), tokens.last()) else {
         return Command::Query;

@@ -189,7 +189,7 @@ async fn get_table(
             .into());
     };
     if method == Method::HEAD {
-        // Only says that the table exists.
+        // A `HEAD` request only confirms that the table exists.
         return Ok(Json(json!({})).into_response());
     }
     let published = app.tables.load(&name).await?;

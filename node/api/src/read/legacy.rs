@@ -44,7 +44,7 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(daily))
 }
 
-/// Replaces the name of the parameter in an error by its name in this API.
+/// Renames the parameter that an error refers to, so that it has the name used in this API.
 fn renamed(mut problem: Problem, names: &[(&str, &str)]) -> Problem {
     if let Some((_, here)) = names.iter().find(|(there, _)| problem.field.as_deref() == Some(there))
     {
@@ -147,8 +147,9 @@ fn with_filters(
     pairs.into_iter().map(filter).collect()
 }
 
-/// Applies the defaults of this API: all rows, largest first; with a `step`, also steps without
-/// events. Line charts need complete steps, so `range` ends with the current one.
+/// Parses a query and applies the defaults of this API. All rows are returned: without a `step` the
+/// largest come first, and with a `step` empty steps are included. Line charts need complete steps,
+/// so `range` ends with the current step.
 fn question(said: &QueryParams, now_ms: i64) -> Result<MetricQuery, Problem> {
     let mut query = MetricQuery::parse(said)?;
     if said.get("limit").is_none() {
@@ -182,8 +183,8 @@ async fn run_singular_too(
     let mut refused = None;
     for metric in names {
         match app.queries.run_at(caller, MetricQuery { metric, ..query.clone() }, now_ms).await {
-            // The cursor belongs to the name under which the first page was found. And a restricted
-            // key may only allow the singular.
+            // Try the next form of the name. A cursor is only valid for the form that returned the
+            // first page, and a restricted key may only allow the singular.
             Err(problem)
                 if [ErrorCode::UnknownMetric, ErrorCode::Forbidden].contains(&problem.code)
                     || problem.field.as_deref() == Some("cursor") =>

@@ -90,7 +90,7 @@ impl Source for Node {
 /// Keeps watched queries up to date until the node drains.
 pub async fn keep_live(app: AppState, mut context: Context) {
     let (hub, life) = (app.live.clone(), app.life.clone());
-    // The hub ends as soon as the node drains, which is before its actor is told to end.
+    // The hub stops as soon as the node drains, before its actor is told to stop.
     context.wait(hub.clone().run(Node(app), life)).await;
     let sessions = hub.sessions();
     sessions.close();
@@ -265,7 +265,7 @@ struct EventStream {
     life: Life,
     caller: Caller,
     heartbeat: Duration,
-    /// The remaining pieces of the current message.
+    /// The remaining chunks of the current message.
     waiting: VecDeque<Bytes>,
 }
 

@@ -222,8 +222,8 @@ pub(super) fn watched(caller: &Caller, text: &str) -> Result<Subject, Problem> {
     let query = NamedQuery::parse(name)?;
     caller.may_ask(query.as_str())?;
     if query == NamedQuery::TopFeatures && caller.is_for_some_metrics() {
-        // The node evaluates live queries with full access. If another metric counts features
-        // later, the key might not be allowed to see it.
+        // The node evaluates live queries with full access. If a different metric is later used to
+        // count features, the key might not be allowed to see that metric.
         let detail = "this key is restricted to some metrics: it may run /v1/named/top_features, \
                       but not watch it";
         return Err(Problem::new(ErrorCode::Forbidden, detail).field("named"));
@@ -324,7 +324,7 @@ async fn active_users(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
     Ok((Some(Now { row: now.data.first().cloned(), receipt: now.receipt }), by_minute))
 }
 
-/// The number of one kind of events divided by that of another, by step.
+/// The count of one kind of event divided by the count of another, for each step.
 struct Ratio {
     step: StepWidth,
     part: Count,
@@ -340,8 +340,8 @@ struct Count {
 }
 
 impl Ratio {
-    /// Filters all events by name. Unlike a query for the metric itself, this returns 0 if there
-    /// were no such events yet.
+    /// Builds a query that filters all events by name. Unlike a query for the event's own metric,
+    /// it returns 0 if there have been no such events yet.
     fn query(&self, count: &Count, asked: &NamedRequest<'_>) -> MetricQuery {
         let filter = |event: &str| Filter::any_of("event", [Some(event.to_owned())]);
         let filters = asked.filters_and(count.event.map(filter));
@@ -391,7 +391,7 @@ async fn evaluate_ratio(asked: &NamedRequest<'_>, ratio: &Ratio) -> Result<Answe
     // denominator.
     let part = count(&ratio.part).await?;
     let mut whole = count(&ratio.whole).await?;
-    // If different shards are missing, the two counts do not belong together.
+    // If shards are missing, the two counts may cover different shards and cannot be divided.
     let is_whole = |receipt: &Receipt| receipt.shards.answered == receipt.shards.asked;
     let may_divide = is_whole(&part.receipt) && is_whole(&whole.receipt);
     let counted = |row: &Row| row.values.get("count").copied().flatten();
@@ -429,7 +429,7 @@ async fn top_features(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
     };
     let mut answer = asked.run(query).await?;
     for row in answer.data.to_mut() {
-        // The definition may write the name of the dimension in different ways.
+        // Always call the dimension `feature`, however the definition spells its name.
         row.group = row.group.take().map(|group| {
             group.into_values().map(|feature| ("feature".to_owned(), feature)).collect()
         });

@@ -94,7 +94,7 @@ async fn refuse(app: &AppState, request: Request, problem: Problem) -> Response 
 pub async fn middleware(State(app): State<AppState>, request: Request, next: Next) -> Response {
     let id = RequestId::of(&request, &app.ids);
     let route = request.extensions().get::<MatchedPath>().cloned();
-    // Without keys, the routes decide which origins may read.
+    // If no keys are required, each route decides which origins may read.
     if app.auth.keyring.asks()
         && let Some(answer) = cors::preflight(&request, route.as_ref().map(MatchedPath::as_str))
     {
@@ -104,7 +104,7 @@ pub async fn middleware(State(app): State<AppState>, request: Request, next: Nex
         Some(route) if request.method() != Method::OPTIONS => {
             access::of(request.method(), route.as_str())
         }
-        // The response reveals nothing.
+        // `OPTIONS` requests and unknown paths need no key, because their responses reveal nothing.
         _ => Access::Public,
     };
     let run = |mut request: Request, caller| {

@@ -41,7 +41,7 @@ struct State {
 }
 
 impl ClientTls {
-    /// Returns `None` if no certificate is configured.
+    /// Loads the certificate and its key. Returns `None` if no certificate is configured.
     ///
     /// # Errors
     /// The files are missing or invalid.

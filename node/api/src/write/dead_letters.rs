@@ -124,7 +124,7 @@ async fn list(
         })?),
     };
     let store = app.dead_letters.clone();
-    // One more than requested, to know whether there is another page.
+    // Read one more than requested, to find out whether there is another page.
     let read =
         move || Ok((store.list(&caller.tenant, before, limit + 1)?, store.totals(&caller.tenant)?));
     let (mut letters, totals) = match tokio::task::spawn_blocking(read).await {

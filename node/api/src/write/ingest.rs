@@ -198,7 +198,7 @@ async fn take(
     let sender = app.visitors.as_ref().and_then(|visitors| visitors.of(&caller.client, headers));
     let sender = labelled(sender, import_label(headers)?);
     let request = IngestRequest {
-        // In binary mode, the body only has the data of one event.
+        // In the binary mode of CloudEvents, the body holds only the data of one event.
         format: if envelope.is_some() {
             format_of(headers).map(|_| BodyFormat::Json)?
         } else {
@@ -352,14 +352,15 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     }
 }
 
-/// The client's time, from the query string, because beacons cannot set headers.
+/// Reads the client's send time. It is in the query string because beacons cannot set headers.
 pub fn sent_at_ms(uri: &Uri) -> Result<Option<i64>, Problem> {
     if uri.query().is_none() {
         return Ok(None);
     }
     let pairs = query_pairs(uri)?;
     let Some((_, said)) = pairs.iter().find(|(name, _)| name == "sent_at") else { return Ok(None) };
-    // A value in microseconds would move all events to a time at which none of them counts.
+    // Reject values in microseconds, which would shift all events to a time at which none of them
+    // is counted.
     let sent_at_ms = said.parse().ok().filter(|ms: &i64| ms.unsigned_abs() < YEAR_10000_MS);
     let wrong = || {
         Problem::new(ErrorCode::BadRequest, "`sent_at` is the client's time in epoch milliseconds")
@@ -368,7 +369,7 @@ pub fn sent_at_ms(uri: &Uri) -> Result<Option<i64>, Problem> {
     sent_at_ms.map(Some).ok_or_else(wrong)
 }
 
-/// The schema version of events that do not have one.
+/// Reads from the headers the schema version for events that do not specify one.
 fn schema_version(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let bad = |name: &HeaderName, detail: String| {
         Problem::new(ErrorCode::BadRequest, detail).field(name.as_str())

@@ -26,7 +26,8 @@ use crate::openapi::{
 };
 use crate::{App, AppState, HttpProblem, discard};
 
-/// Web pages may send profiles, like events, but not read them.
+/// Builds the profile routes. Web pages may send profiles, as they do events, but may not read
+/// them.
 pub fn router(origins: &[String]) -> OpenApiRouter<AppState> {
     let of_one = OpenApiRouter::new().routes(routes!(get_profile, set_profile, forget_profile));
     for_senders(OpenApiRouter::new().routes(routes!(set_profiles)), origins).merge(of_one)
@@ -148,8 +149,8 @@ async fn take(
         }
         Err(problem) => {
             if problem.code != ErrorCode::RequestTimeout {
-                // A client that is still sending would see a broken connection instead of the
-                // response.
+                // Read and discard the rest of the body. Otherwise a client that is still sending
+                // would see a broken connection instead of the response.
                 let bytes_max = app.config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
                 discard(&mut body, bytes_max, app.config.http.body_rate_min_busy.0).await;
             }

@@ -1,5 +1,5 @@
-//! `tallymesh replay`: recomputes a metric from raw events. Also the second half of
-//! `tallymesh query --keep`.
+//! `tallymesh replay`: recomputes a metric from raw events. `tallymesh query --keep` also uses this
+//! as its second step.
 
 use std::time::Duration;
 

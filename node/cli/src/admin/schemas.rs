@@ -169,7 +169,7 @@ async fn register(
     print_text(&describe(&done))
 }
 
-/// Describes the result, and how the schema would have judged the last day.
+/// Describes the result, and how the last day's events would have fared against the schema.
 fn describe(done: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or("?").to_owned();
     let (schema, trial) = (&done["schema"], &done["trial"]);

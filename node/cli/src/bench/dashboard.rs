@@ -66,7 +66,7 @@ pub async fn run(args: DashboardArgs) -> Result<(), CliError> {
     };
     let before = target.usage();
     let began = Instant::now();
-    // The events must last a little longer than the queries.
+    // Events must keep arriving a little longer than the queries run.
     let (asked, sent) = tokio::try_join!(
         async {
             let times = dashboard::run(&target.address, &viewers).await?;

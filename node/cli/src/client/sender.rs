@@ -81,7 +81,7 @@ impl Batch {
         self
     }
 
-    /// The NDJSON of a batch that is too small to be compressed.
+    /// Returns the batch as NDJSON. Only works for a batch that is too small to be compressed.
     #[cfg(test)]
     pub fn text(&self) -> String {
         String::from_utf8(self.body.to_vec()).expect("text")
@@ -142,7 +142,7 @@ struct Rejected {
     detail: String,
 }
 
-/// What happened to all events sent so far.
+/// Totals of the outcomes of all events sent so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub sent: u64,
@@ -157,7 +157,8 @@ pub struct Totals {
     pub retries: u64,
     /// Reasons of the first few rejections.
     pub reasons: Vec<String>,
-    /// Reasons of the first few repairs: such events were counted without their value.
+    /// Reasons for the first few repairs. A repaired event is one that was counted without its
+    /// value.
     pub repaired: Vec<String>,
 }
 

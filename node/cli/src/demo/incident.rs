@@ -58,9 +58,9 @@ impl Incident {
         self.stored.mails_lost_from_ms
     }
 
-    /// Creates the alert rule that notices the incident, if that has not been done. Call this once
-    /// the last day has been sent, because a new rule is evaluated over it at once. If it fails,
-    /// the demo goes on, and the next start tries again.
+    /// Creates the alert rule that detects the incident, unless that was done before. Call this
+    /// after the past day's events have been sent, because a new rule is evaluated over that day at
+    /// once. If creating the rule fails, the demo goes on, and the next start tries again.
     pub async fn watch(&mut self, client: &Client) {
         if !self.stored.has_rule
             && let Err(error) = self.make_rule(client).await

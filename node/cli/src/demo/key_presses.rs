@@ -96,8 +96,8 @@ fn take() -> bool {
     }
     let mut single = found.clone();
     single.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-    // Reads return at once with whatever is there. Ctrl-\\ is disabled, because it would end the
-    // process before the terminal is restored.
+    // Make reads non-blocking. Also disable Ctrl-\\, because it would end the process before the
+    // terminal is restored.
     for code in [SpecialCodeIndex::VMIN, SpecialCodeIndex::VTIME, SpecialCodeIndex::VQUIT] {
         single.special_codes[code] = 0;
     }

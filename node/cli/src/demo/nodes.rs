@@ -28,6 +28,8 @@ pub struct Nodes {
 }
 
 impl Nodes {
+    /// Starts a process for every node in the plan.
+    ///
     /// # Errors
     /// A process could not be started.
     pub fn start(plan: Plan) -> Result<Self, CliError> {
@@ -56,6 +58,8 @@ impl Nodes {
         words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
     }
 
+    /// Starts the process of the node at index `at`.
+    ///
     /// # Errors
     /// The process could not be started.
     pub fn spawn(&mut self, at: usize) -> Result<(), CliError> {
@@ -82,7 +86,7 @@ impl Nodes {
     /// Kills a node with SIGKILL, so that it cannot finish anything, as in a power cut.
     pub fn kill(&mut self, at: usize) {
         if let Some(child) = &mut self.children[at] {
-            // It may just have exited.
+            // The process may have just exited.
             let _ = child.kill();
         }
     }
@@ -114,7 +118,7 @@ impl Nodes {
     pub async fn stop(mut self) -> Vec<String> {
         for child in self.children.iter().flatten() {
             if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-                // It may just have exited.
+                // The process may have just exited.
                 let _ = kill_process(pid, Signal::TERM);
             }
         }
@@ -146,7 +150,7 @@ fn read_end(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Quotes a word for the shell, if it needs that.
+/// Quotes a word for the shell if necessary.
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=".contains(c);
     if !word.is_empty() && word.chars().all(plain) {

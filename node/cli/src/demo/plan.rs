@@ -207,7 +207,7 @@ fn free_addresses(host: IpAddr, nodes: u16) -> Result<Vec<SocketAddr>, CliError>
     for _ in 0..ATTEMPTS_MAX {
         let listener = TcpListener::bind((host, 0)).map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
-        // Keep it bound until all are found, so that no port is found twice.
+        // Keep the port bound until all addresses are found, so that no port is chosen twice.
         held.push(listener);
         if UdpSocket::bind(address).is_ok() {
             addresses.push(address);

@@ -20,7 +20,7 @@ const SLOW_ACK: Duration = Duration::from_millis(500);
 pub enum NodeStatus {
     #[default]
     Starting,
-    /// It accepts events and answers.
+    /// The node accepts events and responds.
     Ready,
     /// It is running, but not ready.
     NotReady,

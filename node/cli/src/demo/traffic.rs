@@ -1,4 +1,5 @@
-//! Sends the demo's events: those of the last day at once, then each one at its time.
+//! Sends the demo's events: those of the past day immediately, then each new one when its timestamp
+//! is reached.
 
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ impl Recipe {
     }
 }
 
-/// Reports of live traffic.
+/// Progress reports from the sender of live traffic.
 #[derive(Clone, Copy, Debug)]
 pub enum Sent {
     /// A batch is being sent.
@@ -82,7 +83,7 @@ pub async fn backfill(
 /// any others, but not counted twice. `None` if there were no events in that period.
 pub fn known_events(recipe: Recipe, now_ms: i64) -> Option<Batch> {
     let rate = backfill_rate(recipe.rate);
-    // At night, there are fewer events than on average.
+    // Go back further than the average rate requires, because there are fewer events at night.
     let back_ms = (4_000.0 * KNOWN_EVENTS as f64 / rate) as i64;
     let mut feed = Feed::new(recipe.traffic(rate), now_ms - back_ms.min(BACKFILL_MS));
     feed.take_until(now_ms, KNOWN_EVENTS).map(|(ndjson, events)| Batch::new(ndjson, events))
@@ -94,8 +95,8 @@ fn is_locked_out(error: &CliError) -> bool {
     matches!(error, CliError::Refused(problem) if problem.code == ErrorCode::Unauthorized)
 }
 
-/// Sends events from `from_ms` on, each at its time, until stopped. While no node accepts them, it
-/// warns and keeps retrying.
+/// Sends events from `from_ms` on, each when its timestamp is reached, until stopped. While no node
+/// accepts them, it warns and keeps retrying.
 pub async fn live(
     sender: &Sender,
     recipe: Recipe,

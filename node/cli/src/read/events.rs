@@ -144,7 +144,7 @@ fn params(which: &Which, of: Option<(&'static str, String)>) -> Vec<(String, Str
         .collect()
 }
 
-/// Prints one page after the other, until the limit is reached.
+/// Fetches and prints pages of events until the limit is reached or there are no more.
 async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), CliError> {
     let of_person = of.as_ref().is_some_and(|(name, _)| *name == "user");
     let client = Client::new(&which.server)?;

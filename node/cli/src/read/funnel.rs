@@ -151,7 +151,7 @@ pub async fn run(args: FunnelArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The name of a group, for people to read.
+/// Returns a human-readable name for a group.
 fn group_name(
     group: Option<&std::collections::BTreeMap<String, Option<String>>>,
     rest: bool,

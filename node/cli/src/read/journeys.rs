@@ -39,7 +39,7 @@ struct When {
 }
 
 impl When {
-    /// The time zone of the times in a table. Programs get UTC.
+    /// Returns the time zone in which a table shows times. Machine-readable formats always use UTC.
     fn shown_tz(&self) -> Option<&str> {
         self.tz.as_deref().filter(|_| self.output.format == Format::Table)
     }
@@ -144,7 +144,7 @@ pub struct PathsArgs {
     when: When,
 }
 
-/// Formats a share as a percentage for people, and as a bare number for programs.
+/// Formats a fraction as a percentage in tables, and as a plain number in machine-readable formats.
 fn share(value: Option<f64>, format: Format) -> Value {
     match (value, format) {
         (Some(value), Format::Table) => json!(percent(value)),

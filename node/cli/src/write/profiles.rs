@@ -1,4 +1,4 @@
-//! `tallymesh profiles ...`: manages properties of users, by which metrics can count.
+//! `tallymesh profiles ...`: manages user properties, which metrics can use as dimensions.
 
 mod table;
 

@@ -67,8 +67,9 @@ impl Auth {
         if is_good { Ok(key) } else { invalid("auth.admin_key", how) }
     }
 
-    /// Why the node must not listen on `address`: others can reach it, and nothing protects the
-    /// node. `None` if it may. `has_keys` says whether the cluster has any keys.
+    /// Returns why the node must not listen on `address`: others can reach that address, and
+    /// nothing protects the node. `None` if listening there is allowed. `has_keys` says whether the
+    /// cluster has any API keys.
     pub fn objection(&self, address: SocketAddr, has_keys: bool) -> Option<String> {
         let is_here = address.ip().to_canonical().is_loopback();
         let is_guarded = self.open

@@ -16,7 +16,8 @@ const PASSWORD_BYTES_MAX: usize = 4 << 10;
 pub struct ClickHouse {
     /// URL of ClickHouse's HTTP port; empty turns the export off.
     pub url: String,
-    /// Created if it does not exist. Only one Tallymesh cluster may write to it.
+    /// The database, which is created if it does not exist. Only one Tallymesh cluster may write to
+    /// it.
     pub database: String,
     pub user: String,
     pub password_file: String,

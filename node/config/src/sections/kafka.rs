@@ -15,10 +15,10 @@ const PARTITIONS_MAX: u16 = 1_000;
 pub struct Kafka {
     /// Address to listen on; empty means no such port.
     pub addr: String,
-    /// Address that producers are told to send to. Empty means the one at which they reached this
-    /// node, or with TLS its host name.
+    /// Address that producers are told to send to. Empty means the address at which they reached
+    /// this node or, with TLS, the node's host name.
     pub advertise: String,
-    /// All nodes with such a port, so that producers find another one when theirs is gone.
+    /// All nodes with a Kafka port, so that producers can fail over to another node.
     pub brokers: Vec<String>,
     /// The number of partitions that each topic appears to have.
     pub partitions: u16,

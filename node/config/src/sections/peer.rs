@@ -1,5 +1,6 @@
 //! `[peer]`: the port for other nodes. Secrets and certificates are read and checked when the node
-//! starts, so that the operator learns here what other nodes would refuse.
+//! starts, so that the operator sees a problem at once rather than when other nodes refuse to
+//! connect.
 
 use std::fmt;
 use std::fs;
@@ -24,8 +25,8 @@ pub struct Peer {
     pub addr: String,
     /// Address that other nodes connect to; empty means `addr`.
     pub advertise: String,
-    /// A secret that all nodes of the cluster share. Two lines are two valid cookies, so that one
-    /// can be replaced while the nodes run.
+    /// A secret that all nodes of the cluster share. It may have two lines, each a valid cookie, so
+    /// that the cookie can be rotated while the nodes run.
     pub cookie: Secret,
     /// A file that contains the cookie.
     pub cookie_file: String,
@@ -78,7 +79,7 @@ pub struct PeerCredentials {
     pub tls: Option<TlsFiles>,
 }
 
-/// The old cookie and the new one.
+/// At most two cookies are valid at once: the old one and the new one.
 const COOKIES_MAX: usize = 2;
 /// A larger file is not a cookie file, and must have been named by mistake.
 const COOKIE_BYTES_MAX: usize = 4 << 10;

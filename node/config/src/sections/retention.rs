@@ -89,7 +89,7 @@ pub fn to_cluster(config: &Retention) -> retention::OwnRetention {
     }
 }
 
-/// The cluster's retention in the form of a configuration.
+/// Returns the cluster's agreed retention as a `[retention]` section.
 pub fn from_cluster(state: &MetaState) -> Retention {
     let retention::OwnRetention { others, metrics, tenants } = state.own_retention();
     let of = |(name, own): (String, OwnTimes)| {
@@ -114,6 +114,8 @@ pub fn from_cluster(state: &MetaState) -> Retention {
     }
 }
 
+/// Validates the `[retention]` section.
+///
 /// # Errors
 /// A value is too short, or finer windows would be kept longer than coarser ones.
 pub fn check(config: &Retention) -> Result<(), ConfigError> {

@@ -25,7 +25,8 @@ fn value(operation: Aggregation, values: &mut [f64], k: f64) -> Option<f64> {
     })
 }
 
-/// `k` is the parameter of the operation at each point, if it has one.
+/// Groups series by the labels in `by` and aggregates each group at every point. `k` is the
+/// operation's parameter at each point, if it has one.
 pub fn aggregate(
     operation: Aggregation,
     series: Vec<Series>,
@@ -51,7 +52,7 @@ pub fn aggregate(
     out
 }
 
-/// Counts the series with each value. The value becomes a label.
+/// Counts how many series have each value. The value becomes a label.
 ///
 /// # Errors
 /// 422: the result has too many series.

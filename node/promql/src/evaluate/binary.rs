@@ -52,6 +52,8 @@ impl Operator {
     }
 }
 
+/// Applies a binary operator to two operands.
+///
 /// # Errors
 /// 400 or 422: the operator does not support these operands, or a series matches several others.
 pub fn binary(

@@ -1,10 +1,12 @@
-//! Functions of the values at a single point.
+//! Functions that operate on the values at a single point in time.
 
 use super::{LabelSet, NAME, Series, Value, map, scalar, vector};
 use crate::Failure;
 use crate::expression::Function;
 use crate::grid::Grid;
 
+/// Applies a function to its evaluated arguments.
+///
 /// # Errors
 /// 400: the function does not support these arguments.
 pub fn call(function: Function, arguments: Vec<Value>, grid: &Grid) -> Result<Value, Failure> {

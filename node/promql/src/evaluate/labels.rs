@@ -5,7 +5,8 @@ use crate::Failure;
 use crate::expression::Relabel;
 use crate::limits::{PROMQL_LABEL_BYTES_MAX, PROMQL_LABELS_BYTES_MAX};
 
-/// `bytes_left` is what remains of the limit for created labels.
+/// Applies `label_replace` or `label_join` to each series. `bytes_left` is the remaining byte
+/// budget for created labels.
 ///
 /// # Errors
 /// 422: a label is too long, or there are too many.

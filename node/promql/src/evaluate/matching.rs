@@ -55,6 +55,8 @@ fn groups_of(
     Ok(groups)
 }
 
+/// Applies an operator to two vectors with one-to-one matching.
+///
 /// # Errors
 /// 422: a series matches several others.
 pub fn one_to_one(
@@ -64,7 +66,7 @@ pub fn one_to_one(
     right: Vec<Series>,
 ) -> Result<Vec<Series>, Failure> {
     let groups = groups_of(on, right, &left, "right")?;
-    // By match group: the series with a value at each point.
+    // For each match group, the index of the series that has a value at each point.
     let mut taken: BTreeMap<LabelSet, Vec<Option<usize>>> = BTreeMap::new();
     let mut out = Vec::new();
     for (at, one) in left.iter().enumerate() {
@@ -114,7 +116,7 @@ pub fn many_to_one(
     for one in &many_side {
         let points = one.values.len();
         let Some(group) = groups.get(&on.select(&one.labels)) else { continue };
-        // The labels change where another series of the group takes over.
+        // The result's labels change at points where a different series of the group has the value.
         let mut current = None;
         for (point, a) in one.values.iter().enumerate() {
             let Some((a, (matched, b))) = a.zip(group.at(point)) else { continue };

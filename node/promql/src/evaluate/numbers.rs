@@ -1,7 +1,7 @@
 //! Statistics of plain values, for aggregations across series and over time.
 
-/// Kahan-Babuska (Neumaier) summation: compensates rounding errors, so that small values count next
-/// to large ones.
+/// Kahan-Babuska (Neumaier) summation: compensates for rounding errors, so that small values are
+/// not lost when added to large ones.
 pub fn sum(values: &[f64]) -> f64 {
     let (mut sum, mut lost) = (0.0_f64, 0.0_f64);
     for value in values {

@@ -1,4 +1,4 @@
-//! Functions of the samples of each series in a time range.
+//! Functions that operate on each series' samples within a time range.
 
 use super::numbers::{largest, mean, quantile, smallest, sum, variance};
 use super::{NAME, Series};
@@ -21,10 +21,11 @@ pub struct OverTimeCall<'a> {
 }
 
 impl OverTimeCall<'_> {
-    /// `looks_left` is how many samples may still be read.
+    /// Applies the function to the samples of each series. `samples_left` is how many samples may
+    /// still be read.
     ///
     /// # Errors
-    /// 422: this limit or the one for results is exceeded.
+    /// 422: the limit on samples or the limit on results is exceeded.
     pub fn series(
         &self,
         series: Vec<Series>,

@@ -35,7 +35,7 @@ pub fn check(expression: &str) -> Result<(), String> {
         }
         is_offset = match first {
             '+' | '-' => is_offset,
-            // Otherwise `offset` is the name of a metric.
+            // `offset` is a keyword only after an operand; elsewhere it is a metric name.
             _ => token.eq_ignore_ascii_case("offset") && before.is_some_and(ends_operand),
         };
         before = token.chars().last();

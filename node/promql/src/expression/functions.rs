@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 
 use super::tree::{Function, OverTime};
 
-/// Functions of the values at a single point.
+/// Functions that operate on the values at a single point in time.
 pub const FUNCTIONS: [(&str, Function); 41] = [
     ("abs", Function::Each(f64::abs)),
     ("acos", Function::Each(f64::acos)),
@@ -63,7 +63,7 @@ pub const DEFAULT_TO_NOW: [&str; 8] = [
     "year",
 ];
 
-/// Functions of the samples in a time range.
+/// Functions that operate on the samples in a time range.
 pub const OVER_TIME: [(&str, OverTime); 19] = [
     ("avg_over_time", OverTime::Avg),
     ("changes", OverTime::Changes),

@@ -47,7 +47,7 @@ pub struct Leaf {
     pub name_matchers: Vec<Matcher>,
     pub matchers: Vec<LeafMatcher>,
     pub aggregate: Aggregate,
-    /// Whether the value is divided by the seconds of the range.
+    /// Whether the value is divided by the length of the range in seconds.
     pub is_rate: bool,
     /// Whether the value is 1 if there are events, and missing otherwise.
     pub is_presence: bool,
@@ -66,6 +66,8 @@ pub struct Leaf {
 }
 
 impl Leaf {
+    /// Creates a leaf for a selector that names exactly one metric.
+    ///
     /// # Errors
     /// 400 or 422: a matcher or modifier is not supported.
     pub fn of_selector(selector: &VectorSelector) -> Result<Self, Failure> {
@@ -191,7 +193,7 @@ impl Leaf {
         Ok(leaf)
     }
 
-    /// Creates a leaf for a function of a range selector, if the shards can compute it.
+    /// Creates a leaf for a function applied to a range selector, if the shards can compute it.
     ///
     /// # Errors
     /// Like [`Self::of_selector`].
@@ -295,7 +297,7 @@ impl Leaf {
         let same = match operation {
             _ if self.is_presence => false,
             Aggregation::Sum => self.is_additive(),
-            // Dividing by the seconds does not change the order.
+            // Dividing by the length of the range does not change the order of the values.
             Aggregation::Min => self.aggregate == Aggregate::Min,
             Aggregation::Max => self.aggregate == Aggregate::Max,
             _ => false,

@@ -39,7 +39,8 @@ pub enum SetOperation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
     Arithmetic(Arithmetic),
-    /// With `bool` (true), the result is 0 or 1. Otherwise the comparison filters.
+    /// The flag is true with the `bool` modifier, which makes the result 0 or 1. Otherwise the
+    /// comparison filters series.
     Comparison(Comparison, bool),
     Set(SetOperation),
 }
@@ -71,12 +72,13 @@ pub enum Function {
     Scalar,
     Vector,
     Time,
-    /// The end of the last full window for a selector, and the evaluation time for everything else.
+    /// `timestamp`: returns the end of the last full window for a selector, and the evaluation time
+    /// for any other operand.
     Timestamp {
         offset_ms: i64,
         window_ms: i64,
     },
-    /// These only take effect in instant queries, as the outermost function.
+    /// The sort functions only take effect in instant queries, and only as the outermost function.
     Sort,
     SortDescending,
 }
@@ -88,7 +90,7 @@ pub enum Relabel {
     Join { to: String, separator: String, from: Vec<String> },
 }
 
-/// Functions of the samples in a time range.
+/// Functions that operate on the samples in a time range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OverTime {
     Rate,
@@ -132,7 +134,7 @@ pub enum Node {
         by: Labels,
         of: Box<Node>,
     },
-    /// Counts the series with each value. The value becomes a label.
+    /// Counts how many series have each value. The value becomes a label.
     CountValues {
         label: String,
         by: Labels,
@@ -152,7 +154,7 @@ pub enum Node {
         relabel: Relabel,
         of: Box<Node>,
     },
-    /// 1 where the operand has no series.
+    /// Yields 1 at points where the operand has no series.
     Absent {
         labels: BTreeMap<String, String>,
         offset_ms: i64,

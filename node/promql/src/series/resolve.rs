@@ -39,7 +39,7 @@ pub struct Fetch {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Resolved {
     Fetch(Fetch),
-    /// Nothing can match. Contains the reason.
+    /// No series can match. Contains the reason.
     Nothing(String),
 }
 
@@ -72,6 +72,9 @@ pub fn dimensions(metric: &str, definitions: &DefinitionSet) -> Vec<Dimension> {
     out
 }
 
+/// Resolves a leaf's labels and matchers against the metric's dimensions, to build the query for
+/// the shards.
+///
 /// # Errors
 /// 422: `__by__` names an unknown label, or there are too many matchers or labels.
 pub fn resolve(leaf: &Leaf, metric: &str, dimensions: &[Dimension]) -> Result<Resolved, Failure> {
@@ -168,7 +171,8 @@ impl Fetch {
         self.shown.contains(&true)
     }
 
-    /// Returns the labels of the only series of a query without other labels.
+    /// Returns the label set of the single series of a query that has no labels other than the
+    /// metric name.
     pub fn name_alone(&self) -> BTreeMap<String, String> {
         self.name.iter().map(|name| (NAME.to_owned(), name.clone())).collect()
     }

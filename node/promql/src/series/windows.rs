@@ -24,14 +24,14 @@ pub fn windows(leaf: &Leaf, grid: &Grid, now_ms: i64) -> Vec<Option<TimeRange>> 
 /// A time range, adapted to the windows that are still stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredRange {
-    /// The edges were moved to the borders of stored windows.
+    /// The range, with its start and end moved to the boundaries of stored windows.
     Whole(TimeRange),
-    /// The range is shorter than any stored window. Contains the nearest one.
+    /// The range is shorter than any stored window. Contains the nearest window.
     Inside(TimeRange),
 }
 
-/// Adapts a time range to the stored windows. Each edge moves to the nearest border, so that
-/// adjacent ranges neither share nor miss events.
+/// Aligns a time range with the stored windows. Its start and end each move to the nearest window
+/// boundary, so that adjacent ranges neither share nor miss events.
 pub fn kept(window: TimeRange, retention: Retention, now_ms: i64) -> StoredRange {
     let near = nearest_kept(window, retention, now_ms);
     if near.from_ms < near.to_ms {

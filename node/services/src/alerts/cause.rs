@@ -82,6 +82,8 @@ struct Search<'s> {
     until: Instant,
 }
 
+/// Searches for the property values that explain an incident of a rule.
+///
 /// # Errors
 /// The rule cannot be parsed; 403 for callers that may not read events.
 pub async fn find(
@@ -138,7 +140,7 @@ pub async fn find(
     found.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     let most = found.first().map_or(0.0, |(off, _)| *off);
     let mut suspects = Vec::new();
-    // Much weaker suspects merely correlate with the first one.
+    // Drop candidates that are much weaker than the best one: they merely correlate with it.
     for (_, suspect) in found.into_iter().take(SUSPECTS_MAX).filter(|(off, _)| *off > most / 3.0) {
         suspects.push(search.to_the_minute(suspect).await);
     }
@@ -146,7 +148,8 @@ pub async fn find(
 }
 
 impl Search<'_> {
-    /// Properties of the events, without ids, followed by the fields that all events have.
+    /// Returns the dimensions to search: the events' properties other than ids, followed by the
+    /// fields that all events have.
     async fn dimensions(&self) -> Result<Vec<String>, Problem> {
         let mut pairs = vec![
             ("metric".to_owned(), self.metric.clone()),
@@ -205,7 +208,7 @@ impl Search<'_> {
         Ok(Some((off, Suspect { dimension: dimension.to_owned(), value, since_ms, now, expected })))
     }
 
-    /// Refines the start of a suspect to the minute, if possible.
+    /// Refines the start time of a suspected cause to the minute, if possible.
     async fn to_the_minute(&self, suspect: Suspect) -> Suspect {
         let Suspect { dimension, value, since_ms, .. } = &suspect;
         let range = TimeRange {
@@ -231,7 +234,7 @@ impl Search<'_> {
         Suspect { since_ms: began_ms, now: now.max(0.0), ..suspect }
     }
 
-    /// Number of events by value and in total, for each step.
+    /// Returns the number of events in each time step, per property value and in total.
     async fn shares(
         &self,
         dimension: &str,
@@ -250,7 +253,8 @@ impl Search<'_> {
             ),
             ..MetricQuery::new(self.metric.clone(), Period::Between(range))
         };
-        // With `top`, an additional query would first have to find the leading values.
+        // Try without `top` first, because it needs an additional query to find the most frequent
+        // values.
         let answer = match self.app.queries.run(self.caller, query(None)).await {
             Ok((_, answer)) if answer.cursor.is_none() => answer,
             _ => self.app.queries.run(self.caller, query(Some(VALUES_MAX))).await?.1,

@@ -100,7 +100,7 @@ pub struct Request {
     pub body: Vec<u8>,
 }
 
-/// Context of a message that its format needs.
+/// The context that is needed to format a message.
 #[derive(Clone, Copy, Debug)]
 pub struct About<'a> {
     /// Name of the channel.
@@ -192,6 +192,8 @@ impl Channel {
         }
     }
 
+    /// Validates the channel's settings.
+    ///
     /// # Errors
     /// 422 naming what is missing.
     pub fn check(&self) -> Result<(), Problem> {

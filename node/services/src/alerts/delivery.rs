@@ -15,7 +15,7 @@ pub enum Delivery {
     Taken {
         at_ms: i64,
     },
-    /// Given up, with the last error.
+    /// Delivery was abandoned. Contains the last error.
     Refused {
         at_ms: i64,
         said: String,

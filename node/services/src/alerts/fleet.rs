@@ -1,5 +1,5 @@
-//! Rules about the cluster itself. Facts about a node are judged by the node, and facts about the
-//! whole cluster by the one that is on duty.
+//! Rules about the cluster itself. Each node evaluates conditions about itself, and the one node
+//! that is assigned to the rule evaluates conditions about the whole cluster.
 
 use std::collections::HashMap;
 
@@ -49,7 +49,7 @@ fn value(app: &App, fact: Fact) -> Option<f64> {
     }
 }
 
-/// Whether this node has to judge the rule.
+/// Whether this node has to evaluate the rule.
 pub fn is_responsible(app: &App, fact: Fact, work: &str) -> bool {
     fact.is_of_node() || app.router.is_on_duty(work)
 }
@@ -86,7 +86,7 @@ pub fn judge(
         .iter()
         .flat_map(|incident| incident.groups.iter().map(|affected| affected.group.clone()));
     let is_gone = |group: &Group| {
-        // The rule may have been about another fact before.
+        // The rule may previously have monitored a different condition.
         let node = group.get("node").and_then(Option::as_ref);
         group.len() != own.len() || node.is_some_and(|node| !names.contains(node))
     };

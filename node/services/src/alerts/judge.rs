@@ -1,6 +1,6 @@
-//! Judges alert rules, each on one node. A minute is judged `windows.lateness` after it ended. This
-//! follows the clock and not the watermark, which late events could hold back. The outcome of each
-//! rule is stored as soon as it is known.
+//! Evaluates alert rules, each on one node. A minute is evaluated `windows.lateness` after it
+//! ended, by the clock rather than the watermark, which late events could hold back. The outcome of
+//! each rule is stored as soon as it is known.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -25,24 +25,25 @@ use crate::limits::{ALERT_RULES_AT_ONCE, ALERT_RULES_PROPOSED, ALERT_TIMEOUT};
 use crate::query::Run;
 use crate::request::caller::Caller;
 
-/// How much of the past a new rule is judged over, so that recent incidents are listed.
+/// How far back a new rule is evaluated, so that recent incidents are listed.
 const PAST_MS: i64 = DAY_MS;
 /// Maximum period to catch up on after an outage.
 const MISSED_MS: i64 = 15 * MINUTE_MS;
 
-/// Last judgement by tenant and rule: the version of the rule, and the end of the last minute.
+/// The last evaluation of each rule, by tenant and rule name: the rule's version, and the end of
+/// the last minute evaluated.
 type JudgedUntil = HashMap<(Tenant, String), (u64, i64)>;
 
-/// Which rules to judge in a round.
+/// Which rules to evaluate in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Selection {
     All,
-    /// Rules that changed since they were last judged.
+    /// Rules that changed since they were last evaluated.
     Changed,
 }
 
-/// Rules about people may take half a minute, so they are judged separately from those about
-/// counts.
+/// Evaluating a rule about people may take half a minute, so such rules are evaluated separately
+/// from rules about counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RuleKind {
     Counts,
@@ -68,7 +69,7 @@ pub async fn run(app: Arc<App>, mut context: Context) {
         .await;
 }
 
-/// Judges rules of one kind until the node stops.
+/// Evaluates rules of one kind until the node stops.
 async fn judge_periodically(app: &App, about: RuleKind) {
     let every = app.config.alerts.every.duration();
     let mut changes = app.router.agreed_changes();
@@ -120,7 +121,7 @@ fn assigned_rules<'a>(
     };
     let rules = state.documents.everywhere(RULES);
     let is_mine = move |tenant: &Tenant, name: &str, document: &Document| {
-        // Every node judges facts about itself.
+        // Every node evaluates the conditions that concern itself.
         app.router.is_on_duty(&format!("{tenant}/{name}"))
             || (which == Selection::All && document.newest.body.contains("\"fleet\":"))
     };
@@ -138,7 +139,7 @@ async fn judge_due(
     let agreed = app.router.agreed();
     let state = agreed.state();
     if !state.all_read(FORMAT_DOCUMENTS) {
-        // Older nodes could not read the outcome.
+        // Nodes running older versions would not be able to read the outcome.
         return;
     }
     let (mut work, mut of_nodes) = (Vec::new(), Vec::new());
@@ -198,8 +199,8 @@ async fn judge_due(
     done.retain(|(tenant, name), _| state.documents.get(tenant.as_str(), RULES, name).is_some());
 }
 
-/// Stores outcomes. Returns whether the cluster decided on them. A single outcome may still have
-/// lost to a concurrent change; see [`is_written`].
+/// Stores outcomes. Returns whether the cluster committed the command. An individual outcome may
+/// still have been rejected because of a concurrent change; see [`is_written`].
 async fn write_down(app: &App, news: &[Judged]) -> bool {
     for some in news.chunks(ALERT_RULES_PROPOSED) {
         if let Err(why) =
@@ -221,10 +222,10 @@ fn is_written(state: &MetaState, news: &Judged) -> bool {
     })
 }
 
-/// The outcome of judging a rule.
+/// The outcome of evaluating a rule.
 struct Outcome {
     key: (Tenant, String),
-    /// Version of the rule, and until when it was judged.
+    /// The rule's version, and the time up to which it was evaluated.
     reached: (u64, i64),
     /// The change to store; `None` if nothing changed.
     news: Option<Judged>,
@@ -264,8 +265,8 @@ async fn judge(
     };
     let mut after = before.clone();
     let mut reached_ms = judged_ms;
-    // Following people requires reading all their events, so this only happens when a new period is
-    // complete.
+    // A rule that follows people through steps has to read all their events, so it is only
+    // evaluated when a new period is complete.
     let is_done = followed.is_some()
         && before.unjudged.is_none()
         && known_ms.is_some_and(|known_ms| known_ms >= closed_ms);
@@ -338,8 +339,8 @@ fn conclude(
         .then(|| judged(tenant, name, (from, rule_version), Some(&after), messages))
 }
 
-/// Judges the minutes of a range. If a count already exceeds its limit, this includes the current
-/// minute.
+/// Evaluates the rule for each minute of a range. The current minute is included if a count already
+/// exceeds its limit.
 ///
 /// # Errors
 /// The metrics cannot be read. The text is for users.

@@ -35,7 +35,8 @@ pub async fn run(app: Arc<App>, mut context: Context) {
         let is_busy = !state.alerts.outbox().is_empty();
         if is_busy && app.router.leads_metadata() {
             if notifier.is_none() {
-                // Created when first needed, as it reads the system's certificates.
+                // The notifier is created when first needed, because that reads the system's
+                // certificates.
                 let made = Notifier::of(&app.config.alerts);
                 notifier = made
                     .inspect_err(|why| tracing::error!(why, "this node cannot send alert messages"))

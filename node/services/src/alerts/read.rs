@@ -44,7 +44,7 @@ pub fn minutes_per_read(terms: &Terms) -> i64 {
     }
 }
 
-/// The metrics, and whether they are known at all.
+/// The values read for a rule, and whether its events are known at all.
 pub struct Found {
     pub batch: Batch,
     /// Set if no such event was ever seen. The problem lists the most similar names.
@@ -54,15 +54,18 @@ pub struct Found {
 /// The cells of a group by bucket, with cumulative counts.
 struct Cells<'a> {
     cells: Vec<(u32, &'a Accumulator)>,
-    /// Cumulative events and weights, the latter in millionths.
+    /// Running totals of events and of their weights. Weights are in millionths.
     before: Vec<(u64, i128)>,
 }
 
 /// Values of each group: for each minute, one per time range.
 type Groups = BTreeMap<Group, Vec<Seen>>;
 
+/// Reads the values that a rule needs for the given minutes.
+///
 /// # Errors
-/// As for a query, which must be complete; 422 for too many groups, or too many values to merge.
+/// Any error of a query, including an incomplete result; 422 for too many groups, or too many
+/// values to merge.
 pub async fn read(
     run: &Run,
     terms: &Terms,
@@ -123,7 +126,8 @@ pub fn kept_of(agreed: &Agreed, tenant: &Tenant, terms: &Terms) -> Retention {
     )
 }
 
-/// Evaluates a formula over its parts. Other queries stay as they are.
+/// Evaluates the rule's formula over the results of its parts. Without a formula, returns the
+/// query's result unchanged.
 fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>) -> Groups {
     if terms.query.formula.is_none() {
         return each.pop().unwrap_or_default();
@@ -229,7 +233,8 @@ impl Reader<'_> {
         let (prepared, gathered) =
             match self.run.windows(query.clone(), &windows, self.now_ms).await {
                 Ok(answered) => answered,
-                // If no shard has ever seen such an event, the answer is complete nevertheless.
+                // If no shard has ever seen such an event, the empty result still counts as
+                // complete.
                 Err(problem) if problem.code == ErrorCode::UnknownMetric => {
                     self.unknown = self.unknown.take().or(Some(problem));
                     return Ok(Groups::new());
@@ -364,7 +369,7 @@ impl<'a> Cells<'a> {
             }
         };
         let value = if *aggregate == Aggregate::Sum && events == 0 { Some(0.0) } else { value };
-        // For aggregates of people, the sample size is the number of people.
+        // For aggregates that count people, the sample size is the number of people.
         let is_of_people =
             matches!(aggregate, Aggregate::Users | Aggregate::Unique | Aggregate::Sessions);
         Ok(Seen {

@@ -37,8 +37,8 @@ fn incidents(counts: &[f64]) -> Vec<i64> {
     began.into_iter().map(|ms| ms / HOUR_MS).collect()
 }
 
-/// Start of each incident of a rule, from the cumulative counts of its metric and of the metric
-/// that it is divided by.
+/// Returns the start time of each incident of a rule, given the cumulative counts of its metric and
+/// of the denominator metric.
 fn judged(rule: Value, counts: &[f64], per: &[f64]) -> Vec<i64> {
     let rule: Rule = serde_json::from_value(rule).expect("a rule");
     let terms = rule.terms().expect("terms");
@@ -103,7 +103,7 @@ fn quiet_nights_of_one_country_raise_no_alert_but_losing_half_its_traffic_does()
     let countries = ["US", "DE", "JP"];
     for (country, counts) in countries.into_iter().zip(added_up(countries, 2, 5.0)) {
         assert_eq!(incidents(&counts), [0; 0], "{country}");
-        // From 14:30 on the second day, almost nothing is left.
+        // From 14:30 on the second day, the traffic drops to almost nothing.
         let at = (DAY_MS + 14 * HOUR_MS + 30 * MINUTE_MS) / MINUTE_MS;
         let lost: Vec<f64> = counts
             .iter()

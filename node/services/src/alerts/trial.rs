@@ -1,4 +1,4 @@
-//! Tests a rule on past data: judges it as usual, but sends no messages.
+//! Tests a rule on past data: evaluates it as usual, but sends no messages.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +29,9 @@ pub struct Trial {
     pub step_ms: i64,
     /// Charts of some groups, starting with those that had incidents.
     pub lines: Vec<Line>,
-    /// Set if there never was such an event.
+    /// Set if no event of this name was ever seen.
     pub unknown: Option<Problem>,
-    /// Set if there is too little history to judge the rule.
+    /// Set if there is too little history to evaluate the rule.
     pub young: Option<Young>,
 }
 
@@ -50,6 +50,8 @@ pub struct Line {
     pub found: Vec<Finding>,
 }
 
+/// Evaluates a rule over the past `range_ms` without sending messages.
+///
 /// # Errors
 /// As for a query; 422 if there are too many incidents to be useful.
 pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Result<Trial, Problem> {
@@ -70,8 +72,8 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
     };
     let trying =
         app.queries.start(caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
-            // A trial of a single minute only checks whether the rule can be judged, so any limit
-            // will do.
+            // A trial of a single minute only checks whether the rule can be evaluated, so any
+            // limit will do.
             let mut limit = (range_ms <= MINUTE_MS).then_some(f64::MAX);
             let terms = unusual::with_known_limit(&run, terms, &mut limit, to_ms, now_ms).await?;
             let minutes = ((to_ms - from_ms) / MINUTE_MS) as usize;
@@ -124,8 +126,8 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
     tried
 }
 
-/// The earliest time that can be judged. Before that only whole hours are stored, which is not
-/// enough for shorter time ranges.
+/// Returns the earliest time at which the rule can be evaluated. Before that, only whole hours are
+/// stored, which is not enough for shorter time ranges.
 fn known_from(app: &App, caller: &Caller, terms: &Terms, now_ms: i64) -> i64 {
     let is_of_minutes = terms.expression.is_none() && !terms.finds_its_limit();
     let looks = terms

@@ -1,4 +1,4 @@
-//! Determines which deviation is unusual for a metric, from its history.
+//! Determines from a metric's history how large a deviation must be to count as unusual.
 
 use tallymesh_protocol::alert::{Terms, unusual_from};
 use tallymesh_protocol::error::Problem;
@@ -11,8 +11,7 @@ use crate::query::Run;
 const PAST_MS: i64 = 28 * DAY_MS;
 const STEP_MS: i64 = 5 * MINUTE_MS;
 
-/// Completes the terms of a rule with its limit. It is determined once, and then remembered in
-/// `known`.
+/// Fills in the limit in a rule's terms. The limit is computed once, and then cached in `known`.
 ///
 /// # Errors
 /// As [`read`].

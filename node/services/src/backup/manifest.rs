@@ -10,7 +10,8 @@ use super::seal::is_sealed;
 
 const VERSION: u32 = 1;
 
-/// Digest and length of a piece. The digest is also its name.
+/// Digest and length of a piece, which is one chunk of a backed-up file. The digest is also the
+/// piece's name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Piece(pub String, pub u64);
 
@@ -39,7 +40,7 @@ pub struct SavedShard {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Time of its start: `2026-12-20T14-05-07Z`.
+    /// The backup's start time, as in `2026-12-20T14-05-07Z`.
     pub id: String,
     /// UTC milliseconds.
     pub made_ms: i64,
@@ -47,7 +48,7 @@ pub struct Manifest {
     pub cluster: String,
     /// Name of the node that made it.
     pub node: String,
-    /// Bytes that earlier backups did not have.
+    /// Number of bytes that were not already stored by earlier backups.
     pub new_bytes: u64,
     /// The cluster's metadata.
     pub metadata: Vec<Piece>,
@@ -127,7 +128,7 @@ impl Manifest {
 mod tests {
     use super::*;
 
-    /// Written by the first build. All later ones must be able to read it.
+    /// A manifest written by the first build. All later builds must be able to read it.
     const FIRST: &str = r#"{"tallymesh_backup":1,"format":12,"build":"0.1.0","sha256":"HASH"}
 {"id":"2026-12-20T14-05-07Z","made_ms":1797775507000,"cluster_id":"c1","cluster":"tallymesh","node":"n1","new_bytes":5,"metadata":[["ab",2]],"shards":[{"applied_index":7,"stamp_ms":9,"events":3,"manifest":[["cd",1]],"files":[{"file":{"name":"blocks-0000000000000001","bytes":2,"crc32":5},"pieces":[["ef",2]]},{"file":{"name":"rollups-00000000000000ab","bytes":4,"crc32":6},"pieces":[["01",4]],"stored":"default/1d/0-1.parquet"}]}]}"#;
 

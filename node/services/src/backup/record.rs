@@ -18,7 +18,7 @@ const ATTEMPTS_MAX: usize = 8;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Made {
     pub id: String,
-    /// Time of its start, UTC milliseconds.
+    /// When the backup started, in UTC milliseconds.
     pub made_ms: i64,
     pub took_ms: u64,
     pub place: String,
@@ -35,7 +35,7 @@ pub struct Made {
 pub struct Running {
     pub node: String,
     pub began_ms: i64,
-    /// Everything is copied, and the backup is about to become valid.
+    /// Whether everything has been copied and the backup is about to become valid.
     #[serde(default)]
     pub ends: bool,
 }
@@ -52,7 +52,7 @@ pub struct Record {
     pub running: Option<Running>,
     /// The newest complete backup.
     pub last: Option<Made>,
-    /// Failure of a later attempt.
+    /// The failure of an attempt made after the newest complete backup, if any.
     pub failure: Option<Failure>,
 }
 
@@ -73,8 +73,8 @@ impl Record {
     }
 }
 
-/// Changes the record. When this returns, this node knows all decisions of the cluster up to the
-/// change.
+/// Updates the record. When this returns, this node has applied all cluster decisions up to and
+/// including the update.
 async fn change(
     router: &ShardRouter,
     change: impl Fn(Record) -> Result<Record, String>,
@@ -116,7 +116,7 @@ async fn change(
     Err(last)
 }
 
-/// Notes that this node is making a backup.
+/// Records that this node is making a backup.
 ///
 /// # Errors
 /// Another reachable node is making one, or the metadata group has no majority.
@@ -152,7 +152,7 @@ pub async fn confirm(router: &ShardRouter, node: &str, began_ms: i64) -> Result<
     .await
 }
 
-/// Notes the result.
+/// Records the result of a backup.
 pub async fn end(
     router: &ShardRouter,
     node: &str,
@@ -161,7 +161,7 @@ pub async fn end(
 ) -> Result<(), String> {
     change(router, |record| {
         if record.running.as_ref().is_some_and(|running| running.node != node) {
-            // Another node has taken over, and will note its own result.
+            // Another node has taken over, and will record its own result.
             return Ok(record);
         }
         Ok(match made {

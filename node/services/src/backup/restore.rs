@@ -37,7 +37,8 @@ const PIECES_AT_ONCE: usize = 4;
 const SPARE_BYTES: u64 = 64 << 20;
 /// Maximum deduplication horizon.
 const HORIZON_MS_MAX: i64 = 366 * DAY_MS;
-/// Matches every rule. The silence has the name that the dashboard would give it.
+/// The pattern that matches every rule. `SILENCE` is the name that the dashboard would give such a
+/// silence.
 const EVERY: &str = "*";
 const SILENCE: &str = "* {}";
 
@@ -202,8 +203,8 @@ fn silence(state: &mut MetaState, manifest: &Manifest, at_ms: i64) -> Result<boo
     Ok(!tenants.is_empty())
 }
 
-/// Forgets who was notified of open incidents. Otherwise their channels would be told that these
-/// are over, while they may continue in the old cluster.
+/// Forgets which channels were notified of open incidents. Otherwise those channels would be told
+/// that the incidents are over, although they may continue in the old cluster.
 fn leave_incidents(state: &mut MetaState) -> Result<(), String> {
     let known = &*state;
     let left = known.alerts.standings().filter_map(|(tenant, rule, written)| {

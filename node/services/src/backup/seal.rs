@@ -59,6 +59,8 @@ impl Seal {
         RandomizedNonceKey::new(&AES_256_GCM, self.derive("key", name).as_ref())
     }
 
+    /// Encrypts the object called `name`.
+    ///
     /// # Errors
     /// The operating system provides no random numbers.
     pub fn encrypt(&self, name: &str, bytes: &[u8]) -> Result<Bytes, String> {
@@ -76,6 +78,8 @@ impl Seal {
         Ok(out.into())
     }
 
+    /// Decrypts the object called `name`.
+    ///
     /// # Errors
     /// The object was encrypted with another key, or is damaged.
     pub fn decrypt(&self, name: &str, bytes: &[u8]) -> Result<Bytes, String> {
@@ -96,7 +100,7 @@ impl Seal {
     }
 }
 
-/// Explains that a key is needed.
+/// Returns the error message for an encrypted object when no key was given.
 pub fn needs_key(name: &str) -> String {
     format!(
         "{name} is encrypted: name the file with its key (--key-file, or `backup.key_file` of a \

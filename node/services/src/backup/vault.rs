@@ -52,7 +52,7 @@ impl<'a> Vault<'a> {
         Self { place, cluster: cluster.to_owned(), seal: None }
     }
 
-    /// With a key, everything that is written is encrypted.
+    /// Sets the key. With a key, everything that is written is encrypted.
     pub fn with_key(self, seal: Option<Seal>) -> Self {
         Self { seal, ..self }
     }
@@ -113,7 +113,7 @@ impl<'a> Vault<'a> {
         Ok(all)
     }
 
-    /// Stores a piece. Its name is that of [`Seal::name_of`], or without a key its digest.
+    /// Stores a piece. It is named by [`Seal::name_of`] or, without a key, by its digest.
     pub async fn put(&self, piece: &Piece, mut bytes: Bytes) -> Result<(), String> {
         if let Some(seal) = self.seal.clone() {
             let name = piece.0.clone();
@@ -149,7 +149,7 @@ impl<'a> Vault<'a> {
         Ok(bytes)
     }
 
-    /// Concatenates pieces in memory, so they have to be small.
+    /// Reads pieces and concatenates them in memory, so their total size must be small.
     pub async fn get_all(&self, pieces: &[Piece]) -> Result<Bytes, String> {
         let mut all = BytesMut::new();
         for piece in pieces {

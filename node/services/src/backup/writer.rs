@@ -1,4 +1,5 @@
-//! Writes a backup: saves every shard, and then copies what earlier backups do not have.
+//! Writes a backup: takes a snapshot of every shard, and then copies the data that earlier backups
+//! do not have.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +37,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 pub struct Progress {
     pub total: AtomicU64,
     pub done: AtomicU64,
-    /// The part of `done` that was not there before.
+    /// How many of the `done` bytes were not already stored.
     pub new: AtomicU64,
 }
 
@@ -76,8 +77,8 @@ async fn take(router: &ShardRouter, shard: ShardId) -> Result<Taken, String> {
 }
 
 impl<'a> BackupWriter<'a> {
-    /// Determines what exists already. Relies on the list of pieces and not on earlier backups, as
-    /// some of their pieces may have been removed.
+    /// Creates a writer, and finds out which data is already stored. It relies on the list of
+    /// pieces and not on earlier backups, as some of their pieces may have been removed.
     pub async fn new(
         router: &'a ShardRouter,
         history: &'a History,
@@ -143,7 +144,7 @@ impl<'a> BackupWriter<'a> {
         })
     }
 
-    /// Copies a shard. Saves it again if a file disappears meanwhile.
+    /// Copies a shard. If a file disappears meanwhile, takes a new snapshot of the shard.
     pub async fn copy(&self, (mut taken, mut contents): Taken) -> Result<SavedShard, String> {
         for tries in 1.. {
             match self.copy_once(&taken, &contents).await {
@@ -226,7 +227,8 @@ impl<'a> BackupWriter<'a> {
             return Ok(saved.clone());
         }
         let bytes = self.history.stored(file).await.map_err(CopyError::Shard)?;
-        // Snapshots use the same scheme. The name follows from the content, so it is unique.
+        // Snapshots name their files in the same way. The name is derived from the content, so it
+        // is unique.
         let name = format!("rollups-{}", file.sha256.get(..16).unwrap_or_default());
         let beside = FileRef { name, bytes: file.bytes, crc32: crc32fast::hash(&bytes) };
         Ok(SavedFile {

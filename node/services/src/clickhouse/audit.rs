@@ -22,7 +22,7 @@ use super::{Export, TICK};
 
 /// Maximum number of times that differences are checked, because the rows may still be in flight.
 const ATTEMPTS_MAX: usize = 4;
-/// After this time, the flusher knows of every change up to now.
+/// Bounds on how long to wait until the flusher knows of every change made so far, in milliseconds.
 const KNOWN_AFTER_MS: RangeInclusive<i64> = 2_000..=5_000;
 /// Maximum wait for pending changes to be written.
 const WRITTEN_MAX_MS: i64 = 120_000;
@@ -46,7 +46,8 @@ struct EventCounts {
     is_odd: bool,
 }
 
-/// By start and metric; `None` for rows whose key the shard does not know.
+/// Event counts by start time and metric. The metric is `None` for rows whose key the shard does
+/// not know.
 type ByMetric = BTreeMap<(i64, Option<u32>), EventCounts>;
 
 /// Intermediate result for a shard.
@@ -55,7 +56,7 @@ struct ShardComparison {
     /// Metrics by the hash of their keys.
     metric_of: HashMap<u64, u32>,
     differences: Differences,
-    /// What has to be written again.
+    /// The differing data that has to be written again.
     again: Vec<Differing>,
     rows: u64,
     ours: u64,
@@ -114,9 +115,10 @@ fn interrupted() -> String {
 }
 
 impl Export {
-    /// Compares the shards that this node leads, within `period` (event time, UTC milliseconds).
-    /// Rows may be on their way, so differences are checked again after all pending changes are
-    /// written. What still differs is reported and written again.
+    /// Compares the shards that this node leads with ClickHouse, within `period` (event time, UTC
+    /// milliseconds). Rows may still be in flight, so differences are checked again after all
+    /// pending changes are written. Any remaining differences are reported, and their rows are
+    /// written again.
     pub async fn audit(
         &self,
         shards: Vec<ShardId>,

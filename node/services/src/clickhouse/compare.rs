@@ -22,7 +22,8 @@ const DIFFERING_MAX: usize = 4_096;
 /// Sums by hour and metric. A day window is stored under its first hour.
 type ByMetric = BTreeMap<(i64, u32), Sums>;
 
-/// A shard that differs from ClickHouse on some day, with its own numbers at a log index.
+/// A shard that differs from ClickHouse on some day, with the shard's event counts as of a log
+/// index.
 struct DifferingShard<'a> {
     names: &'a Names,
     index: u64,
@@ -173,7 +174,7 @@ impl Export {
             };
             let odd: Vec<&DifferingShard<'_>> =
                 odd.iter().filter(|odd| here(odd) != there(odd.names.shard)).collect();
-            // Without any rows in ClickHouse, there is nothing to query.
+            // Query only the shards that have rows in ClickHouse.
             let known: Vec<ShardId> = odd
                 .iter()
                 .map(|odd| odd.names.shard)
@@ -219,9 +220,9 @@ impl Export {
         Ok(())
     }
 
-    /// Withdraws windows that the shard no longer has, as may be the case after a restore. The rows
-    /// stay in ClickHouse, marked as deleted. If some metric has expired windows there, each is
-    /// checked separately; see [`Self::withdraw_replaced`].
+    /// Marks windows as deleted in ClickHouse if the shard no longer has them, as may happen after
+    /// a restore. The rows themselves stay. If some metric has expired windows in the range, each
+    /// metric is checked separately; see [`Self::withdraw_replaced`].
     async fn withdraw(
         &self,
         shard: ShardId,
@@ -237,7 +238,8 @@ impl Export {
         self.withdraw_missing(shard, stretch, old).await
     }
 
-    /// Withdraws windows of a metric that a replay has replaced, up to log entry `index`.
+    /// Marks as deleted the windows of a metric that a replay has replaced, up to log entry
+    /// `index`.
     async fn withdraw_replaced(
         &self,
         shard: ShardId,
@@ -254,7 +256,8 @@ impl Export {
         self.withdraw_missing(shard, stretch, old).await
     }
 
-    /// Whether the windows are missing here because they have expired. These stay in ClickHouse.
+    /// Whether the windows are missing from the shard because the metric's retention has expired
+    /// them. Such windows stay in ClickHouse.
     fn is_past_own_time(&self, metric: &MetricName, stretch: Stretch) -> bool {
         let whole_from_ms = own_whole_from_ms(
             &self.router.agreed(),
@@ -266,7 +269,7 @@ impl Export {
         stretch.from_ms < whole_from_ms
     }
 
-    /// Marks those windows as deleted that the shard does not have.
+    /// Marks windows as deleted in ClickHouse if the shard does not have them.
     async fn withdraw_missing(
         &self,
         shard: ShardId,

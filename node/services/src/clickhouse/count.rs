@@ -1,4 +1,4 @@
-//! Reads what a shard has counted, from memory and files, for comparisons with ClickHouse.
+//! Reads a shard's counts from memory and files, for comparisons with ClickHouse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -106,9 +106,9 @@ impl Days {
         Self { in_memory: state.days(grain), departed: state.departed(grain) }
     }
 
-    /// Days that may differ from ClickHouse, whose sums are in `theirs`. If ClickHouse has exactly
-    /// the events of a file's days, the file need not be read. `None` if a file that is needed
-    /// cannot be read.
+    /// Returns the days that may differ from ClickHouse, whose daily sums are in `theirs`. A file
+    /// is not read if ClickHouse has exactly as many events for its days. `None` if a file that is
+    /// needed cannot be read.
     pub async fn unsure(
         &self,
         router: &ShardRouter,

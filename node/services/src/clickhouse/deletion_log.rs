@@ -28,7 +28,7 @@ struct Deletion {
     checks: usize,
 }
 
-/// Deletions by shard, as far as this node knows. After a change of leader, the new one repeats
+/// The deletions that this node knows of, by shard. After a leader change, the new leader repeats
 /// them.
 #[derive(Default)]
 pub struct DeletionLog(BTreeMap<ShardId, Deletion>);
@@ -56,7 +56,8 @@ impl DeletionLog {
         (now_ms - known.at_ms >= after.as_millis() as i64).then_some(Due::Recheck)
     }
 
-    /// Deletes or checks. After `Ok`, ClickHouse has none of these events at this moment.
+    /// Deletes the events from ClickHouse, or checks that they are still gone. After `Ok`,
+    /// ClickHouse has none of these events at this moment.
     ///
     /// # Errors
     /// ClickHouse did not accept the command.

@@ -36,7 +36,7 @@ const INSERT_BYTES: usize = 16 << 20;
 /// Number of the next event to export, by shard.
 type NextNumbers = BTreeMap<ShardId, u64>;
 
-/// Rows by the shard of ClickHouse that they go to.
+/// Encoded rows, grouped by the ClickHouse shard that they go to.
 struct Rows {
     bodies: BTreeMap<usize, Vec<u8>>,
     spreads: Spreads,

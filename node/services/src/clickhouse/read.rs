@@ -21,7 +21,8 @@ use super::{Export, HISTORY_TIMEOUT, SHARD_TIMEOUT};
 
 type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
-/// Reads from the shard's state. `None` if another node leads the shard, or it does not answer.
+/// Runs a function on the shard's state and returns its result. `None` if another node leads the
+/// shard, or the shard does not respond.
 pub async fn look<T: Send + 'static>(
     router: &ShardRouter,
     shard: ShardId,
@@ -88,14 +89,15 @@ struct GrainWindows {
     /// Windows before this time are incomplete on the shard. ClickHouse may still have complete
     /// ones.
     whole_from_ms: i64,
-    /// Keys that the shard has forgotten but its files still use.
+    /// Keys that the shard has removed from memory but that its files still use.
     extra: ExtraKeys,
     windows: Windows,
 }
 
 impl RollupReader {
-    /// `None` if the shard does not answer, or another node leads it. The inner error means that
-    /// part of a window is in a file that cannot be read. ClickHouse never gets incomplete windows.
+    /// Starts reading the wanted windows of a shard. Returns `None` if the shard does not respond,
+    /// or another node leads it. The inner error means that part of a window is in a file that
+    /// cannot be read; incomplete windows are never sent to ClickHouse.
     pub async fn begin(
         export: &Export,
         shard: ShardId,
@@ -111,7 +113,8 @@ impl RollupReader {
             (wanted.iter().map(of).collect(), export.grains.clone());
         let pin = move |state: &ShardState| {
             if state.key_changes() > 0 {
-                // The key numbers in the change may belong to other keys by now.
+                // The key numbers recorded with the change may have been reassigned to other keys
+                // since.
                 windows.iter_mut().for_each(|of| of.keys = None);
             }
             let pinned: Vec<(Grain, PinnedWindows)> = grains
@@ -120,8 +123,8 @@ impl RollupReader {
                 .collect();
             (state.applied_index(), state.pin_keys(&windows), pinned)
         };
-        // Read before the data: if the epoch rises meanwhile, the rows must not seem newer than
-        // they are.
+        // Read the epoch before the data: if it increases meanwhile, the rows must not seem newer
+        // than they are.
         let epoch = export.epoch();
         let (index, keys, pinned) = look(&export.router, shard, pin).await?;
         let agreed = export.router.agreed();

@@ -45,8 +45,8 @@ impl Export {
         failure.map_or(Ok(unread), Err)
     }
 
-    /// Returns the shards that could not be read. The failure means that some windows are partly in
-    /// unreadable files.
+    /// Reads the requested windows and passes their rows to `send`. Returns the shards that could
+    /// not be read, and a failure if some windows are partly in unreadable files.
     async fn read(
         &self,
         requested: Vec<(ShardId, Vec<Wanted>)>,
@@ -100,8 +100,8 @@ impl Export {
         if bodies.is_empty() {
             return Ok(());
         }
-        // Written before the rows, so that a restored shard can tell that ClickHouse has newer
-        // ones.
+        // The versions are written before the rows, so that a restored shard can tell that
+        // ClickHouse has newer rows.
         let written: Vec<(ShardId, u64)> = written.into_iter().collect();
         replicas.of(0).save_written(self.router.cluster_id(), &written).await?;
         for ((place, grain), body) in bodies {

@@ -9,6 +9,8 @@ use tallymesh_protocol::alert::{Rule, Silence, Standing};
 pub const RULES: &str = "alerts";
 pub const SILENCES: &str = "silences";
 
+/// Parses an alert rule from its document.
+///
 /// # Errors
 /// A newer build wrote the rule, and this one does not know all of its fields.
 pub fn rule(document: &Document) -> Result<Rule, String> {
@@ -16,7 +18,7 @@ pub fn rule(document: &Document) -> Result<Rule, String> {
         .map_err(|e| format!("this node does not understand the rule: {e}"))
 }
 
-/// Sorted by name.
+/// Returns a tenant's silences, sorted by name.
 pub fn silences(state: &MetaState, tenant: &str) -> Vec<(String, Silence)> {
     let of_tenant = state.documents.of(tenant, SILENCES);
     of_tenant

@@ -3,7 +3,7 @@
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::tenant::Tenant;
 
-/// Kind of the documents.
+/// The document kind under which replays are stored.
 pub(crate) const KIND: &str = "replays";
 /// Returns when a replay request of a tenant last changed, in UTC milliseconds. Older cached
 /// answers may contain events that have been deleted since.

@@ -45,7 +45,7 @@ pub struct SchemaWarning {
     pub difference: Difference,
 }
 
-/// What the client should know about events that were counted.
+/// Notices for the client about events that were counted.
 #[derive(Debug, Default)]
 pub struct Notes {
     pub repaired: Vec<Repaired>,

@@ -81,7 +81,7 @@ pub async fn collect(
         recorder.push(&data);
         intake.push(data);
         if is_long {
-            // Parsing a long chunk has blocked other requests on this thread.
+            // Parsing a large chunk blocks other requests on this thread, so let them run.
             tokio::task::yield_now().await;
         }
         let ahead = bytes.clamp(BODY_RESERVED_FIRST_BYTES, BODY_RESERVED_AHEAD_BYTES_MAX);
@@ -217,7 +217,7 @@ impl BusyPace {
         Self { bytes_per_s_min, windows: None, window_bytes: 0 }
     }
 
-    /// Restarts the window after a pause in which this node did not read.
+    /// Restarts the speed measurement after a pause in which this node was not reading.
     fn restart(&mut self) {
         self.window_bytes = 0;
         if let Some(windows) = &mut self.windows {

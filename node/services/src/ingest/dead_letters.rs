@@ -27,7 +27,7 @@ pub async fn write(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (held, gone) = oneshot::channel::<()>();
     store.begin_writing(held)?;
-    // The thread never sends anything: `gone` completes when the thread ends and drops its half.
+    // The thread never sends anything: `gone` completes when the thread ends and drops the sender.
     // Events that are still queued at shutdown are written when the store is closed.
     match context.wait(gone).await {
         Some(_) => Err("the thread that writes rejected events panicked".into()),

@@ -1,4 +1,5 @@
-//! Streaming decoders for request bodies: encoded chunks in, decoded windows of bounded size out.
+//! Streaming decoders for request bodies. They take encoded chunks and produce decoded blocks of
+//! bounded size, called windows.
 //!
 //! The caller limits the encoded bytes when it receives them and the decoded bytes when it takes
 //! the windows, and may stop at any time. So a decompression bomb costs no more than the limit.
@@ -15,7 +16,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 
 use pieces::Pieces;
 
-/// Largest decoded window, in bytes.
+/// Maximum size of a decoded window, in bytes.
 pub const DECODE_WINDOW_BYTES_MAX: usize = 256 << 10;
 const DECODE_WINDOW_BYTES_MIN: usize = 16 << 10;
 /// log2 of the largest zstd window that is accepted: 8 MiB, which RFC 8878 requires of every
@@ -43,6 +44,8 @@ impl Encoding {
         }
     }
 
+    /// Parses a `Content-Encoding` header.
+    ///
     /// # Errors
     /// [`ErrorCode::UnsupportedEncoding`], also for stacked encodings.
     pub fn parse(header: Option<&str>) -> Result<Self, Problem> {
@@ -105,7 +108,8 @@ pub fn decode(
 /// Opens a reader over the decoded bytes of a complete body.
 ///
 /// # Errors
-/// The body cannot have this encoding. Corruption further on shows while reading.
+/// The body is evidently not in this encoding. Corruption further into the body is only reported
+/// while reading.
 pub fn open(encoding: Encoding, body: Vec<Bytes>) -> io::Result<Box<dyn Read + Send>> {
     let body = Pieces::new(body);
     Ok(match encoding {

@@ -184,8 +184,8 @@ impl Ingest {
         let (count, duplicates) =
             shared.change(&request.caller.tenant, parts, &mut refusals).await?;
         drop(permit);
-        // Otherwise the public key of a web page could be used to find out which users exist, and
-        // to guess their properties.
+        // Only callers with unrestricted query access learn what changed. Otherwise the public key
+        // of a web page could be used to find out which users exist, and to guess their properties.
         let may_look = request.caller.may(Scope::Query).is_ok() && !request.caller.is_narrowed();
         let (count, duplicates) =
             if may_look { (count, duplicates) } else { (count + duplicates, 0) };
@@ -301,7 +301,8 @@ impl Shared {
             sent.push((people, indexes));
         }
         let outcomes = self.router.append(bytes.clone(), self.limits.append_timeout).await;
-        // After an error the profiles may have changed, so caches must not keep them.
+        // After an error the profiles may still have changed, so their cache entries must be
+        // dropped too.
         let may_have_changed = sent
             .iter()
             .zip(&outcomes)

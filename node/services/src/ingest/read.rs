@@ -1,6 +1,6 @@
-//! Decodes a request body in one pass: decompress, split, parse, validate and encode, window by
-//! window. The decompressed body is never in memory as a whole, and a plain one not even as it was
-//! sent.
+//! Decodes a request body in one pass: decompress, split, parse, validate and encode, one decoded
+//! block at a time. The decompressed body is never in memory as a whole, and neither is a body that
+//! was sent uncompressed.
 
 pub(super) mod deferred;
 
@@ -36,7 +36,7 @@ pub struct DecodeContext {
     pub letter_bytes_max: usize,
     pub shards: u16,
     pub definitions: Arc<DefinitionSet>,
-    /// Profiles cached on this node, if some metric counts by them.
+    /// Profiles cached on this node, if any metric uses profile properties.
     pub profiles: Option<AtHand>,
     pub rules: Rules,
     pub ids: GeneratedIds,
@@ -112,8 +112,9 @@ impl Batch {
 }
 
 impl DecodeContext {
-    /// Applies the request's schema version and clock correction to an event, if they change it.
-    /// Its id and its shard still follow from the event as sent.
+    /// Returns a copy of the event with the request's schema version and clock correction applied,
+    /// or `None` if neither applies. The event's id and shard are still derived from the event as
+    /// it was sent.
     fn completed<'e>(&'e self, event: &Event<'e>) -> Option<Event<'e>> {
         let version = self.schema_version.as_deref().filter(|_| event.schema_version.is_none());
         let time_ms = event
@@ -195,8 +196,10 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// Parses the next chunk of the decoded body.
+    ///
     /// # Errors
-    /// The body is refused as a whole. Nothing more may be fed.
+    /// The body is refused as a whole. Do not call this again after an error.
     pub fn feed(&mut self, window: &[u8]) -> Result<(), Problem> {
         self.decoded_bytes += window.len() as u64;
         if let Some(head) = self.head.take() {
@@ -205,6 +208,8 @@ impl Reader {
         self.parser.feed(window, &mut self.sink)
     }
 
+    /// Finishes parsing, and returns the batch, which may still be waiting for profiles.
+    ///
     /// # Errors
     /// As [`Self::feed`].
     pub fn finish(mut self) -> Result<DecodeOutcome, Problem> {

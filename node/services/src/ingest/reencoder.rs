@@ -1,9 +1,9 @@
 //! Re-encodes the batches of a request if metric definitions change while it is being processed. A
-//! shard that already has the new definitions refuses batches made with the old ones. For a small
-//! body (see [`BODY_KEPT_BYTES_MAX`](crate::limits::BODY_KEPT_BYTES_MAX)) the refused batches are
-//! encoded again within the request's time limit. Event ids, including generated ones, and the
+//! shard that already has the new definitions refuses batches encoded with the old ones. For a
+//! small body (see [`BODY_KEPT_BYTES_MAX`](crate::limits::BODY_KEPT_BYTES_MAX)) the refused batches
+//! are encoded again within the request's time limit. Event ids, including generated ones, and the
 //! request number stay the same, so nothing is counted twice. Senders of larger bodies are asked to
-//! retry, which is as safe.
+//! retry, which is equally safe.
 
 use std::time::Duration;
 

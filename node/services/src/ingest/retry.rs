@@ -108,7 +108,8 @@ impl Ingest {
         read.map_err(|e| Problem::new(ErrorCode::StorageFailed, e.to_string()))
     }
 
-    /// `are_named` is set if the caller selected these events by id.
+    /// Ingests one page of dead letters again. `are_named` is set if the caller selected these
+    /// events by id.
     async fn retry_page(
         &self,
         tenant: &Tenant,
@@ -151,8 +152,8 @@ impl Ingest {
             }
             encoder.sent_by(dead.letter.visitor.clone());
             let refused = &dead.letter.rejection;
-            // The key of a web page is public, so anybody may have sent events that it does not
-            // allow. They are only accepted if selected by id.
+            // A web page's key is public, so anybody could have sent the events that the key does
+            // not allow. Such events are only accepted if they were selected by id.
             let outcome = if refused.code == RejectCode::NotAllowed && !are_named {
                 Err(refused.clone())
             } else {

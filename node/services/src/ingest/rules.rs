@@ -20,7 +20,8 @@ pub struct Rules {
     identities: IdentityKeys,
     pub accepted_times: AcceptedTimes,
     sampling: Arc<Sampling>,
-    /// Event names that are spread over several shards, now and when the request was first read.
+    /// Event names that are spread over several shards: the current list, and the list when the
+    /// request was first read.
     hot: Arc<HotEvents>,
     hot_before: Option<Arc<HotEvents>>,
     /// `None` if the tenant has no schemas.
@@ -30,7 +31,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// `now_ms` is UTC milliseconds.
+    /// Builds a tenant's rules from the agreed settings. `now_ms` is in UTC milliseconds.
     ///
     /// # Errors
     /// 403 if the tenant does not exist.
@@ -52,8 +53,9 @@ impl Rules {
         Ok(Self { identities, accepted_times, sampling, hot, hot_before: None, schemas, keeps_raw })
     }
 
-    /// The same rules with the newest list of spread event names, for re-encoding a request. An
-    /// event then goes to the shard it went to before, or is rejected.
+    /// Returns the same rules with the newest list of event names that are spread over several
+    /// shards, for re-encoding a request. Each event then goes to the same shard as before, or is
+    /// rejected.
     pub fn refreshed(&self, agreed: &Agreed) -> Self {
         Self { hot: agreed.state().hot.clone(), hot_before: Some(self.hot.clone()), ..self.clone() }
     }

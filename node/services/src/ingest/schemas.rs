@@ -91,7 +91,8 @@ impl SchemaMonitor {
         }
     }
 
-    /// Differences found since this node started or the schema last changed.
+    /// Returns the mismatches between events and their schema that were found since this node
+    /// started or the schema last changed.
     pub fn findings_of(&self, tenant: &Tenant, event: &str, version: Version) -> Found {
         self.findings
             .lock()
@@ -162,7 +163,7 @@ impl Sampler {
     pub fn sample(&mut self, event: &Event<'_>, now_ms: i64) {
         let is_new = self.0.len() < SAMPLED_NAMES_OF_REQUEST_MAX
             && !self.0.iter().any(|sample| *sample.event == *event.name);
-        // Long events are skipped: if they were cut, they would not be valid JSON.
+        // Long events are skipped, because a truncated event would not be valid JSON.
         if !is_new || event.raw.len() > SAMPLE_BYTES_MAX {
             return;
         }

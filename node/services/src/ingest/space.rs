@@ -63,6 +63,8 @@ impl SpaceGate {
         }
     }
 
+    /// Measures the free disk space, and checks that writes are allowed.
+    ///
     /// # Errors
     /// [`ErrorCode::DiskFull`] while the disk is nearly full.
     pub fn admit(&self) -> Result<(), Problem> {

@@ -43,12 +43,12 @@ pub struct Visitors {
 #[derive(Clone, Debug)]
 pub struct Sender {
     pub visitor: Arc<Visitor>,
-    /// Whether it is a bot whose events are read but not counted.
+    /// Whether the sender is a bot whose events are accepted but not counted.
     pub is_left_out: bool,
 }
 
 impl Visitors {
-    /// `None` if the configuration enables none of this.
+    /// Creates the service, or returns `None` if the configuration enables none of its features.
     pub fn new(config: &config::Visitors, clock: Arc<dyn Clock>) -> Option<Arc<Self>> {
         let places =
             (!config.places.is_empty()).then(|| GeoDatabase::open(Path::new(&config.places)));

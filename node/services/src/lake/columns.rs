@@ -11,8 +11,8 @@ use tallymesh_protocol::tenant::Tenant;
 
 /// Name of the document.
 const NAME: &str = "events";
-/// Other nodes may change the document concurrently. After this many attempts, the property stays
-/// in the JSON column for now.
+/// Maximum number of attempts to update the document, which other nodes may change concurrently.
+/// After that, the property stays in the JSON column for now.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Reads the document and its version. `None` if a newer build wrote it.
@@ -44,7 +44,8 @@ fn defined(definitions: &[MetricDefinition]) -> impl Iterator<Item = String> {
     })
 }
 
-/// The columns of one tenant, or of all. Empty while some node cannot read files with such columns.
+/// Returns the property columns of one tenant, or of all tenants. Empty as long as any node is
+/// unable to read files with such columns.
 pub fn typing(router: &ShardRouter, tenant: Option<&Tenant>) -> Typing {
     let agreed = router.agreed();
     let state = agreed.state();
@@ -88,7 +89,7 @@ async fn agree_for(
         let mut columns = before.clone();
         add(&mut columns);
         if columns == before {
-            // Another node has added them.
+            // Another node has already added the columns.
             return true;
         }
         let Ok(body) = serde_json::to_string(&columns) else { return false };

@@ -1,6 +1,6 @@
-//! The present state of tables, for this node's own SQL: files of history, and copies of what is
-//! not in files yet. Each shard determines both at a single log index, after all writes that were
-//! acknowledged before the query. So no row is missing or duplicated.
+//! The current contents of tables, for this node's SQL queries: history files, and copies of the
+//! data that is not in files yet. Each shard determines both at a single log index, after all
+//! writes that were acknowledged before the query. So no row is missing or duplicated.
 //!
 //! Copies of immutable data are reused by later queries and deleted when no longer needed.
 
@@ -56,7 +56,7 @@ struct Copied {
     asked: Instant,
     /// The time `asked` by the cluster's clock, in UTC milliseconds.
     asked_ms: i64,
-    /// The snapshot that was taken at `asked`, while a query uses it.
+    /// The snapshot that was taken at the time `asked`. It only lives as long as a query uses it.
     last: Weak<TableSnapshot>,
 }
 
@@ -81,7 +81,7 @@ impl Drop for CopyFile {
 pub enum FileSource {
     Copy(Arc<CopyFile>),
     History(Arc<KeptFile>),
-    /// On another node, which keeps it for the duration of the lease.
+    /// The file is on another node, which keeps it for the duration of the lease.
     Remote {
         member: u64,
         loan: u64,
@@ -117,7 +117,7 @@ pub struct Current {
     number: AtomicU64,
     shards: Mutex<BTreeMap<(TableName, ShardId), OfShard>>,
     checked: Mutex<HashSet<String>>,
-    /// Files that other nodes are reading here.
+    /// Files on this node that are leased to other nodes for reading.
     loans: Mutex<HashMap<u64, Loan>>,
     /// Limits concurrent reads from other nodes.
     remote_reads: Semaphore,
@@ -153,7 +153,7 @@ impl Current {
         let dir = folder(data_dir);
         // The SQL process opens copies by path, and has another working directory.
         let dir = std::path::absolute(&dir).unwrap_or(dir);
-        // Left by an earlier process.
+        // Remove any files left by an earlier process.
         let _ = std::fs::remove_dir_all(&dir);
         Arc::new(Self {
             history,
@@ -308,7 +308,8 @@ impl Current {
         Ok(found)
     }
 
-    /// Copies what is not in files yet. If this is interrupted, the copies made so far are reused.
+    /// Copies the data that is not in files yet. If this is interrupted, the copies made so far are
+    /// reused.
     async fn copy(
         &self,
         copied: &mut Copied,
@@ -349,7 +350,7 @@ impl Current {
                             room for the latest data"
                     .to_owned());
             }
-            // Created before writing, so that an incomplete file is deleted too.
+            // Create the guard before writing, so that an incomplete file is deleted too.
             let copy = CopyFile(self.dir.join(self.next().to_string()));
             let write = move || {
                 copy.0.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -393,8 +394,8 @@ impl Current {
                 self.read_remote(*member, *loan, name, range).await
             }
             FileSource::History(kept) => {
-                // Not kept between reads: otherwise all files of a query would be in memory or on
-                // this disk at the same time.
+                // The content is not kept between reads: otherwise all files of a query would be in
+                // memory or on this disk at the same time.
                 let content = self.content(kept).await?;
                 let end = usize::try_from(range.end).map_err(|error| error.to_string())?;
                 // The content may be memory-mapped, so this can block on the disk.

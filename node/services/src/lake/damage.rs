@@ -45,7 +45,7 @@ impl History {
         checked(move || open(&file, bytes)).await
     }
 
-    /// Reads a file and verifies that its content is what the log says.
+    /// Reads a file and verifies that its content matches what the log recorded.
     pub(super) async fn whole_content(
         &self,
         others: &dyn OtherCopies,

@@ -25,7 +25,7 @@ const RAW_KEPT_MIN_MS: i64 = MINUTE_MS;
 /// If raw events make up no more than 1/N of history, where N is this value, deleting them would
 /// not help, and windows are deleted instead.
 const RAW_SHARE_MIN: u64 = 8;
-/// After open tables had to be deleted, none are written for this long.
+/// After the open-format tables had to be deleted to free space, none are written for this long.
 const TABLES_PAUSE_MS: i64 = 3_600_000;
 /// Each step deletes 1/N of the total time range, where N is this value.
 const STEPS: i64 = 16;
@@ -42,7 +42,8 @@ pub struct DiskBudget {
     share: f64,
     thresholds: SpaceThresholds,
     next_ms: AtomicI64,
-    /// Open tables on this disk, and until when none may be written, UTC milliseconds.
+    /// Directory of the open-format tables on this disk. The next field is the time until which
+    /// none may be written, in UTC milliseconds.
     tables_dir: PathBuf,
     tables_paused_until_ms: AtomicI64,
 }
@@ -67,7 +68,7 @@ impl DiskBudget {
         }
     }
 
-    /// Whether open tables may use this disk at present.
+    /// Whether open-format tables may currently be written to this disk.
     pub fn has_room_for_tables(&self, now_ms: i64) -> bool {
         now_ms >= self.tables_paused_until_ms.load(Ordering::Relaxed)
     }
@@ -96,8 +97,8 @@ impl DiskBudget {
         tokio::task::spawn_blocking(move || unshared_bytes(dir)).await.unwrap_or(0)
     }
 
-    /// Deletes the open tables, which can be written again, before any history. Returns whether
-    /// there were any.
+    /// Deletes the open-format tables. They go before any history, because they can be written
+    /// again. Returns whether there were any.
     async fn drop_tables(&self, now_ms: i64) -> bool {
         self.tables_paused_until_ms
             .store(now_ms.saturating_add(TABLES_PAUSE_MS), Ordering::Relaxed);
@@ -205,7 +206,7 @@ impl DiskBudget {
         true
     }
 
-    /// Whether history and open tables together exceed their share.
+    /// Whether history and open-format tables together exceed their share of the disk.
     fn is_over(&self, router: &ShardRouter, tables_bytes: u64) -> bool {
         let shards = router.status();
         let here = tables_bytes

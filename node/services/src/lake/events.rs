@@ -31,8 +31,8 @@ fn due(state: &ShardState, given_up_ms: Option<i64>, bytes_max: u64) -> Option<D
     gone.map(Due::GoneBefore).or_else(|| state.leaving_raw(bytes_max).map(Due::Leaves))
 }
 
-/// Writes as many events as fit into a log entry; the rest follows next time. Also returns the
-/// properties that should have columns.
+/// Writes as many events to files as one log entry can hold; the rest are written next time. Also
+/// returns the properties that should get their own columns.
 fn write(
     mut leaving: LeavingRaw,
     shard: ShardId,
@@ -55,8 +55,9 @@ fn write(
     Ok((written, leaving, typing.wanted))
 }
 
-/// Like [`write`], but if new columns were agreed on, writes the files again with them. That is
-/// rare, as each is agreed on once. `None` after a panic, which has been logged.
+/// Like [`write`], but if the cluster agrees on new columns, writes the files again with them. That
+/// is rare, because each column is added only once. Returns `None` after a panic, which has been
+/// logged.
 async fn write_with_columns(
     router: &ShardRouter,
     mut leaving: LeavingRaw,
@@ -140,7 +141,7 @@ impl History {
         has_left
     }
 
-    /// Opens a file of raw events, wherever it is.
+    /// Opens a file of raw events, from this node or from the store.
     pub(super) async fn read_events(
         &self,
         others: &dyn OtherCopies,

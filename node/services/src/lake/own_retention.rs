@@ -38,7 +38,8 @@ impl History {
         if let Some(entry) = entry.await.flatten() {
             return apply(router, shard, &entry, &[]).await;
         }
-        // Replaced windows are urgent: open tables cannot include the file until it is rewritten.
+        // A file with replaced windows is urgent: open-format tables cannot include it until it is
+        // rewritten.
         let is_superseded =
             look(router, shard, |state| state.history_files().iter().any(|kept| !kept.is_whole()))
                 .await;
@@ -51,8 +52,8 @@ impl History {
         did
     }
 
-    /// Rewrites a file without windows that were replaced or have expired. Returns whether there
-    /// was one. An unreadable file is not tried again at once.
+    /// Rewrites one file to remove windows that were replaced or have expired. Returns whether
+    /// there was such a file. An unreadable file is not retried immediately.
     async fn write_without(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
         let found =
             look(router, shard, |state| Some((state.applied_index(), state.file_with_expired()?)))
@@ -89,7 +90,7 @@ impl History {
                 self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
                 return false;
             }
-            // A panic, which has been logged.
+            // The task panicked, and the panic has been logged.
             Err(_) => return false,
         };
         apply(

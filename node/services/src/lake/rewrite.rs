@@ -40,7 +40,8 @@ pub struct RewriteSchedule {
     /// Due times, in UTC milliseconds and by file name, of files whose name has no due time or that
     /// could not be rewritten. They are valid for the retention settings identified by the `u32`.
     due: Mutex<(u32, HashMap<String, i64>)>,
-    /// When to try again to remove deleted events from a file, by name, UTC milliseconds.
+    /// For each file name, when to retry removing deleted events from the file, in UTC
+    /// milliseconds.
     failed: Mutex<HashMap<String, i64>>,
 }
 
@@ -49,7 +50,8 @@ fn number_of(own: &OwnRetention) -> u32 {
     text_hash(&serde_json::to_vec(own).unwrap_or_default()) as u32
 }
 
-/// The retention by event name, if any is shorter than the usual one.
+/// Returns the per-event retention settings if any of them keeps raw events for less time than the
+/// default.
 pub fn shorter(router: &ShardRouter) -> Option<Arc<OwnRetention>> {
     router
         .agreed()
@@ -72,8 +74,8 @@ pub fn mark(written: &mut Written, own: &OwnRetention) {
     written.file.name = format!("{stem}{MARK}{:08x}-{hours:x}{END}", number_of(own));
 }
 
-/// When a file is due according to its name, if that was determined with the same retention
-/// settings.
+/// Reads from a file's name when it is due for rewriting. `None` if the name has no such time, or
+/// the retention settings have changed since.
 fn marked(name: &str, times: u32) -> Option<i64> {
     let (of, hours) = name.strip_suffix(END)?.rsplit_once(MARK)?.1.split_once('-')?;
     let hours =
@@ -87,7 +89,8 @@ impl RewriteSchedule {
         if seen.0 != times || seen.1.len() > SEEN_MAX {
             *seen = (times, HashMap::new());
         }
-        // A remembered time takes precedence over the name: it is the next attempt after a failure.
+        // A time stored in memory takes precedence over the one in the file name, because it is the
+        // next attempt after a failure.
         seen.1.get(name).copied().or_else(|| marked(name, times))
     }
 
@@ -95,7 +98,7 @@ impl RewriteSchedule {
         self.due.lock().1.insert(name.to_owned(), due_ms);
     }
 
-    /// When to remove deleted events from a file.
+    /// Returns the earliest time for the next attempt to remove deleted events from a file.
     fn again_ms(&self, name: &str) -> i64 {
         self.failed.lock().get(name).copied().unwrap_or(i64::MIN)
     }
@@ -114,7 +117,7 @@ impl RewriteSchedule {
 }
 
 impl History {
-    /// Examines or rewrites one file. Returns whether there was one.
+    /// Examines or rewrites one overdue file. Returns whether there was such a file.
     pub(super) async fn rewrite_overdue(&self, router: &ShardRouter, shard: ShardId) -> bool {
         // Nodes running older versions cannot apply these rewrite log entries, and would stop at
         // them.
@@ -215,7 +218,7 @@ impl History {
                 self.overdue.postpone(&name, is_whole, log_time_ms);
                 return false;
             }
-            // A panic, which has been logged.
+            // The task panicked, and the panic has been logged.
             Err(_) => return false,
         };
         apply(

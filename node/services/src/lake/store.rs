@@ -49,7 +49,7 @@ impl Store {
         self.0.is_bucket()
     }
 
-    /// Number and bytes of the cached files.
+    /// Returns the number of cached files and their total size in bytes.
     pub fn shelf(&self) -> (u64, u64) {
         let stats = self.0.stats();
         (stats.files, stats.bytes)

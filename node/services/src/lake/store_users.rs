@@ -1,8 +1,9 @@
-//! Verifies that all nodes use the same store, and that no other cluster uses it in their name.
-//! Both matter because shards rely on the store and delete files there that none of them needs. If
-//! `lake.url` were a separate directory on each machine, only one copy of each file would exist.
-//! And a node started from a copy of another node's data directory would delete files that the
-//! original has added since. Therefore each node regularly writes a signature to the store.
+//! Verifies that all nodes use the same store, and that no other cluster uses it under their
+//! identities. Both matter because shards rely on the store and delete files there that none of
+//! them needs. If `lake.url` were a separate directory on each machine, only one copy of each file
+//! would exist. And a node started from a copy of another node's data directory would delete files
+//! that the original has added since. Therefore each node regularly writes a signature, a marker
+//! that identifies its process, to the store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use super::store::Store;
 
 /// How often a node renews its signature.
 const SIGN_EVERY: Duration = Duration::from_secs(60);
-/// After a foreign signature in this node's name was found, nothing is deleted from the store for
-/// this long.
+/// After another process is found to have signed as this node, nothing is deleted from the store
+/// for this long.
 const DUPLICATE_MS: i64 = DAY_MS;
 
 pub struct StoreUsers {
@@ -31,7 +32,7 @@ pub struct StoreUsers {
 struct Seen {
     /// When this process last signed, UTC milliseconds.
     signed_ms: Option<i64>,
-    /// When this process last found a foreign signature in the node's name.
+    /// When this process last found that another process had signed as this node.
     duplicate_ms: Option<i64>,
     /// Other nodes whose signatures were found.
     others: BTreeSet<u64>,
@@ -44,9 +45,11 @@ impl Default for StoreUsers {
 }
 
 impl Seen {
-    /// Records a signature by the process `run`. `before` is the one that it replaced.
+    /// Records that the process `run` has signed. `before` is the process whose signature it
+    /// replaced.
     fn record(&mut self, before: Option<u64>, run: u64, now_ms: i64) {
-        // The first time, the signature is from the node's previous process.
+        // The first signature that is replaced comes from this node's previous process, so it is no
+        // duplicate.
         if self.signed_ms.replace(now_ms).is_some() && before.is_some_and(|before| before != run) {
             self.duplicate_ms = Some(now_ms);
         }
@@ -66,7 +69,7 @@ impl StoreUsers {
         loop {
             match store.sign(me, self.run).await {
                 Ok(before) => self.seen.lock().record(before, self.run, router.clock().wall_ms()),
-                // The tiering reports a store that cannot be written to.
+                // The task that moves history to the store already reports write failures.
                 Err(error) => tracing::debug!(
                     error,
                     "cannot renew this node's signature in the history store"
@@ -76,12 +79,13 @@ impl StoreUsers {
         }
     }
 
-    /// Whether another process signs in this node's name.
+    /// Whether another process is signing as this node.
     pub fn have_duplicate(&self) -> bool {
         self.seen.lock().has_duplicate()
     }
 
-    /// Finds a node that has never signed, so apparently does not see this store.
+    /// Returns the name of a node that has never written a signature, and so apparently does not
+    /// see this store.
     ///
     /// # Errors
     /// The store cannot be read.

@@ -45,7 +45,7 @@ const WORK_SHARE: i64 = 20;
 const ASKED_MS: i64 = 3_600_000;
 /// Pause after a failure.
 const RETRY_MS: i64 = 10_000;
-/// Pause while another node is about to write its part.
+/// Pause before retrying when another node is about to write its part of the table.
 const LATE_RETRY_MS: i64 = 2_000;
 /// Failures that last this long are logged.
 const LOGGED_AFTER_MS: i64 = 100_000;
@@ -82,7 +82,7 @@ pub struct TableStatus {
 
 #[derive(Default)]
 struct TableState {
-    /// When any node was last asked for the table, UTC milliseconds.
+    /// When the table was last requested from any node, in UTC milliseconds.
     asked_ms: i64,
     /// When a request for the table was last announced to the other nodes.
     told_ms: i64,
@@ -126,12 +126,12 @@ struct PublisherState {
     tables: BTreeMap<TableName, Table>,
     /// Files that belong to each table at present.
     needed: BTreeMap<TableName, BTreeSet<String>>,
-    /// Whether a client is waiting for the table that is being written. Then the publisher takes no
-    /// breaks.
+    /// Whether a client is waiting for the table that is being written. If so, the publisher does
+    /// not pause.
     is_awaited: bool,
 }
 
-/// The publisher and catalogue of open tables.
+/// The publisher and catalogue of the open-format tables that other programs read.
 pub struct Tables {
     history: Arc<History>,
     router: ShardRouter,
@@ -148,7 +148,8 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// The tables in `always` are kept up to date even if nobody asks for them.
+    /// Creates the publisher. The tables in `always` are kept up to date even if nobody requests
+    /// them.
     pub fn new(
         history: Arc<History>,
         router: ShardRouter,
@@ -463,7 +464,7 @@ impl Tables {
                 let of_data = of_data.map(|file| file.trim_start_matches('/').to_owned());
                 work.needed.insert(name.clone(), of_data.chain(needs.iter().cloned()).collect());
             }
-            // After an incomplete write, the table has to start anew.
+            // After an incomplete write, the table has to be rebuilt from scratch.
             Err(_) => drop(work.tables.remove(name)),
         }
         published.map(|(published, _)| published)

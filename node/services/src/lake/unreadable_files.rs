@@ -1,5 +1,6 @@
-//! Files that cannot be read. Operations that need one wait until it is readable again, or until an
-//! operator gives it up. The shard then forgets the file; what was counted from its events stays.
+//! Handles files that cannot be read. Operations that need such a file wait until it is readable
+//! again, or until an operator declares it lost. The shard then forgets the file, but keeps the
+//! counts derived from its events.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;

@@ -14,6 +14,8 @@ pub struct IdGenerator {
 }
 
 impl IdGenerator {
+    /// Creates a generator with a random starting point.
+    ///
     /// # Errors
     /// The operating system provides no random numbers.
     pub fn new() -> Result<Self, rand::rand_core::OsError> {

@@ -2,14 +2,15 @@
 
 use tokio_util::sync::CancellationToken;
 
-/// Cheap to clone; clones share their state.
+/// Tracks whether the node is draining. Cheap to clone; clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Life {
     draining: CancellationToken,
 }
 
 impl Life {
-    /// From now on `/ready` returns 503, responses have `Connection: close`, and streams end.
+    /// Starts draining: from now on `/ready` returns 503, responses have `Connection: close`, and
+    /// streams end.
     pub fn drain(&self) {
         self.draining.cancel();
     }

@@ -33,8 +33,8 @@ use crate::node::metrics::Counter;
 /// Maximum age of an answer for an open range after a late event. The answer is not dropped at
 /// once: at scale some event is always late, and the cache would never be hit.
 const LATE_CHANGE_AGE_MAX: Duration = Duration::from_secs(10);
-/// A range counts as closed this long after its windows close, because events that are on their way
-/// by then may still be applied.
+/// A range counts as closed this long after its windows close, because events that are in flight at
+/// that moment may still be applied.
 const CLOSED_MARGIN_MS: i64 = MINUTE_MS;
 
 /// Versions of the settings and definitions that the query was planned with. Under other versions,
@@ -48,7 +48,7 @@ struct Versions {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Key {
     tenant: Tenant,
-    /// Distinguishes compositions of the same query.
+    /// Distinguishes different kinds of composite answers that are built on the same query.
     kind: &'static str,
     question: String,
     agreed: Versions,
@@ -56,8 +56,8 @@ struct Key {
     late_changes: Option<u64>,
 }
 
-/// An answer is refreshed when a client asks after this many quarters of its TTL. Other clients get
-/// the old answer meanwhile.
+/// An answer is refreshed by the first request after this many quarters of its TTL have passed.
+/// Other clients get the old answer meanwhile.
 const REFRESH_AFTER_QUARTERS: u32 = 3;
 
 struct CachedAnswer {
@@ -89,8 +89,8 @@ pub struct CacheKey {
 }
 
 impl CacheKey {
-    /// `kind` distinguishes compositions of the same query. `agreed` is the state from before the
-    /// query was planned.
+    /// Describes a query for the cache. `kind` distinguishes different composite answers built on
+    /// the same query. `agreed` is the cluster state from before the query was planned.
     pub fn new(
         tenant: Tenant,
         kind: &'static str,
@@ -116,7 +116,8 @@ impl CacheKey {
     }
 }
 
-/// Calendar periods such as `yesterday` mean another range after midnight.
+/// Returns the query's text for the cache key. For calendar periods such as `yesterday`, it
+/// includes the start time, because they mean a different range after midnight.
 fn question_at(prepared: &PreparedQuery) -> String {
     let question = prepared.query.question();
     if matches!(prepared.query.period, Period::Calendar(_)) {
@@ -169,7 +170,7 @@ impl Expiry<Key, Arc<CachedAnswer>> for PerEntryTtl {
     }
 }
 
-/// Lets the next client refresh the answer, if this one fails or gives up.
+/// Lets the next client refresh the answer if the current refresh fails or is abandoned.
 struct RefreshGuard(Arc<CachedAnswer>);
 
 impl Drop for RefreshGuard {
@@ -216,8 +217,8 @@ impl AnswerCache {
         late_changes: impl Fn(&[TimeRange]) -> u64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
-        // Read before the evaluation: events that arrive during it may then invalidate the answer
-        // too often, but never too rarely.
+        // Read the counters before the evaluation. Events that arrive during it may then invalidate
+        // the answer unnecessarily, but are never missed.
         let changes = late_changes(&question.ranges);
         let CacheKey { tenant, kind, text, agreed, is_closed, .. } = question;
         let key = Key {

@@ -39,7 +39,7 @@ const CACHED_MAX: usize = 1_000;
 /// Tenant, metric, version of the definitions, and the number of dimensions that are needed.
 type Key = (Tenant, String, u64, usize);
 
-/// Remembers since when metrics have all events.
+/// Caches the time since which each metric has counted all events.
 #[derive(Default)]
 pub struct CoverageCache(Mutex<HashMap<Key, Coverage>>);
 
@@ -75,8 +75,8 @@ impl Coverage {
 }
 
 impl Run {
-    /// Rewrites a query for raw events into one for windows. `None` if no metric covers any part of
-    /// it.
+    /// Rewrites a query that reads raw events into one that reads a metric's windows. `None` if no
+    /// metric covers any part of the query.
     pub(super) async fn by_windows(
         &self,
         prepared: &Arc<PreparedQuery>,

@@ -1,5 +1,5 @@
-//! Lists the events behind a number. Such queries have the same limits as others and appear in the
-//! same list.
+//! Lists the events behind a number. These queries have the same limits as other queries, and
+//! appear in the list of running queries.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -13,8 +13,10 @@ use super::QueryService;
 use crate::request::caller::Caller;
 
 impl QueryService {
+    /// Returns one page of the events that match a query.
+    ///
     /// # Errors
-    /// Any problem of the query; 403 for a metric that the key does not name; 429 if the node is
+    /// Any problem with the query; 403 for a metric that the key does not name; 429 if the node is
     /// busy; 504 on timeout.
     pub async fn events(&self, caller: &Caller, query: EventsQuery) -> Result<EventsPage, Problem> {
         let _own_place = self.admit(caller)?;

@@ -1,9 +1,9 @@
-//! Funnels, and the machinery that they share with the other queries about people. Such queries
-//! have the same limits as others and appear in the same list.
+//! Funnels, and the machinery that they share with the other queries about people. These queries
+//! have the same limits as other queries, and appear in the list of running queries.
 //!
-//! Rows of all people are gathered in this node's memory, so only [`CONCURRENCY`] such queries run
-//! at once. The others wait before they take a slot for running queries, which stays free for
-//! metric queries. Clients that accept slightly older answers (`cache=on`) share them.
+//! The rows of all people are gathered in this node's memory, so only [`CONCURRENCY`] such queries
+//! run at once. The rest wait without taking a query slot, so the slots stay free for metric
+//! queries. Clients that accept slightly older answers (`cache=on`) share cached answers.
 
 mod by_person;
 mod merge_on_drop;
@@ -33,7 +33,7 @@ use self::merge_on_drop::MergeOnDrop;
 use super::{OVERTIME, QueryService, Run, late};
 use crate::request::caller::Caller;
 
-/// How many queries may hold rows of people in memory.
+/// Maximum number of queries that may hold per-person rows in memory at once.
 const CONCURRENCY: usize = 2;
 /// Maximum age and maximum number of shared answers.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(10);
@@ -72,8 +72,10 @@ fn timeout_of(service: &QueryService, number: &MetricQuery) -> Duration {
 }
 
 impl QueryService {
+    /// Runs a funnel query.
+    ///
     /// # Errors
-    /// Any problem of the query; 429 if the node is busy; 504 on timeout.
+    /// Any problem with the query; 429 if the node is busy; 504 on timeout.
     pub async fn funnel(
         &self,
         caller: &Caller,
@@ -137,6 +139,8 @@ impl QueryService {
         .await
     }
 
+    /// Runs a query that explains the result of a funnel.
+    ///
     /// # Errors
     /// As [`Self::funnel`].
     pub async fn explain_funnel(
@@ -205,7 +209,8 @@ impl Run {
         self.funnel(Arc::new(query), prepared, place).await
     }
 
-    /// Gathers rows from all shards. The second value must be kept until the query is answered.
+    /// Gathers rows from all shards. Keep the returned `MergeOnDrop` until the query is answered,
+    /// because dropping it starts a background merge.
     async fn gather(
         &self,
         asked: &ShardRowsQuery,
@@ -290,6 +295,8 @@ impl Run {
         Ok(answer)
     }
 
+    /// Checks that the event names in these steps are known.
+    ///
     /// # Errors
     /// 404 for an event name that was never sent, with the most similar known one.
     async fn check_steps(&self, steps: &[&Step]) -> Result<(), Problem> {

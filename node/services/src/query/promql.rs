@@ -59,8 +59,10 @@ enum LeafPresence {
     Cells(Arc<PreparedQuery>, Gathered),
 }
 
+/// Runs a PromQL query for a caller, subject to the caller's limits and the timeout.
+///
 /// # Errors
-/// The expression is wrong, or shards do not answer.
+/// The expression is invalid, or shards do not answer.
 pub async fn answer(
     queries: &QueryService,
     caller: &Caller,
@@ -83,6 +85,8 @@ pub async fn answer(
     Ok(outcome)
 }
 
+/// Plans and evaluates an expression within a query that is already running.
+///
 /// # Errors
 /// As [`answer`].
 pub async fn evaluated(run: &Run, text: String, grid: Grid) -> Result<(Outcome, Notes), Failure> {
@@ -196,7 +200,7 @@ pub async fn offload<T: Send + 'static>(
 }
 
 /// Queries the shards for a leaf. Returns `None` if nothing can match, and says why in the notes.
-/// `with_silent` also includes series for some time after their last event.
+/// With `with_silent`, a series is still included for some time after its last event.
 async fn fetch(
     run: &Run,
     leaf: Leaf,
@@ -285,7 +289,8 @@ async fn ask_of_leaf(
         let (prepared, gathered) = ask(run, &leaf.aggregate, fetch, &looked_at, now_ms).await?;
         return Ok((prepared, gathered, LeafPresence::SameCells));
     }
-    // Sets of users are too large to read them only to see whether there were any.
+    // Sets of users are too large to read merely to check whether a series exists, so a second
+    // query reads counts for that.
     let ((prepared, gathered), (seen, cells)) = tokio::try_join!(
         ask(run, &leaf.aggregate, fetch, windows, now_ms),
         ask(run, &Aggregate::Count, fetch, &looked_at, now_ms),
@@ -316,8 +321,8 @@ async fn ask(
     run.cells(cells, windows, now_ms).await
 }
 
-/// Labels of all series of a selector that have events in a time range, including the current
-/// minute. `until` is monotonic.
+/// Returns the labels of all series of a selector that have events in a time range, including the
+/// current minute. `until` is a time on the monotonic clock.
 ///
 /// # Errors
 /// As [`answer`].

@@ -22,6 +22,9 @@ const COUNT_LABELS: [&str; 6] = ["count", "events", "users", "unique", "sessions
 const NAMES_SHOWN_MAX: usize = 12;
 
 impl Run {
+    /// Checks that the properties a query names exist, if its answer has only zeros or nulls for
+    /// them.
+    ///
     /// # Errors
     /// 422 for a property that no event in the range has, with the most similar one.
     pub(super) async fn check_names(

@@ -45,7 +45,7 @@ pub struct CellsQuery {
     pub filters: Vec<Filter>,
 }
 
-/// A running query. It may ask the shards several times until its timeout.
+/// A running query. It may send several requests to the shards before it times out.
 pub struct Run {
     service: QueryService,
     caller: Caller,
@@ -96,7 +96,8 @@ impl Run {
         if answer.receipt.other_share <= OTHER_SHARE_MAX {
             return Ok(answer);
         }
-        // Raw events may have been deleted already. Then the answer from windows has to do.
+        // The raw events may have been deleted already. In that case, fall back on the answer from
+        // windows.
         match self.answer_as_planned(prepared).await {
             Ok(read) if read.receipt.complete => Ok(read),
             _ => Ok(answer),
@@ -106,7 +107,7 @@ impl Run {
     /// Answers a query or formula. With `top`, a first query finds the leading groups, and a second
     /// one asks for these alone.
     async fn answer_as_planned(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
-        // All parts of a formula show the groups that lead by its first part.
+        // All parts of a formula show the same top groups, ranked by the first part.
         let ranked = prepared.parts().first().unwrap_or(prepared);
         let leaders = match ranked.ranking().map(Arc::new) {
             None => None,
@@ -126,8 +127,8 @@ impl Run {
             return self.answer_one_metric(&led(prepared)).await;
         }
         let mut answers = Vec::with_capacity(prepared.parts().len());
-        // In sequence: if one part counts a subset of the next, events that arrive in between can
-        // only make the ratio smaller, never greater than 1.
+        // Query the parts one after the other: if one part counts a subset of the next, events that
+        // arrive in between can only make the ratio smaller, never greater than 1.
         for part in prepared.parts() {
             answers.push(self.answer_one_metric(&led(part)).await.map_err(in_formula)?);
         }
@@ -296,7 +297,7 @@ impl Run {
     /// Builds the error for an unknown metric, which suggests the most similar names.
     pub(super) async fn unknown(&self, metric: &str) -> Problem {
         if self.caller.is_narrowed() {
-            // Restricted callers must not learn other names.
+            // Callers with restricted keys must not learn the names of other metrics.
             return unknown_metric(metric, [], false);
         }
         let router = &self.service.shared.router;
@@ -307,7 +308,7 @@ impl Run {
         unknown_metric(metric, events.iter().map(String::as_str).chain(defined), names_beyond)
     }
 
-    /// Reads a page of the events behind a number.
+    /// Reads one page of the raw events that a count is based on.
     ///
     /// # Errors
     /// As [`Self::answer`].

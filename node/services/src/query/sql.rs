@@ -89,10 +89,10 @@ pub struct SqlQuery {
     pub client: Option<PgClient>,
 }
 
-/// Data on which an answer is based.
+/// Describes the data that an answer is based on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Receipt {
-    /// All shards answered, with every write that was acknowledged before the query.
+    /// Whether all shards answered and included every write that was acknowledged before the query.
     pub complete: bool,
     pub shards: tallymesh_protocol::query::answer::ShardsAnswered,
     /// Event time up to which all events that arrived in time are included. `None` if no table was
@@ -115,7 +115,7 @@ pub struct Answer {
 /// Grants the SQL process access to the files of one query.
 struct Lease {
     tenant: Tenant,
-    /// The query sees every write that was acknowledged before this.
+    /// The query sees every write that was acknowledged before this instant.
     since: Instant,
     until: Instant,
     found: tokio::sync::Mutex<BTreeMap<String, Arc<TableSnapshot>>>,
@@ -154,7 +154,7 @@ pub struct Sql {
     number: AtomicU64,
     leases: Mutex<HashMap<u64, Arc<Lease>>>,
     fragments: Fragments,
-    /// Makes numbers that nobody can predict, and that differ after a restart.
+    /// Generates numbers that are unpredictable and differ after a restart.
     hasher: RandomState,
 }
 
@@ -181,8 +181,8 @@ impl Sql {
         })
     }
 
-    /// Runs the process from the first query on, answers other nodes, and deletes copies of
-    /// tables that no query needs any more.
+    /// Runs the SQL process once the first query arrives, answers other nodes, and deletes copies
+    /// of tables that no query needs any more.
     pub async fn run(self: Arc<Self>, context: tallymesh_supervision::Context) {
         let sql = Arc::downgrade(&self);
         tokio::select! {
@@ -199,9 +199,11 @@ impl Sql {
         }
     }
 
+    /// Runs an SQL query on behalf of a caller.
+    ///
     /// # Errors
-    /// The statement is wrong; 429 if too many queries wait; 503 if SQL is unavailable; 504 at the
-    /// deadline; 409 if the query was cancelled.
+    /// Fails if the statement is invalid; 429 if too many queries are waiting; 503 if SQL is
+    /// unavailable; 504 at the deadline; 409 if the query was cancelled.
     pub async fn ask(
         self: &Arc<Self>,
         caller: &Caller,
@@ -225,8 +227,8 @@ impl Sql {
         query.run(Box::pin(working)).await.map_err(|ended: Ended| self.queries.problem(ended))?
     }
 
-    /// Runs a query. If the process exits meanwhile, runs it once more alone, which shows whether
-    /// it was the cause.
+    /// Runs a query. If the process exits meanwhile, runs the query again with no others beside it,
+    /// to find out whether it caused the exit.
     async fn ask_with_retry(
         self: &Arc<Self>,
         tenant: Tenant,
@@ -333,7 +335,8 @@ impl Sql {
         Ok(Ok(Answer { rows: answered, receipt, held }))
     }
 
-    /// Begins a lease, which ends when the guard is dropped.
+    /// Starts a lease, which keeps a query's files and fragments available until the guard is
+    /// dropped.
     fn lease(self: &Arc<Self>, tenant: &Tenant, until: Instant) -> (Arc<Lease>, LeaseGuard) {
         let number = self.number.fetch_add(1, Ordering::Relaxed);
         let lease = Arc::new(Lease {
@@ -349,7 +352,7 @@ impl Sql {
         (lease, LeaseGuard { sql: self.clone(), number })
     }
 
-    /// One query's share of the disk.
+    /// Returns the maximum number of bytes that one query may spill to disk.
     fn spill_bytes_max(&self) -> u64 {
         self.config.spill_max.0.min(self.current.spare_bytes())
             / self.config.concurrency.max(1) as u64
@@ -376,7 +379,7 @@ impl Sql {
         }
     }
 
-    /// Describes tables and functions, for clients that complete statements.
+    /// Describes tables and functions, for clients that offer autocompletion.
     ///
     /// # Errors
     /// 503 if SQL is unavailable.
@@ -415,7 +418,8 @@ impl Sql {
     /// it, so answers from windows have to check for them ([`count`]).
     fn windows(&self, grain: Grain) -> Windows {
         let now_ms = self.router.clock().wall_ms();
-        // Recent windows are still in finer grains, and not in blocks for a while.
+        // Include finer grains: recent windows have not been rolled up yet, and take a while to
+        // reach blocks.
         let finer = Grain::ALL.into_iter().filter(|finer| *finer <= grain);
         let oldest_ms =
             finer.filter_map(|grain| self.router.local().oldest_window_ms(grain, true)).min();
@@ -427,8 +431,9 @@ impl Sql {
         }
     }
 
-    /// The minutes whose events are all kept, and will be for at least another minute. They may
-    /// contain periods in which no events were kept. `None` if events are not kept at all.
+    /// Returns the range of minutes in which no raw event has expired, or will for at least another
+    /// minute. The range may contain periods in which no events were stored. `None` if raw events
+    /// are not stored at all.
     fn windows_of_events(&self, tenant: &Tenant) -> Option<Windows> {
         let (agreed, mut windows) = (self.router.agreed(), self.windows(Grain::Minute));
         // At first, the windows of imported events are not in any block, however old they are.
@@ -465,7 +470,7 @@ impl Sql {
             return RetainedSince { since_ms: since(all_ms), events: BTreeMap::new() };
         };
         let of = |event: &str| since(own.of(tenant.as_str(), event).raw);
-        // No event has an empty name, so this is the default of the tenant.
+        // No event has an empty name, so this looks up the tenant's default retention.
         let since_ms = of("");
         let events = own
             .metrics
@@ -529,8 +534,8 @@ fn properties_of(tables: &[Table]) -> usize {
     tables.iter().map(|table| table.properties.len()).sum()
 }
 
-/// Whether the text clearly reads events. If this misses a case, events are copied when the process
-/// asks for them.
+/// Whether the statement obviously reads the `events` table. If this misses a case, the events are
+/// copied later, when the process requests them.
 fn reads_events(sql: &str) -> bool {
     let sql = sql.to_lowercase();
     let mut words: Vec<String> = sql

@@ -31,7 +31,7 @@ pub fn days_of(
     to: Option<String>,
 ) -> Result<Days, Problem> {
     let now_ms = router.clock().wall_ms();
-    // Clients in other time zones, or with a fast clock, may have sent events of tomorrow.
+    // Clients in other time zones, or with a fast clock, may have sent events dated tomorrow.
     let end_ms = Grain::Day.floor(now_ms) + 2 * DAY_MS;
     let oldest_ms = || {
         router
@@ -59,7 +59,7 @@ pub fn days_of(
 /// Determines which days can be recomputed for a definition.
 ///
 /// # Errors
-/// 422 saying why, if none can.
+/// 422 with the reason, if no day can be recomputed.
 pub async fn plan(
     router: &ShardRouter,
     caller: &Caller,

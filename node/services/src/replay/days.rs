@@ -1,6 +1,6 @@
-//! Finds the days that have all their raw events. Only these are recomputed, because a part of the
-//! events would give wrong numbers. A day is complete if everything since its start was kept, or if
-//! as many events are stored as were counted: each event is stored once or not at all.
+//! Finds the days whose raw events are complete. Only these are recomputed, because incomplete data
+//! would give wrong numbers. A day is complete if every event since its start was kept, or if the
+//! number of stored events equals the number counted (no event is stored twice).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
     question(tenant, MetricSelector::Events(Box::new(read)), Vec::new(), plan)
 }
 
-/// Returns events by bucket, and whether some may be missing.
+/// Runs a query. Returns the number of events per bucket, and whether some events may be missing.
 async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
     let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
     for (_, answer) in router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers {
@@ -110,7 +110,7 @@ pub fn ahead_ms(router: &ShardRouter) -> i64 {
         .saturating_add(MINUTE_MS)
 }
 
-/// Whether all events since the start of a day were kept. Reads one minute at most.
+/// Whether all events since the start of a day were kept. Scans at most one minute of events.
 async fn is_kept_since(
     router: &ShardRouter,
     tenant: &Tenant,
@@ -124,10 +124,10 @@ async fn is_kept_since(
         .map(|(_, is_cut)| !is_cut)
 }
 
-/// Determines which days of a range have all events with these names.
+/// Determines for which days of a range all events with these names are still stored.
 ///
 /// # Errors
-/// Too many days, or a shard does not answer.
+/// Fails if there are too many days, or a shard does not answer.
 pub async fn survey(
     router: &ShardRouter,
     tenant: &Tenant,
@@ -173,7 +173,7 @@ pub async fn survey(
 }
 
 impl DaySurvey {
-    /// Adds the following day.
+    /// Appends the next day: as complete, or as left out if `why` gives a reason.
     fn add_day(&mut self, day: Days, events: u64, why: Option<String>) {
         let Some(why) = why else {
             self.events += events;

@@ -107,7 +107,8 @@ async fn count_within(
     Ok(by_day)
 }
 
-/// Names the days of `left` that a deletion touches, with the reason. `None` if there are none.
+/// Returns a message that lists the days of `left` affected by a deletion, and why they cannot be
+/// recomputed. `None` if there are no such days.
 fn refused_days(left: &LeftOut, touched: &BTreeSet<i64>) -> Option<String> {
     let date = |day_ms: i64| rfc3339(day_ms)[..10].to_owned();
     let named = |days: Days| match days.to_ms - DAY_MS {

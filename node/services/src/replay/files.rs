@@ -1,4 +1,4 @@
-//! Finds files of history that contain windows which a replay will replace.
+//! Finds the history files that contain windows which a replay will replace.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,19 +37,20 @@ pub fn files_of(state: &ShardState, tenant: &Tenant, days: &[Days]) -> Vec<Arc<K
 enum Contents {
     Nothing,
     Part,
-    /// The file contains nothing else.
+    /// The file contains only windows of this metric.
     All,
 }
 
 /// Names of files with windows that will be replaced.
 #[derive(Debug, Default)]
 pub struct StaleFiles {
-    /// Files that contain nothing else.
+    /// Files that contain only such windows.
     pub files: Vec<String>,
     pub parts: Vec<String>,
 }
 
-/// Contents of files that were examined for the replay with this number. Files never change.
+/// Caches, for one replay, what each examined file contains. The `u64` is the number of the replay.
+/// Entries stay valid because files never change.
 #[derive(Default)]
 pub struct FilesSeen(Mutex<(u64, HashMap<String, Contents>)>);
 

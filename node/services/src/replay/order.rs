@@ -1,5 +1,6 @@
-//! Replay orders. An order says which windows to recompute, and how far each shard is. It is stored
-//! as a document of the tenant, under the name of the metric, so every node knows it.
+//! Replay orders. An order is a job that says which windows to recompute, and records each shard's
+//! progress. It is stored as a document of the tenant, under the name of the metric, so every node
+//! can see it.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +59,7 @@ pub struct Order {
     pub left_out: Vec<LeftOut>,
     /// Number of events to read, as counted at the start.
     pub events: u64,
-    /// UTC milliseconds.
+    /// When the replay began, in UTC milliseconds.
     pub began_ms: i64,
     pub ended_ms: Option<i64>,
     pub failure: Option<String>,
@@ -70,7 +71,7 @@ pub struct Order {
     /// Set while the replay waits for a file that cannot be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<FileWait>,
-    /// Unreadable files of raw events that an operator has given up.
+    /// Unreadable files of raw events that an operator has declared lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<String>,
 }
@@ -81,7 +82,7 @@ pub struct EventDeletion {
     pub which: ShardEventsQuery,
     pub events: u64,
     pub metrics: Vec<OfMetric>,
-    /// All definitions of the tenant at that time.
+    /// All metric definitions of the tenant when the deletion was requested.
     pub definitions: Vec<MetricDefinition>,
     /// Metrics that cannot be recomputed and stay as they are.
     pub stays: Vec<String>,
@@ -149,7 +150,8 @@ impl Order {
     }
 }
 
-/// Reads an order with the version of its document. `None` if another build wrote it.
+/// Reads an order and the version of its document. `None` if it is missing, or was written by
+/// another build and cannot be parsed.
 fn read(state: &MetaState, tenant: &str, metric: &str) -> Option<(u64, Order)> {
     let document = state.documents.get(tenant, KIND, metric)?;
     Some((document.newest.version, serde_json::from_str(&document.newest.body).ok()?))
@@ -181,13 +183,13 @@ pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
     running
 }
 
-/// Like [`running`], but up to date with all decisions of the cluster.
+/// Like [`running`], but first catches up with every change that the cluster has committed.
 ///
 /// # Errors
-/// The metadata group has no majority.
+/// Fails if the metadata group has no majority.
 pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
-    // Deletes a document that cannot exist. Once the cluster has decided this, the node knows all
-    // earlier decisions.
+    // Propose a no-op: the deletion of a document that cannot exist. Once it is committed, this
+    // node has seen all earlier changes.
     router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;
     Ok(running(router.agreed().state()))
 }
@@ -327,7 +329,7 @@ pub async fn remove(
     let is_swapping =
         |order: &Order| order.is_running() && order.has_all(router.shards(), Stage::Ready);
     let mut last = String::new();
-    // Every progress report is a new version of the document.
+    // Retry on conflict, because every progress report creates a new version of the document.
     for _ in 0..REMOVE_ATTEMPTS_MAX {
         if read(router.agreed().state(), tenant.as_str(), metric)
             .is_some_and(|(_, order)| is_swapping(&order))
@@ -370,7 +372,7 @@ pub async fn update(
     of: &Order,
     change: impl Fn(&mut Order),
 ) {
-    // The caller will report again.
+    // A failure can be ignored, because the caller will report its progress again.
     let _ = update_as(router, None, tenant, of, change).await;
 }
 
@@ -404,7 +406,7 @@ pub async fn update_as(
         };
         let Err(why) = decided else { return Ok(()) };
         last = why;
-        // Another node changed the document first, and this one has to learn of it.
+        // Another node changed the document first. Wait for that change to reach this node.
         router
             .has_heard(|state| {
                 read(state, tenant.as_str(), metric).is_none_or(|(newer, _)| newer > version)
@@ -444,7 +446,7 @@ impl FileWait {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnreadableFile {
-    /// Its name in the store, or its path in a data directory.
+    /// The file's name in the object store, or its path in a data directory.
     pub file: String,
     pub why: String,
     /// Whether the file contains raw events rather than windows. An order can continue without a

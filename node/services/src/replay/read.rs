@@ -38,18 +38,19 @@ const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
 /// Why a shard's windows were not recomputed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
-    /// Worth another attempt.
+    /// A temporary failure; the replay should be retried.
     #[error("{0}")]
     Transient(String),
-    /// Worth another attempt, but other orders go first meanwhile: it may take days.
+    /// A file cannot be read. The replay is retried, but that may take days, so other replays go
+    /// first.
     #[error("{}: {}", .0.file, .0.why)]
     Unreadable(UnreadableFile),
-    /// Would fail every time.
+    /// A failure that retrying cannot fix.
     #[error("{0}")]
     Permanent(String),
 }
 
-/// The events of a shard, all at one log index.
+/// A consistent view of a shard's events, taken at one log index.
 pub struct ShardEvents {
     pub shard: ShardId,
     pub raw: PinnedRaw,
@@ -72,9 +73,9 @@ pub struct DeletionScan {
     /// If set, deletes all events of these people instead. Their event ids are remembered, so that
     /// a resend does not bring them back.
     pub people: Vec<ForgottenPerson>,
-    /// How many more event ids the shard can forget.
+    /// Maximum number of further event ids that the shard can be told to forget.
     pub ids_max: usize,
-    /// Since when the shard remembers ids of arrived events, UTC milliseconds.
+    /// The arrival time from which the shard remembers event ids, in UTC milliseconds.
     pub known_ms: i64,
 }
 
@@ -120,9 +121,9 @@ pub enum Piece {
 }
 
 impl ShardEvents {
-    /// Reads all events, sends them in pieces, and counts them in `read`. If this fails, the pieces
-    /// must not be used, because days may be incomplete. Without `again`, events are only deleted,
-    /// and incomplete days do not matter.
+    /// Reads all events, sends the results to `pieces` one log entry at a time, and counts the
+    /// events in `read`. If this fails, the entries must not be used, because days may be
+    /// incomplete. If `again` is `None`, events are only deleted, so incomplete days do not matter.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -287,7 +288,7 @@ impl ShardEvents {
     }
 }
 
-/// The damaged file on this node's disk.
+/// Describes the damaged file of raw events on this node's disk, if there is one.
 fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option<UnreadableFile> {
     let file = own_file(shard, raw.damaged()?);
     let others = if router.cluster().is_some() {

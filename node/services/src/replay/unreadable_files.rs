@@ -1,6 +1,6 @@
-//! Replay orders that wait for an unreadable file. Operators see which file it is. Other orders go
-//! first meanwhile, and the file is tried again at growing intervals. The order continues when the
-//! file is readable, or when an operator gives it up.
+//! Handles replays that are waiting for an unreadable file. Operators can see which file it is.
+//! Other replays go first meanwhile, and the file is retried at growing intervals. The replay
+//! continues when the file is readable, or when an operator declares it lost.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
@@ -17,12 +17,12 @@ const PAUSE_MAX_MS: i64 = 600_000;
 impl Order {
     /// Makes the order wait for a file.
     pub fn wait(&mut self, shard: ShardId, unread: &UnreadableFile, now_ms: i64) {
-        // Counts attempts for any file, as different nodes may find different ones.
+        // Count attempts across all files, because different nodes may fail on different files.
         let times = self.waits.as_ref().map_or(0, |waits| waits.times.saturating_add(1));
         let until_ms = now_ms.saturating_add((PAUSE_MS << times.min(16)).min(PAUSE_MAX_MS));
         self.waits = Some(FileWait { shard: shard.0, unread: unread.clone(), times, until_ms });
-        // While this order waits, another one may use the shards and replace their new windows. So
-        // these do not count as ready any more, although they may still be there.
+        // While this order waits, another one may use the shards and overwrite their new windows.
+        // So the shards no longer count as ready, even though the windows may still be there.
         self.shards
             .values_mut()
             .filter(|share| share.stage == Stage::Ready)
@@ -34,15 +34,15 @@ impl Order {
     }
 }
 
-/// Selects the next order. They run one at a time, because a shard can only build windows for one.
-/// An order whose windows are ready to be swapped goes first.
+/// Selects the replay order to run next. Orders run one at a time, because a shard can only build
+/// windows for one of them. An order whose windows are ready to be swapped goes first.
 pub fn next_order(running: &[(Tenant, Order)], shards: u16) -> Option<&(Tenant, Order)> {
     running.iter().min_by_key(|(_, order)| {
         (!order.has_all(shards, Stage::Ready), order.due_ms(), order.number)
     })
 }
 
-/// Orders that wait for a file, as messages for operators.
+/// Returns a warning for operators about each replay that is waiting for a file.
 pub fn warnings(state: &MetaState) -> Vec<String> {
     let message = |(tenant, order): (Tenant, Order)| {
         Some(format!("`{}` of {tenant} {}", order.definition.name, order.waits.as_ref()?.message()))

@@ -39,7 +39,7 @@ const TICK_MAX: Duration = Duration::from_secs(10);
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to report progress.
 const TELL_EVERY: Duration = Duration::from_secs(2);
-/// Memory for the new windows of one shard, in bytes. They stay in memory until the swap.
+/// Maximum memory for the new windows of one shard, in bytes. They stay in memory until the swap.
 const MADE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of bytes of blocks that a swap may rewrite in one shard. Log entries behind such
 /// a swap wait for about a second.
@@ -211,7 +211,8 @@ impl Replays {
         }
     }
 
-    /// Swaps the windows of all shards that this node leads. Every shard of the cluster is ready.
+    /// Swaps the windows of all shards that this node leads. Called once every shard of the cluster
+    /// is ready.
     async fn swap_all(&self, tenant: &Tenant, order: &Order, shards: &[ShardId]) {
         let (mut done, mut failure, mut waits) = (Vec::with_capacity(shards.len()), None, None);
         for shard in shards {
@@ -246,7 +247,7 @@ impl Replays {
         }
     }
 
-    /// Swaps the windows of a shard. Returns its stage then, or `None` if nothing changed.
+    /// Swaps the windows of a shard. Returns its new stage, or `None` if nothing changed.
     async fn swap(
         &self,
         tenant: &Tenant,
@@ -269,8 +270,8 @@ impl Replays {
             // If another order has replaced the new windows, the shard starts again.
             return Ok(Some(if has_replayed { Stage::Done } else { Stage::Reading }));
         };
-        // Windows may have moved to files since the rows were read. If more do so before the entry
-        // is applied, it has no effect.
+        // Windows may have moved to files since the rows were read. If more windows move before the
+        // log entry is applied, the entry has no effect.
         let StaleFiles { files, parts } = self
             .files
             .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
@@ -296,7 +297,8 @@ impl Replays {
             .look(shard, move |state| (state.has_replayed(number), state.replay_status()))
             .await?;
         if has_replayed {
-            // Done before the backup that this cluster was restored from; see `order::resume`.
+            // The shard had already finished in the backup that this cluster was restored from; see
+            // `order::resume`.
             let taken = order.shards.get(&shard.0).map_or(0, |share| share.taken);
             return Ok(ShardProgress { stage: Stage::Done, read: 0, taken });
         }
@@ -486,7 +488,7 @@ impl Replays {
                 "the shard does not know the definition yet".to_owned(),
             ));
         };
-        // Examined in advance, so that the swap is quick.
+        // Examine the files in advance, so that the swap is quick.
         self.files
             .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
             .await?;
@@ -522,8 +524,8 @@ impl Replays {
     }
 }
 
-/// Names for log entries: the tenant, the metric to recompute, or all metrics to recompute without
-/// deleted events.
+/// Returns the names that a replay's log entries carry: the tenant, the metric to recompute (empty
+/// for a deletion), and the metrics to recompute after a deletion (otherwise empty).
 fn named(tenant: &Tenant, order: &Order) -> (String, String, Vec<OfMetric>) {
     let tenant = tenant.as_str().to_owned();
     match &order.back {

@@ -63,7 +63,7 @@ impl DeadlineBody {
         Self { inner, pace, waiting: None, window_bytes: 0, was_pending: false, overdue: false }
     }
 
-    /// Checks both limits while there is nothing to read.
+    /// Checks the deadline and the minimum rate while there is nothing to read.
     fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<TooSlow> {
         let Pace { limit, bytes_per_s_min } = self.pace;
         let waiting = self.waiting.get_or_insert_with(|| Waiting {
@@ -92,7 +92,7 @@ impl DeadlineBody {
             return;
         };
         self.overdue |= was_pending;
-        // A window in which nobody read says nothing about the sender.
+        // If nobody was reading during a window, its rate says nothing about the sender's speed.
         if !self.overdue {
             self.window_bytes = 0;
             waiting.window.as_mut().reset(Instant::now() + BODY_RATE_WINDOW);
@@ -214,7 +214,7 @@ mod tests {
         ))
     }
 
-    /// Seconds until reading failed, and the limit that was exceeded.
+    /// Reads the body until it fails. Returns the elapsed seconds and the limit that was exceeded.
     async fn fails(mut body: Body) -> (u64, u64) {
         let began = Instant::now();
         loop {

@@ -32,11 +32,13 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The node itself, on behalf of a tenant. No client limits apply.
+    /// Creates a caller for the node's own work on behalf of a tenant. No client limits apply.
     pub fn node(tenant: Tenant) -> Self {
         Self { tenant, client: Client::unlimited(), scopes: Scopes::ALL, key: None }
     }
 
+    /// Checks that the caller has a scope.
+    ///
     /// # Errors
     /// 403 naming the missing scope.
     pub fn may(&self, scope: Scope) -> Result<(), Problem> {
@@ -96,8 +98,10 @@ impl Caller {
         self.key.as_ref().map_or(Ok(()), |key| key.may_ask_for(metric))
     }
 
+    /// Checks that the caller may run the ready-made query with this name.
+    ///
     /// # Errors
-    /// 403 for a ready-made query that the key does not name.
+    /// 403 if the key lists ready-made queries and this is not one of them.
     pub fn may_ask(&self, named: &str) -> Result<(), Problem> {
         let queries = self
             .key
@@ -111,11 +115,14 @@ impl Caller {
         Err(Problem::new(ErrorCode::Forbidden, detail).field("query"))
     }
 
-    /// Whether the key is a link to dashboards. Then each query is checked against their panels.
+    /// Whether the key belongs to a shared dashboard link. If so, each query is checked against the
+    /// dashboards' panels.
     pub fn shows_dashboards(&self) -> bool {
         self.key.as_ref().is_some_and(|key| key.shown().is_some())
     }
 
+    /// Checks that the caller may see the dashboard with this name.
+    ///
     /// # Errors
     /// 403 for a restricted key that does not include this dashboard.
     pub fn may_see_dashboard(&self, name: &str) -> Result<(), Problem> {
@@ -149,6 +156,8 @@ impl Caller {
         }
     }
 
+    /// Checks that the caller is not limited to ready-made queries.
+    ///
     /// # Errors
     /// 403 for a key that may only run ready-made queries.
     pub fn may_ask_freely(&self) -> Result<(), Problem> {

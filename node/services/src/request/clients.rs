@@ -1,8 +1,8 @@
 //! Limits for each client address: connections, concurrent queries, queries and ingested bytes per
 //! second, and invalid keys.
 //!
-//! The table of addresses is bounded. Idle ones with full buckets are removed, which changes
-//! nothing for them. If it is full nevertheless, new addresses share one entry.
+//! The table of addresses is bounded. Idle addresses whose token buckets are full are removed,
+//! which does not affect their limits. If the table is still full, new addresses share one entry.
 
 mod bucket;
 
@@ -33,7 +33,8 @@ pub struct Clients {
     trusted_proxies: Vec<Network>,
     clock: Arc<dyn Clock>,
     table: DashMap<IpAddr, Arc<Client>>,
-    /// Shared by addresses for which the table is full, and by requests without a connection.
+    /// The entry shared by addresses that do not fit in the table, and by requests without a
+    /// connection.
     others: Arc<Client>,
     pub refused: Refusals,
 }
@@ -59,7 +60,8 @@ pub struct ClientLimits {
 
 /// Usage of one address.
 pub struct Client {
-    /// `None` for the shared entry and for the node itself. For IPv6, the /64 network.
+    /// The client's address, or its /64 network for IPv6. `None` for the shared entry and for the
+    /// node itself.
     address: Option<IpAddr>,
     limits: ClientLimits,
     connections: AtomicUsize,
@@ -169,7 +171,7 @@ impl Clients {
             .clone()
     }
 
-    /// Removes entries that are no different from new ones.
+    /// Removes idle entries, whose state is the same as that of a new entry.
     pub fn forget_idle(&self) {
         let now = self.clock.monotonic();
         // The table's lock is held, so nobody can take a reference meanwhile.

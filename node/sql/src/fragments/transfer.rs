@@ -92,7 +92,7 @@ struct Receiver {
     /// Bytes that are not decoded yet.
     received: Buffer,
     has_more: bool,
-    /// Whether the last batch has come.
+    /// Whether the last batch has arrived.
     is_whole: bool,
 }
 

@@ -36,7 +36,7 @@ struct JourneyFunction {
     signature: Signature,
 }
 
-/// Both functions, for registration.
+/// Returns the `funnel` and `retention` functions, for registration.
 pub fn functions() -> impl Iterator<Item = Arc<AggregateUDF>> {
     let function = |kind| {
         AggregateUDF::from(JourneyFunction {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use tallymesh_protocol::event::parse::{Member, each_member};
 
-/// A member of an object; if a name is repeated, the last one counts.
+/// Returns a member of a JSON object. If the name is repeated, the last one wins.
 pub fn member<'a>(object: &'a str, name: &str) -> Option<Member<'a>> {
     let mut found = None;
     each_member(object, |member, value, _| {
@@ -41,14 +41,15 @@ impl Cell<'_> {
     }
 }
 
-/// Combines values from columns with the remaining properties to one object.
+/// Combines the values from property columns and the remaining properties into one JSON object.
 pub fn whole<'a>(
     cells: impl Iterator<Item = (&'a str, Cell<'a>)>,
     rest: Option<&str>,
 ) -> Option<String> {
     let mut object = String::new();
     for (name, cell) in cells {
-        // The JSON has the original value.
+        // Skip the column if the remaining JSON also has this property: the JSON holds the original
+        // value.
         if rest.is_some_and(|rest| member(rest, name).is_some()) {
             continue;
         }

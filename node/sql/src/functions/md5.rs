@@ -1,4 +1,5 @@
-//! `md5`, with which people draw samples and hide names. DataFusion's own needs three more crates.
+//! The `md5` function, which is useful for drawing samples and masking names. DataFusion's version
+//! would need three more crates.
 
 use std::sync::Arc;
 

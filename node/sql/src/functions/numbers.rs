@@ -1,5 +1,5 @@
-//! Compares text with numbers by its numeric value. Properties are text, so that `price > 2` needs
-//! a cast. DataFusion would cast to the type of the number, and fail the whole query at the first
+//! Compares text with numbers by its numeric value. Properties are text, so `price > 2` needs a
+//! cast. DataFusion would cast to the type of the number, and fail the whole query at the first
 //! `2.5` or `n/a`. Here, text that is not a number is null, and so matches nothing.
 
 use datafusion::arrow::datatypes::DataType;
@@ -55,7 +55,7 @@ fn cast(text: &mut Expr, others: &[&Expr], schema: &DFSchema) -> bool {
     {
         return false;
     }
-    // Long ids differ in digits that a float does not have.
+    // Long numeric ids can differ in digits that are beyond the precision of a float.
     let is_long = |other: &&Expr| match other {
         Expr::Literal(ScalarValue::Int64(Some(number)), _) => number.unsigned_abs() >= EXACT_MAX,
         Expr::Literal(ScalarValue::UInt64(Some(number)), _) => *number >= EXACT_MAX,

@@ -15,7 +15,7 @@ use super::value::value;
 use crate::functions::sketches::shown;
 use crate::types::JSON;
 
-/// `json_build_object('page', page, 'views', views)`
+/// The function `json_build_object`, as in `json_build_object('page', page, 'views', views)`.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct JsonObject {
     signature: Signature,

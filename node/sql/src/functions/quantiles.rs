@@ -39,8 +39,8 @@ impl AnalyzerRule for ShareSketches {
     }
 }
 
-/// The values and the rank of a plain `quantile` of numbers. Sketches of windows are left to the
-/// metric engine.
+/// If the expression is a `quantile` of plain numbers, returns its values and rank arguments.
+/// Quantiles of window sketches are left to the metric engine.
 fn as_quantile<'e>(expr: &'e Expr, schema: &DFSchema) -> Option<(&'e Expr, &'e Expr)> {
     let plain = if let Expr::Alias(alias) = expr { &*alias.expr } else { expr };
     let Expr::AggregateFunction(AggregateFunction { func, params }) = plain else { return None };

@@ -217,7 +217,8 @@ impl Accumulator for DistinctPeople {
     }
 
     fn size(&self) -> usize {
-        // An exact set takes about twice the size of its hashes, registers take less.
+        // An exact set takes about twice the size of its hashes; the registers of an estimate take
+        // less.
         size_of_val(self)
             + if self.0.is_exact() { 16 * self.0.estimate() as usize } else { 1 << 13 }
     }
@@ -260,7 +261,7 @@ impl Accumulator for DistinctPeople {
 /// Values in bins, which are accurate to 1%.
 #[derive(Debug)]
 struct Values {
-    /// With more than one, the result is a list.
+    /// The requested quantiles. If there is more than one, the result is a list.
     ranks: Vec<f64>,
     bins: Quantiles,
     least: f64,

@@ -23,12 +23,12 @@ const UTC: &str = "UTC";
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct InUtc(Arc<ScalarUDF>);
 
-/// The functions that replace those of DataFusion.
+/// Returns our replacements for DataFusion's `date_trunc` and `date_part`.
 pub fn functions() -> [Arc<ScalarUDF>; 2] {
     [date_trunc(), date_part()].map(|function| Arc::new(ScalarUDF::from(InUtc(function))))
 }
 
-/// Plans `extract(hour from time)`, for which DataFusion would take its own `date_part`.
+/// Plans `extract(hour from time)` with our `date_part`. DataFusion would otherwise use its own.
 #[derive(Debug)]
 pub struct Extract;
 
@@ -38,7 +38,7 @@ impl ExprPlanner for Extract {
     }
 }
 
-/// Whether the first argument names a part of the time zone itself.
+/// Whether the unit refers to the time zone itself, that is, its name contains `timezone`.
 fn is_about_zone(unit: &ColumnarValue) -> bool {
     let ColumnarValue::Scalar(unit) = unit else { return false };
     unit.try_as_str().flatten().is_some_and(|unit| unit.to_lowercase().contains("timezone"))

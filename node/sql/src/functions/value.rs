@@ -1,4 +1,4 @@
-//! A value of any column as JSON.
+//! Converts values of any column type to JSON.
 
 use std::borrow::Cow;
 use std::io::Write;

@@ -1,6 +1,5 @@
-//! Limits the size of statements. This counts tokens in a loop instead of walking a syntax tree,
-//! because that is recursive: a few kilobytes of `1+1+…` would overflow the stack and end the
-//! process.
+//! Limits the size of statements. This counts tokens in a loop, because walking a syntax tree is
+//! recursive: a few kilobytes of `1+1+…` would overflow the stack and crash the process.
 
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
@@ -48,8 +47,10 @@ fn is_operator(word: Keyword) -> bool {
     )
 }
 
+/// Checks that a statement is within the size limits.
+///
 /// # Errors
-/// The statement is too long, has too many parts, or cannot be tokenised.
+/// Fails if the statement is too long, has too many parts, or cannot be tokenised.
 pub fn check(sql: &str) -> Result<(), Problem> {
     if sql.len() > STATEMENT_BYTES_MAX {
         let detail = format!(

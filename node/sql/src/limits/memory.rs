@@ -7,9 +7,9 @@ use datafusion::execution::memory_pool::{
     FairSpillPool, MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation,
 };
 
-/// A pool that is divided equally among the steps of a plan, but only once half of it is in use.
-/// Most steps need next to nothing. With equal shares from the start, the one that needs memory
-/// spills to disk while nine tenths of the pool are free.
+/// A memory pool that is divided equally among the steps of a plan, but only once half of it is in
+/// use. Most steps need next to nothing. With equal shares from the start, the one step that needs
+/// memory would spill to disk while nine tenths of the pool were free.
 #[derive(Debug)]
 pub struct Pool {
     fair: FairSpillPool,

@@ -60,7 +60,7 @@ impl AnalyzerRule for Tally {
         let made = plan.transform_up_with_subqueries(|node| match &node {
             LogicalPlan::Aggregate(aggregate) => match tallied(aggregate) {
                 Some(Ok(made)) => Ok(Transformed::yes(made)),
-                // If that fails for any reason, files can still answer the query.
+                // If the rewrite fails for any reason, the query can still be answered from files.
                 Some(Err(_)) | None => Ok(Transformed::no(node)),
             },
             _ => Ok(Transformed::no(node)),
@@ -104,7 +104,7 @@ enum Sum {
     Mean(Filtered),
     Least(Filtered),
     Most(Filtered),
-    /// It depends only on keys, and stays as it is.
+    /// An aggregate that depends only on key columns, and is left unchanged.
     Same(Expr),
 }
 
@@ -148,7 +148,7 @@ impl Sum {
     }
 }
 
-/// Replaces the table below a plan.
+/// Rebuilds a plan so that it scans `table` instead of the original table.
 fn over(plan: &LogicalPlan, table: &Arc<Tallies>) -> Result<LogicalPlan> {
     match plan {
         LogicalPlan::TableScan(scan) => LogicalPlanBuilder::scan(

@@ -1,4 +1,5 @@
-//! Determines which windows a query cannot distinguish. The shards may sum those up to one row.
+//! Determines which windows a query cannot distinguish. The shards may merge such windows into one
+//! row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,11 +40,11 @@ pub struct Need {
     pub times: Vec<Expr>,
     /// Conditions on the time.
     pub when: Vec<Expr>,
-    /// Only metrics with these names.
+    /// If set, only the metrics with these names are needed.
     pub names: Option<Vec<String>>,
-    /// Only defined metrics, or only others.
+    /// If set, only defined metrics (`true`) or only the other metrics (`false`) are needed.
     pub defined: Option<bool>,
-    /// Only these values of other keys.
+    /// Filters on other key columns: for each column, the values that are needed.
     pub only: BTreeMap<String, Vec<String>>,
 }
 
@@ -138,7 +139,7 @@ fn texts(condition: &Expr) -> Option<(String, Vec<String>)> {
     }
 }
 
-/// Whether a value does not change a sum.
+/// Whether a value is null or zero, and so does not change a sum.
 fn is_nothing(value: &ScalarValue) -> bool {
     value.is_null() || ScalarValue::new_zero(&value.data_type()).is_ok_and(|zero| zero == *value)
 }
@@ -244,8 +245,8 @@ impl<'t> ExprAnalysis<'t> {
         Some(())
     }
 
-    /// Records an aggregate whose result is the same if indistinguishable windows are summed up
-    /// before.
+    /// Records an aggregate whose result stays the same if indistinguishable windows are merged
+    /// first.
     fn add_up(&mut self, expr: &Expr) -> Option<()> {
         let expr = if let Expr::Alias(alias) = expr { &*alias.expr } else { expr };
         let Expr::AggregateFunction(AggregateFunction { func, params }) = expr else { return None };
@@ -268,7 +269,7 @@ impl<'t> ExprAnalysis<'t> {
             }
             ("quantile", [_, Expr::Literal(..)], "value") if !distinct => self.take(column),
             ("sum", [of], _) if !distinct => self.sum(of),
-            // Repeated values make no difference to these.
+            // Duplicate values make no difference to `min` and `max`.
             ("min" | "max", [of], _) => self.look(of),
             ("count", [of], _) if *distinct => self.look(of),
             _ => None,

@@ -159,7 +159,7 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// The values as bins, as windows store them.
+    /// Builds the column of binned values, in the format in which windows store them.
     fn values(&self, field: &Field) -> Result<ArrayRef> {
         let DataType::Struct(fields) = field.data_type() else {
             return internal_err!("{} is no sketch", field.name());
@@ -197,7 +197,8 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// The people as windows store them: as a list, or as registers if there are many.
+/// Builds the column of distinct people, in the format in which windows store them: a list, or
+/// registers if there are many.
 fn identities<'s>(field: &Field, sets: impl Iterator<Item = &'s Distinct>) -> Result<ArrayRef> {
     let DataType::Struct(fields) = field.data_type() else {
         return internal_err!("{} is no sketch", field.name());

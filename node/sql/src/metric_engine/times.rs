@@ -92,9 +92,10 @@ fn steps(expr: &Expr, all: &mut Vec<Expr>) -> Option<()> {
     (looked.is_ok() && are_steps).then_some(())
 }
 
-/// The time ranges whose windows all look alike, in order. One more range comes before the first
-/// window and one after the last; they should be empty. `None` if there are too many ranges, or if
-/// `is_of_events` and the events within a window do not all look alike.
+/// Returns, in order, the time ranges within which the query cannot distinguish windows. Two extra
+/// ranges, which should be empty, come before the first window and after the last. `None` if there
+/// are too many ranges, or if `is_of_events` is set and the query can distinguish events within one
+/// window.
 pub fn stretches(
     need: &Need,
     windows: Windows,
@@ -110,8 +111,8 @@ pub fn stretches(
         Field::new(TIME, DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())), false);
     let schema = Arc::new(Schema::new(vec![time]));
     let named = Arc::new(DFSchema::try_from(schema.clone())?);
-    // Expressions over events have not been simplified yet: `now()` must become a constant, and
-    // `between` two bounds, each of which may be within a window.
+    // Expressions over events have not been simplified yet. `now()` must become a constant, and
+    // `between` must become two bounds, each of which may fall inside a window.
     let context = SimplifyContext::builder()
         .with_schema(named.clone())
         .with_config_options(state.config().options().clone())

@@ -66,8 +66,10 @@ pub fn named(name: &str) -> String {
 }
 
 impl Answer {
+    /// Starts an empty answer with the given format and columns.
+    ///
     /// # Errors
-    /// The answer contains a type that Arrow cannot encode.
+    /// Fails if the schema contains a type that Arrow cannot encode.
     pub fn new(format: Format, schema: &Schema) -> Result<Self> {
         let field = |field: &Arc<Field>| {
             let named = field.as_ref().clone().with_name(named(field.name()));
@@ -112,8 +114,10 @@ impl Answer {
         bytes > ANSWER_BYTES_MAX
     }
 
+    /// Appends a batch of rows.
+    ///
     /// # Errors
-    /// A value cannot be encoded.
+    /// Fails if a value cannot be encoded.
     pub fn push(&mut self, batch: &RecordBatch) -> Result<()> {
         let columns: Vec<ArrayRef> = batch
             .columns()

@@ -56,8 +56,10 @@ pub fn about_of(table: &str) -> &'static str {
     }
 }
 
+/// Describes all tables, columns and functions as JSON.
+///
 /// # Errors
-/// Those of [`Columns::new`].
+/// Same as [`Columns::new`].
 pub fn all(tables: &[Table], state: &SessionState) -> Result<Value> {
     let table = |table: &Table| {
         let columns = Columns::new(table)?;

@@ -39,7 +39,7 @@ pub fn lines(plan: &Arc<dyn ExecutionPlan>, scans: &Scans) -> Vec<String> {
         let done = step.metrics().and_then(|metrics| done(&metrics)).unwrap_or_default();
         lines.push(cut(format!("{indent}{first}")) + &done);
         lines.extend(details.into_iter().map(|line| cut(format!("{indent}  {line}"))));
-        // The stack returns the last child first, so they are reversed.
+        // The stack is last in, first out, so push the children in reverse.
         steps.extend(step.children().into_iter().rev().map(|child| (child.clone(), depth + 1)));
     }
     lines

@@ -16,13 +16,14 @@ use datafusion::physical_plan::{
     ReplaceChildrenOptions, SendableRecordBatchStream, StatisticsArgs,
 };
 
-/// Rows without an order. `Display` gives the line in `EXPLAIN`.
+/// A source of unordered rows. Its `Display` output is the line shown in `EXPLAIN`.
 pub trait Source: fmt::Debug + fmt::Display + Send + Sync + 'static {
     fn partitions(&self) -> usize {
         1
     }
 
-    /// The number of rows of all partitions, by which the sides of a join are chosen.
+    /// Estimates the number of rows in all partitions. The planner uses this to choose the sides of
+    /// a join.
     fn estimated_rows(&self) -> Option<usize> {
         None
     }

@@ -16,7 +16,7 @@ pub struct Scans {
 }
 
 impl Scans {
-    /// Notes that more bytes will be read. Returns how many there are in all.
+    /// Records that `bytes` more bytes will be read. Returns the new total.
     pub fn add(&self, bytes: u64) -> u64 {
         self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
     }

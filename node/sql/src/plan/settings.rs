@@ -31,8 +31,10 @@ impl Settings {
         Self { remote_aggregation: false, ..self }
     }
 
+    /// Parses settings from their names and values.
+    ///
     /// # Errors
-    /// A setting does not exist, or has another type.
+    /// Fails if a setting does not exist, or its value has the wrong type.
     pub fn parse(asked: &BTreeMap<String, Value>) -> Result<Self> {
         let mut settings = Self::default();
         for (name, value) in asked {

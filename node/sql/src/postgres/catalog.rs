@@ -22,7 +22,7 @@ use crate::output::describe::about_of;
 pub const SYSTEM: &str = "pg_catalog";
 pub const INFORMATION: &str = "information_schema";
 
-/// One table per line.
+/// The definitions of the catalog tables, one per line.
 const RELATIONS: &str = include_str!("catalog/relations.txt");
 /// Tables with rows.
 const FILLED: [&str; 20] = [
@@ -59,7 +59,7 @@ const DATABASE: u32 = 16_000;
 pub struct Relation {
     pub schema: &'static str,
     pub name: &'static str,
-    /// 0 for views.
+    /// The table's OID; 0 for views.
     pub oid: u32,
     columns: &'static str,
 }
@@ -73,7 +73,7 @@ impl Relation {
         })
     }
 
-    /// Without a schema, only `pg_catalog` is searched.
+    /// Finds a catalog table by name. If no schema is given, only `pg_catalog` is searched.
     pub fn find(schema: Option<&str>, name: &str) -> Option<Self> {
         Self::all()
             .find(|relation| relation.name == name && relation.schema == schema.unwrap_or(SYSTEM))

@@ -29,8 +29,11 @@ pub use parameters::{ImpliedTypes, placeholders};
 /// [`crate::limits::budget`] has counted the operators in the text.
 const PATTERNS_MAX: usize = 100;
 
+/// Rewrites a statement from PostgreSQL's dialect to DataFusion's, and inlines the parameter values
+/// if they are given.
+///
 /// # Errors
-/// A parameter has no value.
+/// Fails if a parameter has no value.
 pub fn adapt(
     mut statement: Statement,
     client: &PgClient,
@@ -63,7 +66,7 @@ struct Dialect<'a> {
     /// Values of parameters, or `None` to keep placeholders.
     parameters: Option<&'a [Expr]>,
     said: &'a mut ImpliedTypes,
-    /// How many patterns of `LIKE ANY` there were.
+    /// Number of `LIKE ANY` patterns seen so far.
     patterns: usize,
 }
 
@@ -130,7 +133,7 @@ impl VisitorMut for Dialect<'_> {
     type Break = DataFusionError;
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<DataFusionError> {
-        // Grafana checks this way whether a schema is in the search path.
+        // Grafana uses such a subquery to check whether a schema is in the search path.
         if let Expr::InSubquery { expr: of, subquery, negated } = expr
             && subquery.to_string().contains("'search_path'")
         {

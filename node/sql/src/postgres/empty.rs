@@ -112,7 +112,7 @@ fn columns(factor: &TableFactor) -> Vec<String> {
     }
 }
 
-/// Returns the name of a table within its query.
+/// Returns the name by which a query refers to a table.
 fn called(factor: &TableFactor) -> Option<String> {
     match factor {
         TableFactor::Table { alias: Some(alias), .. }
@@ -183,7 +183,7 @@ fn adds_up(item: &SelectItem) -> bool {
     item.visit(&mut Sums(0)).is_break()
 }
 
-/// Reduces a query without rows to the names of its columns.
+/// If a query can have no input rows, strips it down to its column names.
 pub fn clear(select: &mut Select) {
     if select.from.is_empty() || !select.from.iter().any(has_no_rows) {
         return;

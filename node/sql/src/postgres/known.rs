@@ -1,4 +1,4 @@
-//! What the catalog describes: the client's session and its tables.
+//! The data that the catalog describes: the client's session and its tables.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ impl Known {
         Self { client: client.clone(), tables }
     }
 
-    /// Tables with their OIDs. Stable as long as no kind of table is added.
+    /// Returns the tables with their OIDs. The OIDs are stable as long as no new kind of table is
+    /// added.
     pub fn numbered(&self) -> impl Iterator<Item = (u32, &str, &Columns)> {
         (FIRST_OID..)
             .zip(&self.tables)

@@ -18,13 +18,14 @@ use super::known::Known;
 use super::{PUBLIC, types};
 use crate::output::describe::about_of;
 
-/// Type name by OID.
+/// The function that returns the name of a type, given its OID.
 pub const FORMAT_TYPE: &str = "format_type";
-/// Comment by OID or name of the table, and column number.
+/// The function that returns a comment, given the OID or name of a table and a column number.
 pub const COMMENT: &str = "pg_comment";
-/// Table name by OID. Names are returned unchanged.
+/// The function that returns the name of a table, given its OID. If it is given a name, it returns
+/// it unchanged.
 pub const TABLE_NAME: &str = "pg_table_name";
-/// OID by table name.
+/// The function that returns the OID of a table, given its name.
 pub const TABLE_OID: &str = "pg_table_oid";
 /// Quotes an identifier if it needs quotes.
 pub const QUOTE_IDENT: &str = "quote_ident";
@@ -89,8 +90,10 @@ fn quoted(name: &str) -> String {
     }
 }
 
+/// Registers the catalog lookup functions in a session.
+///
 /// # Errors
-/// Never in practice.
+/// Never fails in practice.
 pub fn register(state: &mut SessionState, known: &Known) -> Result<()> {
     let system = || Relation::all().filter(|relation| relation.oid != 0);
     let called = known.numbered().map(|(oid, name, _)| (oid.to_string(), name.to_owned()));

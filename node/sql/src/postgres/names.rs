@@ -1,4 +1,5 @@
-//! Names of unnamed result columns as in PostgreSQL: `count`, where DataFusion has `count(*)`.
+//! Names result columns without an alias as PostgreSQL does: `count` rather than DataFusion's
+//! `count(*)`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -13,7 +14,8 @@ use datafusion::sql::sqlparser::parser::Parser;
 /// Separates a column name from a suffix that makes it unique. Clients only see the name.
 pub const NUMBERED: char = '\u{1f}';
 
-/// Returns `None` if the query selects `*`.
+/// Returns the names that PostgreSQL would give to the result columns. `None` if the statement is
+/// not a query, or selects `*`.
 pub fn of(statement: &Statement) -> Option<Vec<String>> {
     let Statement::Statement(statement) = statement else { return None };
     let Inner::Query(query) = &**statement else { return None };
@@ -42,7 +44,7 @@ pub fn first(query: &Query) -> Option<&[SelectItem]> {
     }
 }
 
-/// Unquoted identifiers are lower case.
+/// Returns an identifier, converted to lower case unless it is quoted.
 pub fn folded(name: &Ident) -> String {
     if name.quote_style.is_some() { name.value.clone() } else { name.value.to_lowercase() }
 }

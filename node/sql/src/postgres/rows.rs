@@ -54,7 +54,8 @@ pub fn parameters(types: &[u32], out: &mut Vec<u8>) {
 }
 
 impl Rows {
-    /// Starts with the row description. The client says which columns it wants in binary.
+    /// Starts a result by writing its row description. The client chooses which columns are sent in
+    /// binary.
     pub fn new(schema: &Schema, names: Option<&[String]>, client: &PgClient) -> Self {
         let is_binary = |at: usize| match client.binary[..] {
             [all] => all,
@@ -101,8 +102,10 @@ impl Rows {
         self.out.len()
     }
 
+    /// Encodes and appends a batch of rows.
+    ///
     /// # Errors
-    /// A value cannot be encoded.
+    /// Fails if a value cannot be encoded.
     pub fn push(&mut self, batch: &RecordBatch) -> Result<()> {
         let cells = batch.columns().iter().zip(&self.columns);
         let cells: Vec<(Cells, bool)> = cells

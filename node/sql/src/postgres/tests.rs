@@ -148,7 +148,7 @@ impl Bench {
     }
 }
 
-/// Recorded from `psql`, JDBC and SQLAlchemy. An empty line separates statements.
+/// The statements were recorded from `psql`, JDBC and SQLAlchemy. An empty line separates them.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_programs_ask_to_look_around_has_an_answer() {
     let bench = Bench::new().await;

@@ -23,14 +23,14 @@ pub const NUMERIC: u32 = 1700;
 pub const UUID: u32 = 2950;
 pub const JSONB: u32 = 3802;
 
-/// One type per line.
+/// The definitions of all types, one per line.
 const ALL: &str = include_str!("catalog/types.txt");
 
 #[derive(Clone, Copy, Debug)]
 pub struct Type {
     pub oid: u32,
     pub name: &'static str,
-    /// In bytes; -1 for variable length.
+    /// Size of a value in bytes; -1 for variable length.
     pub length: i16,
     pub category: &'static str,
     /// Element type of an array.

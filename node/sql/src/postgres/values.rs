@@ -14,8 +14,10 @@ pub const DAY_MICROS: i64 = 86_400_000_000;
 /// Maximum number of elements in a list.
 const LIST_MAX: usize = 20_000;
 
+/// Converts all of a client's parameter values to SQL expressions.
+///
 /// # Errors
-/// A value does not match its type.
+/// Fails if a value does not match its type.
 pub fn all(client: &PgClient) -> Result<Vec<Expr>> {
     let value = |(at, value): (usize, &PgValue)| {
         let of = client.types.get(at).copied().unwrap_or_default();
@@ -33,8 +35,10 @@ pub fn all(client: &PgClient) -> Result<Vec<Expr>> {
     client.values.iter().enumerate().map(value).collect()
 }
 
+/// Returns a null of the type with OID `of`. An unspecified type (0) is treated as text.
+///
 /// # Errors
-/// Never in practice.
+/// Never fails in practice.
 pub fn typed_null(of: u32) -> Result<Expr> {
     null_of(if of == 0 { types::TEXT } else { of })
 }
@@ -197,7 +201,7 @@ fn values(bytes: &[u8]) -> Option<Expr> {
     Some(array(made))
 }
 
-/// Decodes a numeric, which has groups of four digits.
+/// Decodes PostgreSQL's binary `numeric` format, which uses groups of four digits.
 fn numeric(bytes: &[u8]) -> Option<String> {
     let numbers: Vec<i16> =
         bytes.chunks_exact(2).map(|pair| i16::from_be_bytes([pair[0], pair[1]])).collect();

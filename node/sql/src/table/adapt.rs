@@ -17,8 +17,8 @@ use crate::functions::properties::{JSON_TEXT, JsonText};
 use crate::table::columns::{Columns, PROPERTIES, Source, type_of};
 use crate::table::derived_column::{Derivation, DerivedColumn};
 
-/// Metadata of a file about its columns for properties: `[["page", false]]`. The second value says
-/// whether some events have the property in their JSON nevertheless.
+/// Key of the file metadata that lists the file's property columns, such as `[["page", false]]`.
+/// The flag says whether some events also have the property in their JSON.
 const SAID: &str = "tallymesh.properties";
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ type Expr = Arc<dyn PhysicalExpr>;
 
 impl PhysicalExprAdapter for Adapter {
     fn rewrite(&self, expr: Expr) -> Result<Expr> {
-        // A replaced column belongs to the file already, so it must not be visited again.
+        // The replacement already refers to the file's columns, so it must not be visited again.
         let done = |expr| Ok(Transformed::new(expr, true, TreeNodeRecursion::Jump));
         expr.transform_down(|expr| {
             if let Some(name) = property_asked(&expr) {

@@ -60,7 +60,7 @@ pub struct Column {
 #[derive(Clone, Debug)]
 pub struct ColumnCache {
     bytes_max: u64,
-    /// The batches of a column, by the name of the file.
+    /// The cached batches, by file name and column.
     batches: Cache<(String, Column), Arc<[ArrayRef]>>,
     seen: Cache<Column, Seen>,
 }
@@ -70,7 +70,7 @@ pub struct ColumnCache {
 enum Seen {
     /// The number of the first query that read it.
     By(u64),
-    /// It did not fit. Trying again would only cost time.
+    /// The column did not fit in the cache. Trying again would only waste time.
     TooLarge,
 }
 
@@ -100,8 +100,8 @@ impl ColumnCache {
         Self { bytes_max, batches, seen }
     }
 
-    /// Whether a query should read these columns through the cache: others have read them before,
-    /// and they probably fit.
+    /// Whether a query should read these columns through the cache. That is the case if other
+    /// queries have read them before and they probably fit.
     pub fn admits(&self, query: u64, columns: &[Column], files: &[File]) -> bool {
         let is_wanted = |column: &&Column| {
             let seen = self.seen.get_with_by_ref(*column, || Seen::By(query));
@@ -117,15 +117,17 @@ impl ColumnCache {
         wanted > 0 && wanted == columns.len() && fits
     }
 
-    /// Whether there is room for so many bytes of one file, and of all files of a scan.
+    /// Whether the cache has room for `of_file` bytes from one file, and `of_scan` bytes from the
+    /// whole scan.
     fn fits(&self, of_file: u64, of_scan: u64) -> bool {
         of_file <= self.bytes_max / FILE_SHARE && of_scan <= self.bytes_max
     }
 
-    /// A step that reads files through the cache. `read` plans the scan of a single file.
+    /// Creates a plan step that reads files through the cache. `read` plans the scan of a single
+    /// file.
     ///
     /// # Errors
-    /// Those of `read`.
+    /// Returns any error from `read`.
     pub fn scan(
         &self,
         about: About,
@@ -179,7 +181,7 @@ pub struct CachedScan {
     cache: ColumnCache,
     pub about: About,
     columns: Arc<[Column]>,
-    /// By partition.
+    /// The files to read, grouped by partition.
     parts: Vec<Vec<Part>>,
     /// Size of the columns that are decoded so far.
     bytes: Arc<AtomicU64>,
@@ -252,7 +254,7 @@ impl Source for CachedScan {
     }
 }
 
-/// Passes the rows of a file on, and caches them once it has seen all.
+/// Passes on the rows of a file, and caches them once the whole file has been read.
 struct Filler {
     cache: ColumnCache,
     file: String,
@@ -262,7 +264,7 @@ struct Filler {
     batches: BatchCoalescer,
     /// The batches so far; `None` once they are too large to be cached.
     read: Option<Vec<RecordBatch>>,
-    /// Bytes that are decoded so far.
+    /// Number of bytes decoded from this file so far.
     of_file: u64,
     of_scan: Arc<AtomicU64>,
 }

@@ -25,7 +25,7 @@ pub enum Source {
     Same(&'static str),
     /// The first column, or the second one where the first is null.
     Either(&'static str, &'static str),
-    /// Several columns, combined to a struct for a function.
+    /// Several columns, combined into a struct that is passed to a function.
     Together(&'static [&'static str]),
     Property(String, Kind),
     Properties,
@@ -111,7 +111,7 @@ const OF_WINDOWS: [ColumnSpec; 16] = [
     ("dimensions", Source::Same("dimensions"), "dimensions of defined metrics: dimensions['plan']"),
 ];
 
-/// Views make comparing and grouping texts possible without copying them.
+/// Maps text types to Arrow's view types, which can be compared and grouped without copying.
 fn viewed(data_type: &DataType) -> DataType {
     if *data_type == DataType::Utf8 { DataType::Utf8View } else { data_type.clone() }
 }
@@ -166,8 +166,10 @@ fn field(name: &str, source: &Source, files: &Schema) -> Result<Field> {
 }
 
 impl Columns {
+    /// Builds the columns of a table from the node's description of it.
+    ///
     /// # Errors
-    /// The node uses columns that this build does not know.
+    /// Fails if the node uses columns that this build does not know.
     pub fn new(table: &Table) -> Result<Self> {
         let files = in_files(&table.columns)?;
         let said: &[ColumnSpec] = if table.name == EVENTS { &OF_EVENTS } else { &OF_WINDOWS };

@@ -22,13 +22,14 @@ pub enum Derivation {
     /// The first argument, or the second one where the first is null.
     Either,
     Together,
-    /// From the property's own column, if the file has one, and from the JSON, if it may be there.
+    /// One property. It is read from its own column, if the file has one, and from the JSON, if it
+    /// may be stored there.
     Property {
         name: String,
         kind: Kind,
         has_column: bool,
     },
-    /// All properties: from the columns with these names, and the JSON.
+    /// All properties, combined from the columns with these names and from the JSON.
     Properties(Vec<String>),
     Dimension(String),
 }

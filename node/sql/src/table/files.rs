@@ -1,5 +1,6 @@
-//! A table made of files. They are looked up again for each query, and those that cannot contain
-//! matching rows are skipped. Expired events may still be in files, but never in an answer.
+//! A table backed by files. The files are looked up again for each query, and those that cannot
+//! contain matching rows are skipped. Expired events may still be in files, but never appear in an
+//! answer.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -113,7 +114,7 @@ impl Files {
         Ok(found)
     }
 
-    /// A condition over all columns of the table.
+    /// Compiles a filter expression against the table's full schema.
     fn filter(&self, state: &dyn Session, filter: Expr) -> Result<Filter> {
         state.create_physical_expr(filter, &DFSchema::try_from(self.columns.schema.clone())?)
     }
@@ -231,7 +232,7 @@ impl TableProvider for Files {
 }
 
 impl Files {
-    /// Reads the rows of some files whose retention is not over.
+    /// Reads the unexpired rows of some files.
     fn unexpired(
         &self,
         wanted: &Wanted<'_>,
@@ -251,7 +252,8 @@ impl Files {
         self.filtered(wanted, &[EVENT, RECEIVED], is_kept(kept)?, read)
     }
 
-    /// Filters the rows of a scan by a condition on some columns, which need not be wanted.
+    /// Filters the rows of a scan by a condition on `columns`, which do not have to be part of the
+    /// output.
     fn filtered(
         &self,
         wanted: &Wanted<'_>,
@@ -299,7 +301,7 @@ fn is_kept(kept: &RetainedSince) -> Result<Expr> {
 }
 
 impl Files {
-    /// Reads files, through the cache if that pays.
+    /// Reads files, through the cache if that is worthwhile.
     fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
         let schema = Arc::new(self.columns.schema.project(&wanted.projection)?);
         // The column with all properties is not cached: without the cache, single properties are

@@ -24,7 +24,7 @@ use tallymesh_protocol::sql::File;
 
 use crate::node::Node;
 
-/// The URL of its files in plans.
+/// The URL under which plans refer to this store.
 pub const URL: &str = "tallymesh://files";
 /// Maximum gap between two parts that is read along with them, in bytes, because another request
 /// would take longer.

@@ -25,9 +25,9 @@ const FIRST_ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// What librdkafka reports through callbacks.
 pub struct Said {
-    /// Events that the group has yet to read; negative if unknown.
+    /// The number of events that the consumer group has yet to read; negative if unknown.
     lag: AtomicI64,
-    /// The last message in its log, which says more than its error codes.
+    /// The last log message from librdkafka, which is more informative than its error codes.
     last: Mutex<String>,
 }
 

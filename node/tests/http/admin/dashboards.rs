@@ -116,7 +116,7 @@ async fn a_key_that_shows_a_dashboard_asks_what_its_panels_ask() {
         "/prometheus/api/v1/query?query=purchase",
         "/v1/live?query=metric%3Dpurchase%26range%3D1h",
     ] {
-        // The Prometheus API uses another status for this.
+        // The Prometheus API refuses with 400 instead of 403.
         assert_eq!(
             get(path).await.status,
             if path.starts_with("/prometheus") { 400 } else { 403 },

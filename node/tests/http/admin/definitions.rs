@@ -121,7 +121,7 @@ async fn sent_around_a_definition(
     );
     stream.write_all(head.as_bytes()).await.expect("sent");
     stream.write_all(&body[..length / 2]).await.expect("sent");
-    // The request is being read, with the definitions of that time.
+    // Wait until the node has started to read the request, using the old definitions.
     node.until("tallymesh_admission_held_bytes", |held| held > 0.0).await;
     let added = node
         .post_json(

@@ -1,4 +1,5 @@
-//! Deleting events: every count becomes what it would be without them, and corrected events count.
+//! Deleting events: every count becomes what it would have been without them, and corrected events
+//! can be sent in their place.
 
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
@@ -7,7 +8,8 @@ use super::super::harness::{TestNode, answer, in_time};
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Purchases on three days with two plans.
+/// Returns purchases spread over three days and two plans, with timestamps that are `wrong_ms` too
+/// early.
 fn orders(now_ms: i64, range: std::ops::Range<i64>, wrong_ms: i64) -> Value {
     let order = |n: i64| {
         let plan = if n % 2 == 0 { "free" } else { "pro" };

@@ -321,7 +321,7 @@ async fn three_nodes_start_from_one_file() {
     stop(&mut nodes).await;
 }
 
-/// Settings made on a single node hold for all after it has grown to three.
+/// Settings made on a single node apply to all nodes after the cluster has grown to three.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_entry_grows_to_three_and_nothing_is_restarted() {
     let file = OneFile::new(3);

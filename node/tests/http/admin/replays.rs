@@ -72,7 +72,7 @@ async fn a_question_that_is_kept_has_the_same_answer_out_of_windows_while_events
     // Partial results are never visible.
     assert_eq!(rows(&node, "metric=signup_by_plan").await, before);
     for n in 0..10 {
-        // Half of them are sent again.
+        // Half of the events in each batch are duplicates.
         send(&node, 500 + n * 50..600 + n * 50).await;
     }
     let done = until_done(&node, "signup_by_plan").await;
@@ -259,7 +259,7 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
     let node = TestNode::start().await;
     send(&node, 0..7_200).await;
     let query = json!({"metric": "signup", "group_by": ["plan"], "agg": ["count", "users"]});
-    // There are too many distinct amounts.
+    // The second panel groups by `amount`, which has too many distinct values.
     let panels = json!([
         {"id": "plans", "kind": "query", "query": query},
         {"id": "amounts", "kind": "query", "query": {"metric": "signup", "group_by": "amount"}}

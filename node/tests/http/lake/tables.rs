@@ -1,4 +1,4 @@
-//! Tables for other programs contain the same numbers as the node's answers.
+//! The tables exported for other programs contain the same numbers as the node's answers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -111,7 +111,7 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
             node.restart_with(|config| config.lake.hot = ByteSize::mib(64)).await;
         }
     }
-    // The tables follow when events are taken back.
+    // The tables are updated when events are deleted.
     let which = json!({"event": "sampled", "from": "2026-01-01"});
     assert_eq!(node.take_back("/v1/events/delete", which).await["state"], "done");
     let left = "SELECT (SELECT count(*) FROM tm.default.events), (SELECT sum(events)::BIGINT FROM \
@@ -178,7 +178,7 @@ async fn a_disk_that_is_nearly_full_has_no_room_for_tables_and_takes_events() {
     );
     let tables = std::path::Path::new(&node.config.node.data_dir).join("tables");
     assert!(tables.exists());
-    // More than writes need, but too little for tables.
+    // Leave enough free space for writes, but too little for tables.
     free_bytes.store(3 << 19, Ordering::Relaxed);
     node.restart_with(|_| {}).await;
     in_time("room", async { while tables.exists() || node.get(table).await.is_ok() {} }).await;

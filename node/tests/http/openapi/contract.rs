@@ -111,7 +111,7 @@ impl Contract {
 
 /// Validation errors of a value against a schema of the document.
 pub fn errors(document: &Value, schema: &Value, value: &Value) -> Vec<String> {
-    // In one document, so that references from the root resolve.
+    // Put the schema and the components in one document, so that references from the root resolve.
     let mut whole = schema.clone();
     whole["components"] = document["components"].clone();
     let validator = jsonschema::draft202012::options()

@@ -92,7 +92,7 @@ fn history_is_counted_on_its_own_day_or_asked_about() {
         code == 0 && said.contains("20 accepted") && !said.contains("no time"),
         "{code} {said} {error}"
     );
-    // They are too old for the node to detect duplicates.
+    // These events are too old for the node to detect duplicates.
     assert!(said.contains("20 are older than `dedup.horizon`"), "{said}");
     assert_eq!(
         (seeding.count(&["--range", "60d"]), seeding.count(&["--range", "1d"])),
@@ -108,7 +108,7 @@ fn history_is_counted_on_its_own_day_or_asked_about() {
     assert!(code == 1 && said.contains("1 lines without the time field"), "{code} {said}");
 }
 
-/// The example of `docs/taking-events-back.md`, then the other commands that mend data.
+/// Runs the example from `docs/taking-events-back.md`, then the other commands that correct data.
 #[test]
 fn an_import_in_the_wrong_time_zone_is_mended_in_two_commands() {
     let seeding = Seeding::new();

@@ -1,5 +1,5 @@
-//! Funnels on a complete node. The events of a person lie in several shards and came twice, late,
-//! or before the person was identified.
+//! Funnels on a complete node. A person's events are spread over several shards, and arrive twice,
+//! late, or before the person was identified.
 
 mod cases;
 mod surprises;
@@ -253,7 +253,8 @@ struct Did {
     at_ms: i64,
 }
 
-/// People by step, computed by brute force: from each entry to the next event of the next step.
+/// Counts the people who reached each step by brute force: from each entry, it follows the next
+/// event of each following step.
 fn counted(
     done: &[Did],
     entries: std::ops::Range<i64>,
@@ -288,7 +289,7 @@ fn counted(
 async fn a_funnel_stays_right_whatever_comes_late_comes_twice_or_moves_to_files() {
     let mut node = TestNode::start_with(|config| config.cluster.shards = 2).await;
     let now = node.machine.clock.wall_ms();
-    // Whole days.
+    // Align the range to whole days.
     let start = now - now % DAY_MS - 4 * DAY_MS;
     let entries = start..start + 2 * DAY_MS;
     // Events in random order, from a day before the range to a day after it, because people who

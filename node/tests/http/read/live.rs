@@ -54,7 +54,7 @@ async fn a_snapshot_comes_first_and_a_change_within_a_second_of_its_ack() {
             "{event:?}"
         );
         let query = event.data["query"].as_u64().expect("an index") as usize;
-        // One shard may have been read before the others had their events.
+        // One shard may have been read before the others had received their events.
         seen[query] = event.data["changed"]
             .get(0)
             .cloned()

@@ -161,7 +161,8 @@ async fn top_features_are_ten_by_users_through_whatever_metric_counts_them() {
         ];
     })
     .await;
-    // Uses without a feature, and another event that has the most used feature as a property.
+    // Add `feature_used` events that name no feature, and a different event whose property names
+    // the most used feature.
     let mut events: Vec<Value> =
         (0..20).map(|user| json!({"event": "feature_used", "user_id": user})).collect();
     events.push(json!({"event": "click", "user_id": "x", "properties": {"feature": "f11"}}));
@@ -176,7 +177,7 @@ async fn top_features_are_ten_by_users_through_whatever_metric_counts_them() {
                 "user_id": user,
                 "properties": {"feature": name}
             });
-            // Many uses by few users must not rank as used by many.
+            // A feature that a few users use often must not rank as widely used.
             events.extend(std::iter::repeat_n(event, 15 - users));
         }
         sent.push((users, name, users * (15 - users)));

@@ -158,8 +158,8 @@ async fn prometheus_numbers_are_a_plain_count() {
         rates
     );
     assert_eq!(world.one("sum(page_view)").await, views(5).count() as f64, "the last five minutes");
-    // Including series without events in the last ten minutes: a series stays for days after its
-    // last event.
+    // This includes series without events in the last ten minutes, because a series lives on for
+    // days after its last event.
     let seen = counted(views(MINUTES), |e| format!("{} {}", e.country, e.source)).len() as f64;
     assert_eq!(world.one("count(increase(page_view[10m]))").await, seen);
     let active = counted(views(10), |e| format!("{} {}", e.country, e.source)).len() as f64;
@@ -222,7 +222,7 @@ async fn prometheus_subqueries_shares_and_absence_are_of_events() {
         views(0, 10),
         "each event is in one step"
     );
-    // Steps are aligned to 1970, so the moment may lie between two.
+    // Steps are aligned to the Unix epoch, so the current time may lie between two steps.
     let late = world.now_ms / MINUTE_MS % 2;
     let busiest = (0..5).map(|step| views(late + step * 2, 2)).fold(0.0, f64::max);
     assert_eq!(world.one("max_over_time(sum(page_view)[10m:2m])").await, busiest);

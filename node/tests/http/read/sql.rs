@@ -109,7 +109,7 @@ async fn events_are_there_as_soon_as_they_were_acked() {
         (&json!(true), &json!(["events"]), &json!(4))
     );
 
-    // A property is found both as a column and in `properties`, as it was sent.
+    // A property can be read both as a column and from `properties`, with the value that was sent.
     let pages = "select page, properties['price'], properties->>'tags' from events where \
                  properties->>'page' = '/a' or page = '/b' order by time";
     assert_eq!(

@@ -33,8 +33,8 @@ async fn bodies_in_flight_are_bounded_and_room_comes_back() {
         c.ingest.admission_wait = Period::ms(20);
     })
     .await;
-    // Everything but the end is sent: memory is reserved for what has arrived, not for the
-    // announced size.
+    // Send almost the whole body, because memory is reserved for the bytes that have arrived, not
+    // for the announced size.
     let most = format!("{UNFINISHED}{}", " ".repeat(7_999_000));
     let held = [connect(&node, &most).await, connect(&node, &most).await];
     node.until("tallymesh_admission_held_bytes", |held| held >= 15_990_000.0).await;

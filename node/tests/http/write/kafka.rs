@@ -84,7 +84,7 @@ fn code(answer: &[u8], topic: &str, version: i16) -> i16 {
     i16::from_be_bytes([answer[at], answer[at + 1]])
 }
 
-/// An API key as a SASL PLAIN password, after its length field.
+/// Encodes an API key as the password of a SASL PLAIN message, with a length prefix.
 fn plain(key: &str) -> Vec<u8> {
     let token = [b"\0anybody\0", key.as_bytes()].concat();
     [&(token.len() as i32).to_be_bytes(), &token[..]].concat()

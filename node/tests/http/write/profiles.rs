@@ -20,7 +20,7 @@ async fn known(node: &TestNode, user: &str) -> Value {
     if got.is_ok() { got.body["properties"].clone() } else { json!(got.problem()) }
 }
 
-/// Sends an event of a user. Returns all events by plan.
+/// Sends a purchase by a user. Returns the total event counts by plan.
 async fn buy(node: &TestNode, user: &str) -> BTreeMap<String, u64> {
     assert_eq!(
         node.post_json("/v1/events", &json!({"event": "buy", "user_id": user})).await.counts(),

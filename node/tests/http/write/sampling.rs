@@ -1,4 +1,4 @@
-//! Sampling: of many similar events, some are stored with a weight for all.
+//! Sampling: out of many similar events only some are stored, weighted to represent all of them.
 
 use serde_json::{Value, json};
 

@@ -18,7 +18,8 @@ async fn set(node: &TestNode, schema: &Value) -> Answer {
     node.post_json("/v1/schemas", schema).await
 }
 
-/// Version of the newest schema, the number of checked events, and those that differ.
+/// Returns the version of the newest schema, and how many events were checked against it and did
+/// not match.
 async fn newest(node: &TestNode) -> (Value, Value) {
     let got = node.get("/v1/schemas").await;
     assert!(got.is_ok(), "{got:?}");

@@ -95,7 +95,7 @@ async fn visitors_are_where_their_address_is_and_servers_are_nobodys_place() {
     ] {
         assert_eq!(visit(&node, address, event(id)).await.counts(), (200, 1, 0, 0), "{address}");
     }
-    // The same event over another network, and an event that contains its own location.
+    // Send the same event again from another network, then an event that contains its own location.
     assert_eq!(visit(&node, "9.9.9.9", event("1")).await.counts(), (200, 0, 1, 0));
     assert_eq!(
         visit(&node, "9.9.9.9", json!({"event": "view", "country": "FR"})).await.counts(),

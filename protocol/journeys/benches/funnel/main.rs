@@ -62,7 +62,7 @@ fn sources(of_step: u64) -> Vec<Source> {
     runs(of_step).map(|rows| source(rows, true)).collect()
 }
 
-/// A small run of each shard, with events of the last day.
+/// Returns one small run per shard, with events from the last day.
 fn newest() -> impl Iterator<Item = Source> {
     let row = |seed: u64| Row {
         person: person_of(random((seed >> 8) % PEOPLE + 1)),

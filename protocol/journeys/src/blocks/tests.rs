@@ -1,7 +1,7 @@
 use super::*;
 use crate::{Link, People, Row, Tally};
 
-/// What each person did.
+/// Collects the rows of each person.
 #[derive(Default)]
 struct All(Vec<Vec<Row>>);
 
@@ -24,15 +24,15 @@ fn all(sources: Vec<Source>, from_ms: i64, to_ms: i64) -> Vec<Vec<Row>> {
     all
 }
 
-/// The first half of them are devices.
+/// Number of ids in the test data. The first half of them are devices.
 const PEOPLE: u64 = 4_000;
 
 const fn spread(person: u64) -> u64 {
     (person + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
 }
 
-/// Runs of three days of two shards, which number their kinds differently, with links and some late
-/// events.
+/// Builds runs for three days and two shards, with links and some late events. The two shards
+/// number their row kinds differently.
 fn sources(runs: usize, rows: u64) -> Vec<Source> {
     let meanings: [Arc<[Meaning]>; 2] =
         [[Some((1, 0)), None, Some((2, 1))].into(), [Some((2, 0)), Some((1, 2)), None].into()];

@@ -6,10 +6,11 @@ use std::ops::Range;
 use super::{End, Found, Funnel, STEP_BITS};
 use crate::Row;
 
-/// Assigns events to steps. An event that matches several steps may make room for another one.
+/// Assigns events to steps. An event that matches several steps may be moved to another step to
+/// make room for a new event.
 #[derive(Debug, Default)]
 pub(super) struct Matching {
-    /// By step: the row, and the steps that it matches.
+    /// For each step: the row assigned to it, and all steps that this row matches.
     taken: Vec<Option<(u32, u32)>>,
     /// Kinds of rows within the window, with how many there are of each.
     kinds: Vec<(u32, u32)>,

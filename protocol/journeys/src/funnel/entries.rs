@@ -1,6 +1,6 @@
-//! How far each single entry leads: to the first event of the next step, from there to the first
-//! event of the step after that, and so on. For a later entry none of these is earlier, so one pass
-//! per step is enough for all entries.
+//! Determines how far each entry into the funnel gets, by following it to the first event of each
+//! next step. A later entry never reaches a step sooner than an earlier entry, so one pass per step
+//! is enough for all entries.
 
 use super::{End, Found, Funnel};
 use crate::Row;
@@ -31,8 +31,8 @@ impl Entries {
             self.way.push(entry as u32);
             let mut last = entry;
             for step in 1..funnel.steps {
-                // An event can only be one step. If some match two steps, the order of the rows
-                // decides.
+                // An event can only count for one step. If some events match two steps, the order
+                // of the rows decides.
                 let follows = |at: usize| {
                     if is_repeated {
                         at > last

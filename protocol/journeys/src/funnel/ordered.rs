@@ -1,4 +1,4 @@
-//! Finds ways that follow the order of the steps.
+//! Finds sequences of events that match the steps in order.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -67,7 +67,8 @@ impl Cells {
         Some(furthest)
     }
 
-    /// The row of a step that the latest entry leads to. If there are several, the first.
+    /// Returns the row at which `step` was reached from the latest possible entry. If there are
+    /// several such rows, returns the first.
     fn latest(&self, step: usize, rows: usize) -> Option<Furthest> {
         let of_step = self.cells.get(step * rows..(step + 1) * rows)?.iter().enumerate();
         let (row, cell) = of_step
@@ -133,7 +134,7 @@ impl Cells {
         }
     }
 
-    /// Collects the rows of a way.
+    /// Collects into `way` the rows of the attempt that ends at `furthest`.
     pub fn trace(&self, rows: usize, furthest: Furthest, way: &mut Vec<u32>) {
         way.clear();
         let mut row = furthest.row;
@@ -144,8 +145,8 @@ impl Cells {
         way.reverse();
     }
 
-    /// Whether an event at `settled_ms`, up to which all events are known, could still have
-    /// continued one of the ways.
+    /// Whether one of the person's attempts could still be continued by an event at `settled_ms`.
+    /// All events up to that time are known.
     pub fn is_open(&self, funnel: &Funnel, rows: &[Row], reached: usize, settled_ms: i64) -> bool {
         (0..reached.min(funnel.steps - 1)).any(|step| {
             let breaks = |row: &&Row| row.time_ms < settled_ms && funnel.breaks(step, row);

@@ -1,6 +1,6 @@
-//! Follows a person from the newest event back, and stops at the first entry that led to the last
-//! step: no earlier one can be better. This is enough for most people, whose events have a clear
-//! order.
+//! Scans a person's events from newest to oldest, and stops at the first entry that led to the last
+//! step, because no earlier entry can be better. This works for most people, whose events have a
+//! clear order.
 
 use std::ops::Range;
 
@@ -32,7 +32,7 @@ pub(super) struct Quick {
     nearest: Vec<Next>,
 }
 
-/// A way, by its first and last row.
+/// The best attempt so far, identified by its first and last row.
 #[derive(Clone, Copy)]
 struct Best {
     reached: usize,
@@ -86,7 +86,7 @@ impl Quick {
             {
                 (reached, last) = (reached + 1, following);
             }
-            // Of entries at the same time, the first counts.
+            // If several entries have the same time, the first one counts.
             if reached > best.reached || (reached == best.reached && row.time_ms == best.entry_ms) {
                 best = Best { reached, entry_ms: row.time_ms, last };
                 if reached == funnel.steps {
@@ -114,7 +114,8 @@ impl Quick {
     }
 }
 
-/// Writes the rows of a way: for each step, the last one before the next step.
+/// Writes the rows of an attempt to `way`. For each step, it takes the last matching row before the
+/// next step.
 #[inline(always)]
 fn trace<E: Events + ?Sized>(events: &E, best: Best, way: &mut Vec<u32>) {
     way.clear();

@@ -8,7 +8,7 @@ use super::{Count, End, Found, Funnel, Touch, Walker};
 use crate::people::Events;
 use crate::{Packed, People, Row, Stop, Tally};
 
-/// People by the steps that they reached.
+/// The number of people at each step of a funnel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// People who reached this step.
@@ -21,7 +21,8 @@ pub struct Counts {
     pub settled: u64,
     /// The number of people in `settled` who reached the last step from such an entry.
     pub settled_converted: u64,
-    /// For each of the people, the time from the step before to this one, in milliseconds.
+    /// For each step, how long each person took to get there from the previous step, in
+    /// milliseconds.
     took_ms: Vec<Vec<i64>>,
 }
 
@@ -45,7 +46,7 @@ impl Counts {
         }
     }
 
-    /// Records how long each step of a way took.
+    /// Records how long each step of an attempt took.
     fn time<E: Events + ?Sized>(&mut self, events: &E, way: &[u32]) {
         for (step, pair) in way.windows(2).enumerate() {
             let [from, to] = [pair[0], pair[1]].map(|row| events.row(row as usize).time_ms);
@@ -209,7 +210,8 @@ pub fn tally(
 pub struct Series<'s> {
     /// Start of each time step, in order.
     pub starts: &'s [i64],
-    /// Which line of the result counts each group. All other groups share one more line, the last.
+    /// Maps each group to its line in the result. Groups that are not listed share one extra line
+    /// at the end.
     pub lines: &'s HashMap<u32, usize>,
 }
 
@@ -248,7 +250,7 @@ impl Tally for ByTime<'_, '_> {
     fn add(&mut self, rows: &[Row]) {
         let Self { series, walker, touch, all } = self;
         if walker.funnel.count != Count::People {
-            // Each entry or visit has one time, and counts only there.
+            // Each entry or visit is counted only in the time step in which it began.
             return walker.each(rows, &mut |found, way| {
                 let line = series
                     .lines

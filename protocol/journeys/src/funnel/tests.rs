@@ -186,7 +186,7 @@ fn counts_add_up_by_step_group_and_time() {
 #[test]
 fn only_entries_whose_time_is_over_are_settled() {
     let fits = |letter: char| if letter == 'A' { 1 } else { 2 };
-    // An entry has 10 seconds, and all events of the first 100 are known.
+    // The funnel's window is 10 seconds, and all events of the first 100 seconds are known.
     let texts = ["A10 B12", "A10", "A95 B96", "A95", "A10 A95", "A10 A95 B96", "A10 B11 A95"];
     let all: Vec<Row> = texts
         .iter()
@@ -376,8 +376,8 @@ proptest! {
     }
 }
 
-/// Counts as [`tally`] does, but by the general algorithm alone: a limit between steps that nobody
-/// exceeds rules out the quick one.
+/// Counts as [`tally`] does, but only with the general algorithm. It disables the quick one by
+/// setting a time limit between steps that nobody exceeds.
 fn tally_slowly(people: &People, funnel: &Funnel) -> Option<hashbrown::HashMap<u32, Counts>> {
     let step_windows_ms = vec![i64::MAX; funnel.steps - 1];
     tally(people, &Funnel { step_windows_ms, ..funnel.clone() }, Touch::Entry, &|| false)

@@ -1,4 +1,4 @@
-//! Explains why a way ended where it did, for queries about single people.
+//! Explains why a person got no further in a funnel, for queries about single people.
 
 use super::{End, Found, Funnel, Order, STEP_BITS};
 use crate::Row;
@@ -37,12 +37,13 @@ pub enum Why {
         row: usize,
         by: usize,
     },
-    /// All steps have events, but no way leads through all of them.
+    /// All steps have events, but no valid sequence leads through all of them.
     NoWay,
 }
 
 impl Why {
-    /// `way` are the rows that a [`super::Walker`] found for this person.
+    /// Explains a person's result. `way` holds the rows that a [`super::Walker`] found for this
+    /// person.
     pub fn of(funnel: &Funnel, rows: &[Row], found: Found, way: &[u32]) -> Self {
         match found.end {
             End::Converted => return Self::Converted,

@@ -9,9 +9,9 @@ use crate::{Link, Run};
 /// Rows that are assigned to another person.
 #[derive(Debug, Default)]
 pub(super) struct Joined {
-    /// By part: ids whose rows belong to a user, sorted.
+    /// For each part: the sorted ids whose rows belong to a user.
     ids: Vec<Vec<u64>>,
-    /// By part: the users, with these rows.
+    /// For each part: the reassigned rows, each with its user.
     rows: Vec<Vec<(u64, u64)>>,
     pub people: u64,
 }
@@ -45,9 +45,10 @@ const fn like(id: u64) -> usize {
 }
 
 impl Chosen {
-    /// Links of the ids of a part that were reported within a time range. A block only knows when
-    /// each was first and last reported. If it covers more time than the range, the runs that it
-    /// was merged from are used. Otherwise the answer would depend on whether there is a block.
+    /// Returns the links for the ids in a part that were reported within a time range. A block only
+    /// knows when each link was first and last reported. So if a block extends beyond the range,
+    /// the runs that it was merged from are used instead; otherwise the answer would depend on
+    /// whether the block exists.
     fn links(&self, part: usize, from: u64, to: u64) -> impl Iterator<Item = Link> {
         let is_whole = self.members.is_empty() || self.run.is_within(from, to);
         let runs: &[Arc<Run>] =
@@ -57,8 +58,9 @@ impl Chosen {
 }
 
 impl People {
-    /// Most links belong to users who are always logged in, and most anonymous ids are never
-    /// linked. A filter over the ids finds the few links that matter without reading any rows.
+    /// Reassigns the rows of linked ids to their users. Most links belong to users who are always
+    /// logged in, and most anonymous ids are never linked, so a filter over the ids finds the few
+    /// links that matter without reading any rows.
     pub(super) fn join(&self) -> Joined {
         let has =
             |is_there: fn(&Run) -> bool| self.sources.iter().any(|source| is_there(&source.run));

@@ -20,13 +20,13 @@ impl Events for [Row] {
     }
 }
 
-/// The events of one person before they are unpacked into [`Row`]s. Reading only some of them is
-/// cheaper than that.
+/// The events of one person before they are unpacked into [`Row`]s. Reading only some of the events
+/// is cheaper than unpacking all of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Packed<'p> {
     pub(super) person: u64,
     pub(super) keys: &'p [Key],
-    /// The time from which keys count, UTC milliseconds.
+    /// The time that the times in keys are relative to, in UTC milliseconds.
     pub(super) from_ms: i64,
     /// What each kind matches, and its group.
     pub(super) kinds: &'p [(u32, u32)],
@@ -40,7 +40,8 @@ impl Packed<'_> {
         Row { person: self.person, time_ms, fits, context }
     }
 
-    /// Replaces `rows` by these events. Returns all parts of the query that they fit.
+    /// Replaces the contents of `rows` with these events. Returns a bit for each part of the query
+    /// that any of them matches.
     pub(super) fn unpack(&self, rows: &mut Vec<Row>) -> u32 {
         let mut fits = 0;
         rows.clear();
@@ -67,7 +68,7 @@ impl Events for Packed<'_> {
 /// Up to this many keys are sorted by insertion.
 const INSERTED_MAX: usize = 128;
 
-/// Sorts keys that are nearly in order: only where runs overlap in time, some have to move.
+/// Sorts keys that are nearly in order already. Keys only have to move where runs overlap in time.
 #[inline(always)]
 pub(super) fn sort(keys: &mut [Key]) {
     if keys.len() > INSERTED_MAX {

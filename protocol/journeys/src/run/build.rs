@@ -24,7 +24,7 @@ impl RunBuilder {
         Self { keys: Vec::with_capacity(rows), links: HashMap::new() }
     }
 
-    /// Adds an event of a person; 0 stands for nobody in particular. `is_unnamed` means that a link
+    /// Adds an event. A `person` of 0 means that there is no person. `is_unnamed` means that a link
     /// may resolve the id to a user.
     #[inline]
     pub fn push(&mut self, person: u64, is_unnamed: bool, time_ms: i64, kind: u32) {
@@ -88,7 +88,7 @@ impl RunBuilder {
 
     pub fn build(self) -> Run {
         let Self { mut keys, links } = self;
-        // Rows of several runs are already sorted in stretches, which makes this fast.
+        // Rows that come from other runs form sorted sequences already, which makes this sort fast.
         keys.sort();
         let time_of = |key: u128| (key >> KEY_KIND_BITS) as u64 & mask(TIME_BITS);
         let kind_of = |key: u128| key as u64 & mask(KEY_KIND_BITS);

@@ -5,7 +5,7 @@ use super::{PERSON_BYTES, REST_BITS, Run, load, mask};
 /// Sentinel after the last person.
 pub(crate) const NOBODY: u64 = u64::MAX >> 1;
 
-/// Number of keys that are copied in one piece. Few people have more in one run.
+/// Number of keys that are copied at once. Few people have more keys in one run.
 const KEYS_AT_ONCE: usize = 8;
 
 /// A position in a part of a run.
@@ -19,7 +19,8 @@ pub(crate) struct Cursor<'r> {
     next: usize,
     row: usize,
     end: usize,
-    /// The person of the next rows; the lowest bit says that it is an id that a link may resolve.
+    /// The person that the next rows belong to. The lowest bit is set if this is an id that a link
+    /// may resolve to a user.
     who: u64,
 }
 
@@ -115,7 +116,8 @@ impl DecodedPart {
         let (begin, end) = (self.ends[self.next - 1] as usize, self.ends[self.next] as usize);
         let (own, count) = (self.keys.get(begin..).unwrap_or_default(), end.saturating_sub(begin));
         match own.first_chunk::<KEYS_AT_ONCE>() {
-            // Copying too many is quicker than a branch on their number, which is mispredicted.
+            // Copying a fixed number of keys, even too many, is faster than branching on the count,
+            // which is often mispredicted.
             Some(some) if count <= KEYS_AT_ONCE => {
                 let before = keys.len();
                 keys.extend_from_slice(some);
@@ -178,7 +180,8 @@ impl<'r> Cursor<'r> {
         self.turn();
     }
 
-    /// Passes the time since the year 1 and the kind of each row of the person to `see`. Advances.
+    /// Calls `see` with the time (since the year 1) and kind of each row of the current person,
+    /// then advances to the next person.
     #[inline(always)]
     pub fn take(&mut self, mut see: impl FnMut(u64, u32)) {
         let Run { rows, base, kind_bits, time_bits, .. } = self.run;

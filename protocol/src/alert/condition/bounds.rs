@@ -1,12 +1,13 @@
 //! Confidence bounds for numbers that are based on few events.
 
-/// Confidence for shares, in standard errors. With it, 1 error in 3 requests alerts nobody.
+/// Width of the confidence interval for shares, in standard errors. At this width, 1 error in 3
+/// requests does not trigger an alert.
 const SHARE_ERRORS: f64 = 2.0;
-/// Confidence for changes, in standard errors. It is higher because changes are judged every minute
-/// for many groups.
+/// Width of the confidence interval for changes, in standard errors. It is wider than for shares,
+/// because changes are evaluated every minute for many groups.
 const CHANGE_ERRORS: f64 = 3.0;
-/// How much larger the variance of event counts is than that of independent events: events of one
-/// session come together.
+/// The factor by which the variance of event counts exceeds that of independent events, because the
+/// events of a session arrive in bursts.
 const CLUSTERED: f64 = 4.0;
 
 /// For fewer events than this, Wilson's interval is too narrow: 1 error in 3 requests would be
@@ -32,8 +33,8 @@ pub fn of_share(part: f64, whole: f64, limit: f64) -> (f64, f64) {
     (low.min(least_of(part) / whole), high.max(1.0 - least_of(whole - part) / whole))
 }
 
-/// Lower bound of the expected number if few events came (Wilson and Hilferty, 1931). No bound for
-/// many events.
+/// Returns the lower confidence bound for the expected count, given a small observed count (Wilson
+/// and Hilferty, 1931). Returns infinity for larger counts, where the bound does not apply.
 fn least_of(count: f64) -> f64 {
     if count > FEW {
         return f64::INFINITY;
@@ -45,14 +46,15 @@ fn least_of(count: f64) -> f64 {
     }
 }
 
-/// How far a total of this many events may be off by chance alone. Even for no events the expected
-/// number may have been three.
+/// Returns how far a total of `number` events may be off by chance alone. Even if no events
+/// arrived, the expected number may have been three.
 pub fn of_total(value: f64, number: f64) -> f64 {
     let each = if number > 0.0 { (value / number).abs() } else { 1.0 };
     each * (SHARE_ERRORS * (number + 1.0).sqrt() + 1.0)
 }
 
-/// Number of events at which a total would be as certain as a value with this error.
+/// Returns the number of events for which a total would have the same relative uncertainty as
+/// `value` with `error`.
 pub fn as_sure_as(value: f64, error: f64) -> f64 {
     (SHARE_ERRORS * value / error).powi(2)
 }

@@ -4,9 +4,9 @@ use super::{Against, Condition, Seen};
 use crate::alert::Terms;
 
 impl Terms {
-    /// How long before the end of a minute there must have been events for it to be judged, in
-    /// milliseconds; 0 if no past is needed. A change is compared with what is usual at that time,
-    /// which is not known at first.
+    /// Returns how much history is needed to evaluate the rule, in milliseconds before the end of
+    /// the minute; 0 if none is needed. A change is compared with what is usual at that time, which
+    /// is not known at first.
     pub fn history_ms(&self) -> i64 {
         let Condition::Change { against, .. } = self.condition else { return 0 };
         against.usual().iter().min().copied().unwrap_or_default() + 2 * against.ms()
@@ -22,8 +22,8 @@ impl Terms {
         }
     }
 
-    /// Whether the data of a group goes back far enough. For each earlier period, the last look
-    /// tells whether there were events before it.
+    /// Whether the data of a group goes back far enough. For each earlier period, the last range in
+    /// `seen` shows whether there were events before that period.
     pub(in crate::alert) fn has_history(&self, seen: &[Seen]) -> bool {
         let Condition::Change { against, .. } = self.condition else { return true };
         let rest = seen.get(2..).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! The condition `unusual`: whether the number of events is what it usually is at that time of the
-//! week, without anybody having set a limit.
+//! The condition `unusual`: detects whether the number of events differs from what is normal for
+//! that time of the week, without a configured limit.
 //!
-//! Five minutes are compared with the same and the neighbouring five minutes of up to six previous
-//! weeks, scaled by the growth since then. Twice the square root of a count has a standard
+//! Each five-minute bucket is compared with the same and the neighbouring buckets of up to six
+//! previous weeks, scaled by the growth since then. Twice the square root of a count has a standard
 //! deviation of about 1, whatever its size, so one limit works for small and large numbers.
 
 use jiff::Timestamp;
@@ -26,21 +26,21 @@ const GROWTH_MAX: f64 = 10.0;
 
 /// Lowest limit for `unusual`, in multiples of the usual deviation.
 pub(in crate::alert) const LIMIT_MIN: f64 = 4.0;
-/// With fewer earlier periods the variance is uncertain, and up to twice that of independent events
-/// is assumed, because events of one session come together.
+/// With fewer earlier periods than this, the variance is uncertain. It is then assumed to be up to
+/// twice that of independent events, because the events of a session arrive in bursts.
 const TIMES_ENOUGH: usize = 3;
 /// Lower bound for a usual deviation, relative to the expected value (halved, because of the square
 /// root). At the lowest limit a difference of less than a fifth is therefore never unusual, however
 /// regular large numbers are.
 const DEVIATION_MIN: f64 = 0.05 / 2.0;
-/// Number of expected events at which a silent period is as unusual as the lowest limit. If four
-/// events come together, chance causes this once in a million periods.
+/// Number of expected events at which a period without any events reaches the lowest limit. If
+/// events arrive in bursts of four, such a gap happens by chance once in a million periods.
 const SILENT: f64 = 4.0 * 13.8;
 
-/// Number of looks for each earlier period: three buckets, the hour, a short and a long growth
-/// period, and the day before, which tells whether there were events at all.
+/// Number of time ranges read for each earlier period: three buckets, the hour, a short and a long
+/// growth period, and the day before, which shows whether there were any events at all.
 const EACH: usize = 7;
-/// Number of looks for the present: two buckets, the hour, and the growth periods.
+/// Number of time ranges read for the present: two buckets, the hour, and the growth periods.
 const OWN: usize = 3 + LEADS_MS.len();
 
 /// How a number compares with what is usual.
@@ -61,7 +61,7 @@ impl Deviation {
 }
 
 impl Terms {
-    /// Whether the limit still has to be determined from past data.
+    /// Whether the rule derives its limit from past data, as `unusual` does.
     pub fn finds_its_limit(&self) -> bool {
         matches!(self.condition, Condition::Unusual { .. })
     }
@@ -82,8 +82,9 @@ impl Terms {
         judge(seen).map_or(0.0, |off| off.by)
     }
 
-    /// The time range of a look at the end of a minute. Earlier weeks follow the time zone of the
-    /// rule, because after a clock change people come an hour earlier or later.
+    /// Returns the absolute time range that `look` covers for the minute ending at `end_ms`.
+    /// Earlier weeks follow the rule's time zone, because after a clock change people are active an
+    /// hour earlier or later.
     pub fn window(&self, look: &Look, end_ms: i64) -> TimeRange {
         let (from_ms, to_ms) = (end_ms - look.from_ms, end_ms - look.to_ms);
         if !self.finds_its_limit() || look.to_ms <= HOUR_MS {
@@ -143,7 +144,8 @@ pub(in crate::alert) fn looks() -> Vec<Look> {
     looks
 }
 
-/// Judges the data for each of [`looks`]. `None` if there is not enough of it.
+/// Computes the deviation from the data for each range in [`looks`]. `None` if there is not enough
+/// data.
 pub(in crate::alert) fn judge(seen: &[Seen]) -> Option<Deviation> {
     let (own, then) = (seen.get(..OWN)?, seen.get(OWN..)?);
     let (weeks, days) = then.split_at_checked(WEEKS_MS.len() * EACH)?;
@@ -159,7 +161,8 @@ pub(in crate::alert) fn judge(seen: &[Seen]) -> Option<Deviation> {
     }
 }
 
-/// Compares with the earlier periods. Also returns their number.
+/// Compares the present with the earlier periods. Returns the deviation and the number of periods
+/// used, or `None` if none is usable.
 fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviation, usize)> {
     let known = |then: &[Seen]| then.iter().map(|seen| seen.value).collect::<Option<Vec<f64>>>();
     let then: Vec<Vec<f64>> = earlier
@@ -171,7 +174,8 @@ fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviati
         return None;
     }
     let unsure = if then.len() < TIMES_ENOUGH { 2.0 } else { 1.0 };
-    // After an outage yesterday, today looks like growth by one measure but hardly by the other.
+    // Growth is measured over both a short and a long period. After an outage yesterday, today
+    // looks like growth by one measure but hardly by the other.
     let by = |lead: usize| {
         let growth =
             |then: &[f64]| (leads[lead] / then[4 + lead]).clamp(1.0 / GROWTH_MAX, GROWTH_MAX);
@@ -181,7 +185,8 @@ fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviati
             .collect();
         let centre = median(&mut usual);
         usual.iter_mut().for_each(|value| *value = (*value - centre).abs());
-        // For a normal distribution this is the standard deviation.
+        // For a normal distribution, 1.4826 times the median absolute deviation is the standard
+        // deviation.
         let scale = (1.4826 * median(&mut usual)).max(DEVIATION_MIN * centre).max(1.0) * unsure;
         let mut hours: Vec<f64> = then.iter().map(|then| then[3] * growth(then)).collect();
         let expected = ((centre / 2.0).powi(2) - 0.375).max(0.0);
@@ -198,7 +203,8 @@ fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviati
     Some((by(0).less(by(1)), then.len()))
 }
 
-/// With less than a day of data only a complete stop can be detected.
+/// Detects a complete stop of events, which is all that can be detected with less than a day of
+/// data.
 fn silence(own: &[f64]) -> Option<Deviation> {
     let an_hour = (own[3] / 3.0).min(own[4] / 24.0);
     let hours = match own {
@@ -229,8 +235,8 @@ fn median(values: &mut [f64]) -> f64 {
     }
 }
 
-/// The limit for a rule with these past deviations ([`Terms::off`]): the lowest one that would have
-/// led to one incident at most.
+/// Chooses a rule's limit from its past deviations ([`Terms::off`]): the lowest limit that would
+/// have caused at most one incident.
 pub fn unusual_from(offs: &[f64]) -> f64 {
     let incidents = |limit: f64| {
         let (mut count, mut is_open) = (0, false);

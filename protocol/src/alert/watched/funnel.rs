@@ -1,5 +1,5 @@
-//! Rules about the conversion of a funnel. Users are judged only once their time for the funnel has
-//! passed, so that nobody counts as lost who may still complete it.
+//! Rules about the conversion rate of a funnel. Users are only evaluated once their time to
+//! complete the funnel has run out, so that nobody who may still convert counts as lost.
 
 use super::{Watched, five_minutes};
 use crate::alert::bad;
@@ -14,10 +14,10 @@ use crate::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 /// Users are grouped by when they entered, in steps of a quarter hour. Rules are not judged more
 /// often.
 pub const QUARTER_MS: i64 = 15 * MINUTE_MS;
-/// Time for completing the funnel if a rule does not set it, and its maximum.
+/// The default and the maximum time for completing the funnel.
 const WINDOW: Span = Span::minutes(60);
 const WINDOW_MS_MAX: i64 = 7 * DAY_MS;
-/// Length of the entry period that is judged together if a rule does not set it.
+/// Default length of the period whose entering users are evaluated together.
 const OVER: Span = Span::minutes(24 * 60);
 /// Time that events may take to arrive.
 const SETTLED_MS: i64 = 2 * MINUTE_MS;
@@ -29,7 +29,7 @@ pub struct Followed {
     pairs: Vec<(String, String)>,
     steps: Vec<Step>,
     window_ms: i64,
-    /// Length of the entry period that is judged together.
+    /// Length of the period whose entering users are evaluated together.
     pub(crate) over: Span,
 }
 
@@ -106,8 +106,8 @@ impl Followed {
         self.steps.iter().map(Step::name).collect::<Vec<_>>().join(" → ")
     }
 
-    /// Names of its events. That of the last step comes first, because its events are missing if
-    /// the conversion drops.
+    /// Returns the names of the funnel's events. The last step comes first, because its events are
+    /// the ones missing if the conversion drops.
     pub fn metrics(&self) -> Vec<String> {
         self.steps
             .iter()
@@ -128,8 +128,8 @@ impl Followed {
         TimeRange { from_ms: to_ms - self.over.ms() / QUARTER_MS * QUARTER_MS, to_ms }
     }
 
-    /// End of the first minute for which the same entry period is judged. Nothing changes until the
-    /// next period.
+    /// Returns the end of the first minute that evaluates the same entry period as `end_ms`. The
+    /// result of the rule does not change until the next period.
     pub fn judged_from(&self, end_ms: i64) -> i64 {
         Grain::Minute.ceil(self.began(end_ms).to_ms + self.window_ms + SETTLED_MS)
     }

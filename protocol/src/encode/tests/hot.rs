@@ -56,7 +56,7 @@ fn the_id_of_a_hot_event_selects_one_of_several_neighbouring_shards() {
     let shards: BTreeSet<u16> = now.iter().map(|(shard, _)| (shard + 16 - home) % 16).collect();
     assert_eq!(shards, (0..8).collect());
     assert!(now.iter().all(|(shard, id)| *id as u16 % 16 == *shard));
-    // Without a time of its own, a resent event could get any other time.
+    // An event without a timestamp could be assigned a different time when it is resent.
     assert_eq!(places(&encode_by(&hot(false), None, views(""))), before);
     let nameless =
         places(&encode_by(&hot(false), None, (0..400).map(|_| r#"{"event":"view"}"#.to_owned())));
@@ -76,7 +76,8 @@ fn undecided_or_diverging_hot_events_are_not_sent() {
         !encoded.is_undecided
     };
     assert!(is_sent(&hot(true), None, NOW_MS - 1) && !is_sent(&hot(true), None, NOW_MS));
-    // Encoded again, because the shards agreed on newer settings in the meantime.
+    // The request is encoded again, because the shards have agreed on newer settings in the
+    // meantime.
     let nothing = Arc::new(HotEvents::default());
     assert!(
         is_sent(&hot(false), Some(&nothing), FROM_MS - 1)

@@ -132,8 +132,8 @@ fn foreign_bytes_are_recognised() {
     shifted.extend_from_slice(&bytes);
     assert_eq!(check(&shifted[8..]).err(), Some(BatchError::Alignment));
     for cut in 0..bytes.len() {
-        // An archive is read from its end, so a prefix may be valid by chance, but must never refer
-        // to data outside.
+        // An archive is read from its end, so a truncated one may be valid by chance. Even then, it
+        // must never refer to data out of bounds.
         if let Ok(batch) = check(&bytes[..cut]) {
             assert_consistent(batch);
         }

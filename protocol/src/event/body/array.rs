@@ -1,6 +1,6 @@
-//! Splits a JSON text that is an array of items, or a single item. An invalid item is rejected
-//! alone if its end is certain. Otherwise, and if no item is valid JSON, the whole text is
-//! refused.
+//! Splits a JSON text that is an array of items, or a single item. If it is certain where an
+//! invalid item ends, only that item is rejected. If it is not certain, or if no item is valid
+//! JSON, the whole text is refused.
 
 use super::extent::{Extent, ends_for_sure};
 use super::{EventSink, Items, empty_body};
@@ -8,12 +8,13 @@ use crate::error::{ErrorCode, Problem};
 use crate::event::parse::{check_grammar, mask, parse_event_within, parse_leading_event};
 use crate::event::{RejectCode, Rejection};
 
-/// With curl, such a body must be sent with `--data-binary`, because `-d` removes the line ends.
+/// Error message for a JSON body with more than one top-level value. It mentions `--data-binary`
+/// because `curl -d` removes line breaks.
 const SECOND_TEXT: &str = "a second JSON text follows; for an event a line send `Content-Type: \
                            application/x-ndjson` (and with curl `--data-binary`: `-d` takes line \
                            ends out)";
 
-/// What may come next, between items.
+/// The token that is expected next, while the parser is between items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expect {
     Body,
@@ -23,7 +24,7 @@ enum Expect {
     Nothing,
 }
 
-/// An item that began in an earlier piece.
+/// An item that began in an earlier chunk.
 struct Open {
     index: u32,
     extent: Extent,
@@ -39,7 +40,7 @@ pub(super) struct ArraySplitter {
     open: Option<Open>,
     /// The beginning of the unfinished item.
     carry: Vec<u8>,
-    /// Number of bytes of the body before the current piece.
+    /// Number of bytes of the body before the current chunk.
     offset: u64,
     /// Number of items that are not valid JSON, and the first error.
     broken: u32,
@@ -110,7 +111,7 @@ impl ArraySplitter {
         }
     }
 
-    /// Processes a piece from `start`, which must be between items.
+    /// Processes a chunk from offset `start`, which must be between items.
     fn walk(
         &mut self,
         chunk: &[u8],
@@ -118,8 +119,8 @@ impl ArraySplitter {
         sink: &mut impl EventSink,
     ) -> Result<(), Problem> {
         let mut at = start;
-        // The part that is known to be valid UTF-8, and its start. Normally that is the whole
-        // piece, except for a character that is cut at its end.
+        // The part that is known to be valid UTF-8, and its offset. Normally this is the whole
+        // chunk, except for an incomplete character at its end.
         let (mut text, mut text_start, mut is_clean) = ("", start, true);
         while let Some(&byte) = chunk.get(at) {
             at += match (self.expect, byte) {
@@ -169,9 +170,9 @@ impl ArraySplitter {
         Ok(())
     }
 
-    /// Delivers the item at the start of `bytes`, which is at offset `at` of the piece, and returns
-    /// its length. If the piece ends first, the item is kept and the result is `None`. `text` is
-    /// the part of `bytes` that is valid UTF-8.
+    /// Passes the item at the start of `bytes` to the sink and returns its length. `bytes` begins
+    /// at offset `at` of the chunk, and `text` is the part of it that is valid UTF-8. If the chunk
+    /// ends before the item does, buffers the item and returns `None`.
     #[inline]
     fn item(
         &mut self,
@@ -243,8 +244,8 @@ impl ArraySplitter {
         Ok(())
     }
 
-    /// Records an item that is invalid at `offset` of the body. The others are only processed if it
-    /// is certain where the item ends.
+    /// Records an item with a syntax error at `offset` of the body. The other items are only
+    /// processed if it is certain where this one ends.
     #[cold]
     fn note_broken(
         &mut self,
@@ -294,9 +295,9 @@ impl ArraySplitter {
     }
 }
 
-/// The valid UTF-8 at the start of `bytes`. While `is_clean`, everything is checked at once. After
-/// the first invalid byte only the text up to the next one is checked, so that many of them do not
-/// make this quadratic.
+/// Returns the valid UTF-8 at the start of `bytes`. While `is_clean` is set, all bytes are checked
+/// at once. After the first invalid byte, only the text up to the next invalid byte is checked, so
+/// that input with many of them does not take quadratic time.
 fn valid_part<'b>(bytes: &'b [u8], is_clean: &mut bool) -> &'b str {
     if *is_clean && let Ok(text) = simdutf8::basic::from_utf8(bytes) {
         return text;

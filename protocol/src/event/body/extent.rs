@@ -1,14 +1,14 @@
-//! Finds the end of a JSON value byte by byte, over any number of pieces, without validating it.
+//! Finds the end of a JSON value byte by byte, across any number of chunks, without validating it.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
     Container,
     Text,
-    /// Ends where something else begins.
+    /// A value without a closing delimiter. It ends where the next token begins.
     Scalar,
 }
 
-/// State of the search between two pieces.
+/// State of the search, carried over from one chunk to the next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     shape: Shape,
@@ -29,7 +29,7 @@ impl Extent {
         Self { shape, depth: 0, in_string: false, escaped: false }
     }
 
-    /// Whether the value may end with the body.
+    /// Whether the end of the body can also be the end of the value.
     pub fn may_end(&self) -> bool {
         self.shape == Shape::Scalar
     }
@@ -79,9 +79,9 @@ impl Extent {
 /// Nesting depth up to which an invalid value is analysed.
 const LEVELS_MAX: u32 = u64::BITS;
 
-/// Whether an invalid value surely ends where it seems to: its brackets match, and each of its
-/// strings is between punctuation. The error is then inside it. If a bracket or quotation mark were
-/// missing, the value could include the following ones.
+/// Whether an invalid value is certain to end where it seems to: its brackets match, and each of
+/// its strings has punctuation on both sides. The error is then inside the value. If a bracket or
+/// quotation mark were missing, the value could have swallowed the values after it.
 #[cold]
 pub(super) fn ends_for_sure(value: &[u8]) -> bool {
     let is_space = |byte: &u8| b" \n\t\r".contains(byte);

@@ -66,7 +66,7 @@ impl LineSplitter {
             return Ok(());
         }
         let part = if self.carry.is_empty() { trim_start(part) } else { part };
-        // One byte more, for the CR that may end a line.
+        // Allow one extra byte for the CR that may end a line.
         let room = (self.items.limits.event_bytes_max + 2).saturating_sub(self.carry.len());
         self.carry.extend_from_slice(&part[..part.len().min(room)]);
         if self.items.is_too_large(self.carry.len().saturating_sub(1)) {
@@ -90,7 +90,7 @@ impl LineSplitter {
     }
 
     fn line_bytes(&mut self, line: &[u8], sink: &mut impl EventSink) -> Result<(), Problem> {
-        // This comes first, so that offsets refer to the stored bytes.
+        // Trim first, so that error offsets refer to the stored bytes.
         let line = trim_start(line);
         match std::str::from_utf8(line) {
             Ok(line) => self.line(line, sink),
@@ -125,8 +125,7 @@ impl LineSplitter {
             self.items.reject_too_large(index, line.as_bytes(), sink);
         } else {
             match parse_event_like(line, self.items.limits.depth, &mut self.items.order) {
-                // Passed by reference where it was created, because an event is large and moving it
-                // would copy it.
+                // Borrow the event where it is, because it is large and moving it would copy it.
                 Ok(ref event) => sink.event(index, event),
                 Err(rejection) => self.items.refuse(index, rejection, line, sink),
             }

@@ -11,7 +11,7 @@ const LIMITS: BodyLimits = BodyLimits {
     depth: JSON_DEPTH_MAX,
 };
 
-/// The name of the event; or why it was rejected, with the stored bytes.
+/// The name of an accepted event, or the error code and stored bytes of a rejected one.
 type Item = Result<String, (Code, Vec<u8>)>;
 
 /// The results, item by item.
@@ -461,8 +461,9 @@ proptest! {
             BodyFormat::Text => {}
             BodyFormat::Json => match (ours, naive_array(&body)) {
                 (Ok((_, seen)), Some(expected)) => prop_assert_eq!(outline(&seen), expected),
-                // The content of an item that is too large is not checked, an invalid item may be
-                // rejected alone, and a single item is not an array.
+                // The parsers may disagree in three cases: an item is too large, so its content is
+                // not checked; only an invalid item is rejected; or the body is a single item and
+                // not an array.
                 (Ok((_, seen)), None) => {
                     let outline = outline(&seen);
                     prop_assert!(

@@ -70,10 +70,10 @@ pub(super) fn fields(text: &str, levels: usize) -> Result<Fields, Rejection> {
     Ok(fields)
 }
 
-/// Whether `text` is valid JSON by its grammar, regardless of depth, size and number range.
+/// Checks that `text` follows the JSON grammar, regardless of depth, size and number range.
 ///
 /// # Errors
-/// The problem and its byte offset.
+/// The byte offset and a description of the problem.
 pub(crate) fn check_grammar(text: &str) -> Result<(), (usize, String)> {
     serde_json::from_str::<IgnoredAny>(text).map(|_| ()).map_err(|e| locate(text, &e))
 }

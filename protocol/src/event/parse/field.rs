@@ -54,8 +54,8 @@ const ALL: [Field; FIELDS] = [
     Field::Time,
 ];
 
-/// A key in its usual spelling, with quotes and colon, as a word (first byte lowest), and a mask of
-/// the bits that it uses.
+/// A key as it is usually written, with quotes and colon, packed into a little-endian integer, and
+/// a mask of the bits that it occupies.
 #[derive(Clone, Copy)]
 struct Spelling {
     pub(super) text: u128,
@@ -100,8 +100,8 @@ impl Spelling {
 /// Number of keys per event that are predicted.
 const PLACES: usize = 16;
 
-/// The order of the keys in the last event. Clients always write them in the same order, and
-/// comparing the text with the expected key is cheaper than identifying it.
+/// The order of the keys in the previous event. A client normally writes them in the same order
+/// every time, and comparing the text with the expected key is cheaper than looking it up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyOrder([Field; PLACES]);
 
@@ -129,8 +129,8 @@ impl Default for KeyOrder {
 }
 
 impl KeyOrder {
-    /// Returns the known key that comes next, if it is the one at `place` of the previous event,
-    /// otherwise like [`Field::at`].
+    /// Returns the known key that comes next. First tries the key that the previous event had at
+    /// position `place`, then falls back to [`Field::at`].
     #[inline(always)]
     pub(super) fn at(&mut self, place: usize, scanner: &mut Scanner<'_>) -> Option<Field> {
         if let Some(expected) = self.0.get(place) {
@@ -193,10 +193,10 @@ impl Field {
         }
     }
 
-    /// Returns the known key at the scanner, and moves behind its colon. `None` leaves the scanner
-    /// unchanged. It accepts only the usual spelling: no escapes, and the colon right after the
-    /// quote. Comparisons with constants let the processor run ahead, while a search for the
-    /// closing quote would stall it.
+    /// Returns the known key at the scanner's position, and advances past its colon. If it returns
+    /// `None`, the scanner has not moved. Accepts only the usual spelling: no escapes, and the
+    /// colon right after the quote. Comparisons with constants let the processor run ahead, while a
+    /// search for the closing quote would stall it.
     #[inline]
     pub fn at(scanner: &mut Scanner<'_>) -> Option<Self> {
         const fn head(key: &[u8; 8]) -> u64 {

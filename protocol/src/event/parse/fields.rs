@@ -1,5 +1,5 @@
-//! The fields of an event: their names, where they are in the text, and a fast path to a typed
-//! event for nearly all of them.
+//! The fields of an event: their names and positions in the text, and a fast path that turns them
+//! into a typed event in nearly all cases.
 
 pub(super) mod rules;
 
@@ -42,11 +42,12 @@ impl Fields {
         self.has_extra_fields
     }
 
-    /// Builds the event. `text` is what the tokens refer to, `raw` the event in it.
+    /// Builds the event. The tokens refer to `text`, and `raw` is the part of `text` that holds the
+    /// event.
     #[inline]
     pub fn event<'a>(&self, text: &'a str, raw: &'a str) -> Result<Event<'a>, Rejection> {
-        // First everything is checked, and then the event is built in one step. A separate result
-        // for each field would take as long as locating the fields.
+        // Check everything first, then build the event in one step. Returning a separate result for
+        // each field would take as long as locating the fields.
         let Some((name, timestamp_ms, value)) = self.usual(text) else {
             return rules::event(self, text, raw);
         };
@@ -69,8 +70,8 @@ impl Fields {
         })
     }
 
-    /// Name, time and value of a typical event: valid, without aliases, weight or escapes, and
-    /// nothing near a limit.
+    /// Returns the name, time and value if the event is typical: it is valid, has no aliases,
+    /// weight or escapes, and is not close to any limit.
     #[inline]
     fn usual<'a>(&self, text: &'a str) -> Option<(&'a str, Option<i64>, Option<f64>)> {
         const TEXTS: [Field; 9] = [
@@ -116,7 +117,7 @@ impl Fields {
         }
     }
 
-    /// An empty id is `None`.
+    /// Reads an id on the fast path. Returns `None` for an empty id.
     #[inline(always)]
     fn usual_id<'a>(&self, field: Field, text: &'a str) -> Option<&'a str> {
         self.usual_text(field, text).filter(|id| !id.is_empty())

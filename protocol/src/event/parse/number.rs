@@ -21,7 +21,7 @@ pub(super) fn from_text(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number: &f64| is_number && number.is_finite())
 }
 
-/// Number of digits at the start of a word, first byte lowest.
+/// Counts the leading ASCII digits in eight bytes, given as a little-endian word.
 #[inline]
 pub(super) fn leading_digits(word: u64) -> usize {
     const LOWS: u64 = 0x7F7F_7F7F_7F7F_7F7F;
@@ -51,9 +51,9 @@ pub(super) fn eight_digits(word: u64) -> u64 {
     fours.wrapping_mul(10_000).wrapping_add(fours >> 32) & 0xFFFF_FFFF
 }
 
-/// A fast path. With a point and up to 15 digits, both digits and power of ten are exact, so a
-/// division rounds only once (Clinger 1990). Without a point up to 16 digits are possible, because
-/// only the conversion rounds.
+/// A fast path for short numbers. With a decimal point and up to 15 digits, both the digits and the
+/// power of ten are exact as doubles, so the division rounds only once (Clinger 1990). Without a
+/// point, up to 16 digits are allowed, because only the conversion rounds.
 fn short(text: &[u8]) -> Option<f64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     if digits.len() > 16 {

@@ -26,8 +26,8 @@ fn end_run(bytes: &[u8], rest: &[u8]) -> usize {
     }
 }
 
-/// With the portable version, bytes before `rest` would disturb the result, so bytes are checked
-/// one by one.
+/// Returns the length of the plain run in the last bytes, `rest`. Checks them one by one, because
+/// in the portable version the bytes before `rest` would distort the result.
 #[cfg(not(target_arch = "x86_64"))]
 fn end_run(_: &[u8], rest: &[u8]) -> usize {
     tail_run(rest)
@@ -52,7 +52,7 @@ mod sse2 {
 
     pub const BLOCK: usize = 16;
 
-    /// One bit for each byte that ends a run.
+    /// Returns a mask with one bit set for each byte that ends a run.
     #[inline]
     #[expect(
         unsafe_code,
@@ -60,13 +60,13 @@ mod sse2 {
     )]
     pub fn block_stops(block: &[u8; BLOCK]) -> u32 {
         let word = u128::from_le_bytes(*block);
-        // SAFETY: these intrinsics take and give values, no pointers, and need SSE2 alone, which
-        // every x86-64 has.
+        // SAFETY: these intrinsics take and return values, not pointers, and need only SSE2, which
+        // every x86-64 processor has.
         unsafe {
             let bytes = _mm_set_epi64x((word >> 64) as i64, word as i64);
             let backslash = _mm_cmpeq_epi8(bytes, _mm_set1_epi8(b'\\' as i8));
-            // Flipping this bit swaps quote and space, and keeps control characters among
-            // themselves. The bytes that end a run are then exactly those up to 0x20.
+            // Flipping this bit swaps quote and space, and maps control characters to other control
+            // characters. Quotes and control characters are then exactly the bytes up to 0x20.
             let turned = _mm_xor_si128(bytes, _mm_set1_epi8(b'"' as i8 ^ b' ' as i8));
             let others =
                 _mm_cmpeq_epi8(_mm_subs_epu8(turned, _mm_set1_epi8(0x20)), _mm_setzero_si128());

@@ -34,7 +34,7 @@ pub(super) fn whole(text: &str) -> Token {
     Token::new(Kind::Object, text.find('{').unwrap_or_default(), text.len())
 }
 
-/// The name of the event's member that has this value.
+/// Returns the name of the top-level member whose value is the token `value`.
 pub(super) fn name_of(text: &str, value: Token) -> String {
     let mut name = String::new();
     visit(text, whole(text).start(), |key, other| {
@@ -121,9 +121,9 @@ impl PropertyReader {
     }
 }
 
-/// Writes everything that metrics read as properties of an event into one object, and returns
-/// whether there is anything. Data about the visitor comes first, then unknown top-level fields,
-/// and `properties` last, because JSON readers use the last of several equal names.
+/// Writes all of an event's properties, as metrics see them, into one JSON object, and returns
+/// whether there are any. Data about the visitor comes first, then unknown top-level fields, and
+/// `properties` last, because JSON readers use the last of several equal names.
 pub(crate) fn write_properties(
     event: &Event<'_>,
     visitor: Option<&Visitor>,
@@ -293,7 +293,7 @@ impl<'a> Member<'a> {
     }
 }
 
-/// Attributes that CloudEvents have around their data.
+/// Names of the attributes in the envelope of a CloudEvent.
 const ENVELOPE: [&str; 8] =
     ["specversion", "type", "id", "time", "data", "datacontenttype", "dataschema", "subject"];
 

@@ -38,7 +38,7 @@ pub fn repair(text: &str, refused: Rejection, levels: usize) -> Result<Repaired,
         let outcome = parse_event_within(&text, levels).map(drop);
         match outcome {
             Ok(()) => return Ok(Repaired { text: text.into_owned(), details }),
-            // The previous error is reported, because its position refers to the original text.
+            // Report the previous error, because its position refers to the original text.
             Err(other) if other.code == RejectCode::BadJson => break,
             Err(other) => why = other,
         }

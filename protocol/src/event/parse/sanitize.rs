@@ -1,6 +1,7 @@
 //! Repairs invalid values that JavaScript and Python write into JSON: half of a surrogate pair,
-//! left over when text was cut (`"\ud83c"`), `NaN` and `Infinity`, and numbers beyond the range of
-//! a double. Only the value itself is affected: the half becomes U+FFFD, a number becomes null.
+//! left over when text was truncated (`"\ud83c"`), `NaN` and `Infinity`, and numbers beyond the
+//! range of a double. Only the value itself is affected: a lone surrogate becomes U+FFFD, and a
+//! number becomes null.
 
 use std::borrow::Cow;
 
@@ -44,8 +45,8 @@ pub(crate) fn mask(text: &str) -> Option<String> {
         .map(|sanitized| sanitized.text)
 }
 
-/// Replaces the values. `number` returns the replacement for a number of the given length, which is
-/// at least 3 bytes.
+/// Replaces the invalid values. `number` returns the replacement for a number of the given length,
+/// which is at least 3 bytes.
 fn rewrite(text: &str, number: impl Fn(usize) -> Cow<'static, str>) -> Option<Sanitized> {
     let bytes = text.as_bytes();
     let mut sanitized = Sanitized { text: String::new(), has_halves: false, has_numbers: false };

@@ -17,7 +17,7 @@ pub(super) struct Scanner<'a> {
     pub at: usize,
 }
 
-/// A number without exponent is finite up to this many digits.
+/// A number without an exponent is always finite if it has at most this many digits.
 const FINITE_DIGITS: usize = 300;
 
 impl<'a> Scanner<'a> {
@@ -74,13 +74,13 @@ impl<'a> Scanner<'a> {
         self.bytes.get(at..).unwrap_or_default()
     }
 
-    /// The eight bytes at `at`, first byte lowest.
+    /// Returns the eight bytes at `at` as a little-endian integer.
     #[inline]
     pub fn word(&self, at: usize) -> Option<u64> {
         self.chunk(at).map(u64::from_le_bytes)
     }
 
-    /// The sixteen bytes at `at`, first byte lowest.
+    /// Returns the sixteen bytes at `at` as a little-endian integer.
     #[inline]
     pub fn double_word(&self, at: usize) -> Option<u128> {
         self.chunk(at).map(u128::from_le_bytes)
@@ -88,13 +88,13 @@ impl<'a> Scanner<'a> {
 
     #[inline(always)]
     fn chunk<const N: usize>(&self, at: usize) -> Option<[u8; N]> {
-        // No position exceeds the longest text. The mask lets the compiler see that `at + N` cannot
-        // overflow, which leaves a single comparison.
+        // Positions never exceed the maximum text length, so the mask changes nothing. It lets the
+        // compiler see that `at + N` cannot overflow, which leaves a single bounds check.
         let at = at & TEXT_BYTES_MAX;
         self.bytes.get(at..at + N)?.first_chunk().copied()
     }
 
-    /// Scans a string, whose opening quote is at the scanner.
+    /// Scans a string. The scanner must be at its opening quote.
     #[inline(always)]
     fn string(&mut self) -> Option<Token> {
         self.at += 1;
@@ -294,8 +294,8 @@ impl<'a> Scanner<'a> {
         Some(key)
     }
 
-    /// Passes the members of the object at `at` to `visit`, and moves behind the object. `levels`
-    /// includes the object itself. `visit` can reject a member.
+    /// Passes the members of the object at `at` to `visit`, and advances past the object. `levels`
+    /// is the maximum nesting depth, including the object itself. `visit` can reject a member.
     #[inline]
     pub fn members(
         &mut self,
@@ -317,8 +317,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Called after the value of a member: returns whether another one follows, and moves behind
-    /// the comma or the object.
+    /// Advances past the comma or closing brace after a member's value, and returns whether another
+    /// member follows.
     #[inline]
     pub fn next_member(&mut self) -> Option<bool> {
         let byte = self.peek_solid()?;

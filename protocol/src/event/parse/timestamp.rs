@@ -94,8 +94,8 @@ fn from_loose_text(text: &str) -> Option<i64> {
     from_rfc3339(&full_text(text)?)
 }
 
-/// Completes a shortened text. `None` if something is missing that cannot be known, especially the
-/// offset.
+/// Expands an abbreviated timestamp to full RFC 3339. `None` if a missing part cannot be inferred,
+/// in particular the offset.
 fn full_text(text: &str) -> Option<String> {
     const TO_MINUTES: usize = "2026-01-01T12:00".len();
     let (date_time, offset) = if let Some(utc) =
@@ -127,7 +127,7 @@ pub(super) fn begins_with_a_day(text: &str) -> bool {
             .all(|(at, b)| if matches!(at, 4 | 7) { b == b'-' } else { b.is_ascii_digit() })
 }
 
-/// Describes what an invalid time probably is, and what to send.
+/// Returns a hint for an invalid timestamp: which format it probably has, and what to send instead.
 #[cold]
 pub(super) fn likely(text: &str) -> String {
     let text = text.trim_ascii();

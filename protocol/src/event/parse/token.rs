@@ -9,7 +9,7 @@ pub(super) enum Kind {
     Null = 1,
     /// A string without escapes. The token's position excludes the quotes.
     Text = 2,
-    // The values from here on have a bit of `NO_TEXT` set, those above do not.
+    // This variant and the following ones have a bit of `NO_TEXT` set; the preceding ones do not.
     True = 4,
     False = 5,
     /// A number without fraction and exponent.
@@ -37,14 +37,14 @@ pub(super) const SHORT_BYTES: usize = 128;
 /// The type of a value (4 bits), its position in the scanned text (30 bits) and its length (30
 /// bits).
 ///
-/// All are packed into one word, so that a token stays in a register. A struct of three fields
-/// would be copied through memory in other widths than it was written in. Each such copy has to
+/// All three share one word, so that a token stays in a register. A struct with three fields would
+/// be copied through memory, with loads of a different size than the stores. Each such copy has to
 /// wait for the store buffer, which doubled the time of a scan.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Token(u64);
 
 impl Token {
-    /// Requires `start <= end <= TEXT_BYTES_MAX`.
+    /// Creates a token. Requires `start <= end <= TEXT_BYTES_MAX`.
     #[inline]
     pub fn new(kind: Kind, start: usize, end: usize) -> Self {
         debug_assert!(start <= end && end <= TEXT_BYTES_MAX);
@@ -67,14 +67,14 @@ impl Token {
         }
     }
 
-    /// Null or absent.
+    /// Whether the value is null or absent.
     #[inline]
     pub fn is_nothing(self) -> bool {
         self.0 & SOMETHING == 0
     }
 
-    /// Whether all tokens are null or absent. Here and below all tokens are combined by OR and
-    /// checked at once.
+    /// Whether all tokens are null or absent. Like the next function, it combines the tokens with a
+    /// bitwise OR and checks them at once.
     #[inline]
     pub fn are_nothing(tokens: impl Iterator<Item = Self>) -> bool {
         tokens.fold(0, |bits, token| bits | token.0) & SOMETHING == 0

@@ -1,9 +1,8 @@
-//! Encodes ids compactly, because they are most of the stored data of an event. Most of them are
-//! UUIDs.
+//! Encodes ids compactly, because they make up most of an event's stored data. Most ids are UUIDs.
 
 use std::borrow::Cow;
 
-/// First byte of a text.
+/// Values for the first byte of an encoded text, which says how the text is stored.
 const NONE: u8 = 0;
 const UUID: u8 = 1;
 /// Added to the length of a short text.
@@ -95,8 +94,8 @@ pub(super) fn take_length(rest: &mut &[u8]) -> Option<usize> {
     None
 }
 
-/// The two halves of a UUID, if the text has the usual spelling, so that it can be restored
-/// exactly.
+/// Parses a UUID into its two halves. `None` unless the text is in canonical form, because it must
+/// be possible to restore it exactly.
 #[inline]
 fn uuid_of(text: &[u8]) -> Option<[u64; 2]> {
     let text: &[u8; 36] = text.try_into().ok()?;

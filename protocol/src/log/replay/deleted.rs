@@ -16,7 +16,7 @@ pub const STRETCHES_MAX: usize = 250_000;
 const AT_ONCE: usize = 20_000;
 const STRETCH_BYTES: usize = 16;
 
-/// The part of an event id that is stored here. Half of it is sufficient to distinguish events.
+/// Returns the half of an event id that is stored here, which is enough to tell events apart.
 pub fn half_of(id: u128) -> u64 {
     (id >> 64) as u64
 }
@@ -76,7 +76,7 @@ impl Numbers {
                 .is_some_and(|(first, _)| *first <= number)
     }
 
-    /// Number of events from `first` to before `end`.
+    /// Counts the events whose numbers are in `first..end`.
     pub fn within(&self, first: u64, end: u64) -> u64 {
         let from = self.0.partition_point(|stretch| stretch.1 <= first);
         let within = self.0[from..].iter().take_while(|stretch| stretch.0 < end);
@@ -124,7 +124,7 @@ pub struct DeletedEvents {
 }
 
 impl DeletedEvents {
-    /// Splits everything into encoded pieces for log entries.
+    /// Encodes the numbers and ids in chunks, one for each log entry.
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> {
         let (stretches, ids) = (self.numbers.0.chunks(AT_ONCE), self.ids.chunks(AT_ONCE));
         let count = stretches.len().max(ids.len());
@@ -134,12 +134,12 @@ impl DeletedEvents {
         all.take(count).map(|(stretches, ids)| encode(stretches, ids))
     }
 
-    /// Encodes everything as one piece.
+    /// Encodes all numbers and ids as one chunk.
     pub fn encode(&self) -> Vec<u8> {
         encode(&self.numbers.0, &self.ids)
     }
 
-    /// Decodes a piece. `None` if the bytes are invalid.
+    /// Decodes a chunk. `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (count, rest) = bytes.split_first_chunk::<8>()?;
         let (stretches, ids) = rest.split_at_checked(
@@ -161,7 +161,7 @@ impl DeletedEvents {
         })
     }
 
-    /// Adds another piece. Returns `false` if there would be too many events.
+    /// Adds the events of `other`. Returns `false` if there would be too many events.
     pub fn join(&mut self, other: &Self) -> bool {
         if self.ids.len() + other.ids.len() > DELETED_MAX
             || self.numbers.0.len() + other.numbers.0.len() > STRETCHES_MAX

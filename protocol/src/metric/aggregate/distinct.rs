@@ -87,14 +87,14 @@ pub enum Distinct {
     Empty,
     Exact(Box<ExactSet>),
     Sketch(Registers),
-    /// The union of sets that are shared with others.
+    /// The union of several reference-counted sets, not yet merged.
     Shared(Vec<Arc<IdentitySet>>),
 }
 
 /// The content of a set in a form for export: coupons or registers, because other programs cannot
 /// merge our hashes.
 pub enum Members {
-    /// Sorted, without duplicates; see [`coupon_of`].
+    /// Coupons, sorted and without duplicates; see [`coupon_of`].
     Coupons(Vec<u32>),
     Registers(Registers),
 }
@@ -209,8 +209,8 @@ impl Distinct {
         !matches!(self, Self::Shared(_))
     }
 
-    /// Merges several shared sets into one, so that later merges have less to do. Permanent sets
-    /// are merged by `join_lasting`, which may have cached their union.
+    /// Merges several shared sets into one, so that later merges have less to do. Sets that rarely
+    /// change are merged by `join_lasting`, which may have cached their union.
     pub fn join_shared(
         &mut self,
         join_lasting: impl FnOnce(&[Arc<IdentitySet>]) -> Arc<IdentitySet>,
@@ -317,11 +317,11 @@ impl Distinct {
     }
 }
 
-/// Lists of at least this length also store registers, because merging registers is then faster
-/// than merging the list.
+/// Sets with at least this many hashes also store registers, because merging registers is then
+/// faster than merging the hashes.
 const REGISTERS_BESIDE_MIN: usize = 1_024;
-/// If the estimate of a union is above this, it surely has more than [`ANSWER_EXACT_ENTRIES_MAX`]
-/// members: the difference is over 20 standard errors.
+/// If the estimated size of a union is above this, the union is all but certain to have more than
+/// [`ANSWER_EXACT_ENTRIES_MAX`] members: the difference is over 20 standard errors.
 const SURELY_INEXACT: f64 = 1.25 * ANSWER_EXACT_ENTRIES_MAX as f64;
 
 /// An immutable set of identity hashes that can be merged quickly.
@@ -330,7 +330,8 @@ pub struct IdentitySet {
     hashes: Option<Box<[u64]>>,
     /// The registers, unless there are few members.
     registers: Option<Registers>,
-    /// Whether the set belongs to a time that rarely changes, so that its unions are worth caching.
+    /// Whether the set covers a period whose data rarely changes, so that its unions are worth
+    /// caching.
     is_lasting: bool,
 }
 
@@ -436,8 +437,8 @@ fn union_of(sets: &[Arc<IdentitySet>]) -> Distinct {
     Distinct::Exact(Box::new(union))
 }
 
-/// The sketch that a window stores instead of a long list of hashes. The same hashes always give
-/// the same registers, but the order can influence the bytes.
+/// Builds the sketch that a window stores instead of a long list of hashes. The same hashes always
+/// give the same registers, but their order can affect the serialised bytes.
 pub fn sketch_of(hashes: impl IntoIterator<Item = u64>) -> HllSketch {
     let mut union =
         HllUnion::new(HLL_LG_K).unwrap_or_else(|e| unreachable!("lgK {HLL_LG_K} is in range: {e}"));
@@ -501,7 +502,7 @@ mod tests {
                     .all(|set| set.is_exact() && set.estimate() == distinct),
                 "{left:?} {right:?} {shared:?} {sent:?}"
             );
-            // The registers do not depend on whether the hash or the coupon was known.
+            // An identity sets the same register whether it is added by its hash or by its coupon.
             let (mut left, mut right) = (set_of(hashed), set_of(0..30_000));
             left.merge(&right);
             right.merge(&of(coupons.clone()));
@@ -545,7 +546,7 @@ mod tests {
                 (own.estimate(), own.is_exact()),
                 "joined {ranges:?}"
             );
-            // Permanent sets are merged by the callback, before the others.
+            // Sets that rarely change are merged by the callback, before the others.
             for lasting in [1, 2, ranges.len()] {
                 let set = |(i, range): (usize, &std::ops::Range<u32>)| {
                     let set = IdentitySet::of(set_of(range.clone()));

@@ -20,8 +20,8 @@ pub const QUANTILE_RELATIVE_ERROR: f64 = 0.01;
 const TABLE_BITS: u32 = 7;
 /// Number of mantissa bits of a double.
 const MANTISSA_BITS: u32 = f64::MANTISSA_DIGITS - 1;
-/// If a value is closer than this to the edge of a bin, the exact logarithm decides. The fast one
-/// is off by less than 1e-9 bins.
+/// For a value closer than this to the edge of a bin, the exact logarithm is computed. The fast
+/// approximation is off by less than 1e-9 bins.
 const EDGE: f64 = 1e-6;
 
 static MAPPING: LazyLock<Mapping> = LazyLock::new(Mapping::new);

@@ -14,7 +14,8 @@ const REGISTERS: usize = 1 << HLL_LG_K;
 const SEED: u64 = 9_001;
 /// Number of bits of a coupon that are its slot. The rest is the value of the register.
 const COUPON_SLOT_BITS: u32 = 26;
-/// HLL4 stores this for a register that does not fit into 4 bits. Its value is in a separate list.
+/// HLL4 stores this marker for a register that does not fit into 4 bits. The real value is in a
+/// separate list.
 const NIBBLE_ELSEWHERE: u8 = 15;
 /// Number of bytes before the registers of a stored sketch.
 const PREAMBLE_BYTES: usize = 40;
@@ -22,8 +23,8 @@ const PREAMBLE_BYTES: usize = 40;
 const REGISTER_MAX: u8 = 63;
 /// Encoding: a bitmap of the registers that are not zero, and then their values.
 const FORM_BITMAP: u8 = 0;
-/// Encoding: the smallest value, 4 bits above it for each register, and then the values that do not
-/// fit.
+/// Encoding: the smallest value, then each register's offset from it in 4 bits, and then the values
+/// that do not fit.
 const FORM_NIBBLES: u8 = 1;
 
 #[derive(Clone, PartialEq)]
@@ -66,8 +67,8 @@ pub fn coupon_of(hash: u64) -> u32 {
         | (high.leading_zeros().min(62) + 1) << COUPON_SLOT_BITS
 }
 
-/// The upper half of the pseudo-hash for an identity of which only the coupon is known. One hash in
-/// 2^32 looks the same, which only makes it count by its coupon.
+/// The upper half of the pseudo-hash for an identity of which only the coupon is known. One real
+/// hash in 2^32 has the same upper half; the only effect is that it is treated as a coupon.
 const COUPON_MARK: u64 = 0x7a3c_91e5 << 32;
 
 /// Converts a coupon into a pseudo-hash.
@@ -82,8 +83,8 @@ pub(crate) fn is_coupon(hash: u64) -> bool {
 }
 
 impl Registers {
-    /// Creates registers from the output of [`Self::values`]. `None` if there are too many or too
-    /// few, or an impossible value.
+    /// Creates registers from the output of [`Self::values`]. `None` if the number of values is
+    /// wrong or a value is out of range.
     pub fn of(values: impl IntoIterator<Item = u8>) -> Option<Self> {
         let values: Vec<u8> = values.into_iter().take(REGISTERS + 1).collect();
         let values: Box<[u8; REGISTERS]> = values.into_boxed_slice().try_into().ok()?;
@@ -113,8 +114,8 @@ impl Registers {
             .for_each(|(mine, theirs)| *mine = (*mine).max(*theirs));
     }
 
-    /// Merges a stored sketch (see [`super::sketch_of`]). Invalid bytes are safe but may add
-    /// nonsense, so blocks are validated before.
+    /// Merges a stored sketch (see [`super::sketch_of`]). Invalid bytes are safe to pass but can
+    /// corrupt the estimate, so blocks are validated beforehand.
     pub fn merge_sketch(&mut self, bytes: &[u8]) {
         let [.., cur_min, mode] = *bytes.first_chunk::<8>().unwrap_or(&[0; 8]);
         match mode & 3 {
@@ -229,8 +230,8 @@ impl Registers {
             let sum = f64::from(registers) * (-(value as f64)).exp2();
             if value < 32 { low += sum } else { high += sum }
         }
-        // An HLL8 image whose order of updates is unknown, which makes the library use its
-        // composite estimate.
+        // Build a serialised HLL8 sketch that is flagged as out of order, which makes the library
+        // use its composite estimate.
         let mut image = Vec::with_capacity(PREAMBLE_BYTES + REGISTERS);
         image.extend_from_slice(&[10, 1, 7, HLL_LG_K, 0, 16, 0, 2 | 2 << 2]);
         image.extend_from_slice(&0f64.to_le_bytes());

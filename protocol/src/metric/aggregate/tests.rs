@@ -26,8 +26,8 @@ impl Random {
     }
 }
 
-/// A set of `users` distinct ids as in an answer. Each id is in one to three windows on different
-/// shards.
+/// Builds a set of `users` distinct ids the way a query would. Each id is in one to three windows
+/// on different shards.
 fn gathered(random: &mut Random, users: u32) -> Distinct {
     let windows = 1 + random.log_uniform(1.0, 200.0) as usize;
     let set = random.bits();
@@ -56,8 +56,8 @@ fn gathered(random: &mut Random, users: u32) -> Distinct {
     })
 }
 
-/// Statistics about `sets` random sets: the share within the stated error, mean and mean square of
-/// the relative error of estimated ones, and the number of exact ones.
+/// Generates `sets` random sets. Returns the share whose count is within the stated error, the mean
+/// and mean square of the relative error of the estimated counts, and the number of exact counts.
 fn coverage(seed: u64, sets: usize, least: f64, most: f64) -> (f64, f64, f64, usize) {
     let mut random = Random(seed);
     let (mut within, mut exact, mut errors) = (0, 0, Vec::new());
@@ -136,7 +136,7 @@ fn quantiles_are_always_within_their_stated_error() {
             let share = position.fract();
             let right = below * (1.0 - share) + above * share;
             let got = all.quantile(q).expect("has values");
-            // Each of the two values is within the bound.
+            // The error bound applies to each of the two values that are interpolated.
             let size = below.abs() * (1.0 - share) + above.abs() * share;
             let error = if size == 0.0 { got.abs() } else { (got - right).abs() / size };
             worst = worst.max(error);

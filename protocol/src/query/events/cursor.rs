@@ -12,7 +12,7 @@ use crate::query::request::TimeRange;
 /// Maximum length of a cursor, in characters.
 const CURSOR_CHARS_MAX: usize = 400;
 
-/// Identifies a query, ignoring its page.
+/// Returns a hash that identifies a query, regardless of which page is requested.
 pub(super) fn fingerprint(question: &impl Serialize) -> u64 {
     xxh3_64(&serde_json::to_vec(question).unwrap_or_default())
 }

@@ -12,8 +12,8 @@ use crate::event::parse::{PropertyNames, PropertyReader, bounded, field_text};
 use crate::filter::Filter;
 use crate::key::{KeyView, MetricKind};
 
-/// Which texts of events are needed beside name, time, value and properties. Ids are most of an
-/// event, and need not be decoded if nobody reads them.
+/// Which text fields of events are needed besides name, time, value and properties. Ids make up
+/// most of an event's size, and need not be decoded if nothing reads them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TextsRead {
     /// `event_id` and `schema_version`.
@@ -70,7 +70,7 @@ impl<'q> EventMatcher<'q> {
         Self::reading(asked, &[])
     }
 
-    /// Also reads these fields, for [`Self::text`] and [`Self::number`].
+    /// Creates a matcher that also reads `fields`, for [`Self::text`] and [`Self::number`].
     pub fn reading(asked: &'q ShardEventsQuery, fields: &[&str]) -> Self {
         let mut properties = Vec::new();
         let filters = asked
@@ -140,7 +140,7 @@ impl<'q> EventMatcher<'q> {
 
     fn text_of<'e>(&self, field: &Field, event: &'e Event<'_>) -> Option<Cow<'e, str>> {
         match field {
-            // A stored event has no original text of its value.
+            // A stored event does not keep the original text of its value.
             Field::Known(FieldRef::Value) if event.raw.is_empty() => {
                 event.value.map(|value| Cow::Owned(value.to_string()))
             }
@@ -187,7 +187,8 @@ impl<'q> EventMatcher<'q> {
     }
 }
 
-/// Compares as numbers, because they can be written in different ways.
+/// Whether a numeric value passes the filter. Values are compared as numbers, because the same
+/// number can be written in different ways.
 fn is_number(filter: &Filter, value: Option<f64>) -> bool {
     if filter.like.is_some() {
         return filter.matches(value.map(|value| value.to_string()).as_deref());
@@ -226,8 +227,8 @@ fn write_text(event: &Event<'_>, out: &mut String) {
     }
 }
 
-/// The recursion is bounded, because events are nested no deeper than
-/// [`crate::limits::JSON_DEPTH_MAX`].
+/// Appends all member names and values in a JSON value to `out`. The recursion is bounded, because
+/// events are nested no deeper than [`crate::limits::JSON_DEPTH_MAX`].
 fn write_texts(value: &Value, out: &mut String) {
     let text = match value {
         Value::Array(items) => return items.iter().for_each(|item| write_texts(item, out)),

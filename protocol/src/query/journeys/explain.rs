@@ -45,7 +45,7 @@ pub enum EndState {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Who {
-    /// By `user_id`, `anonymous_id` or `session_id`.
+    /// One person, identified by `user_id`, `anonymous_id` or `session_id`.
     Person(String),
     /// The people who have this state at step `at` (counted from 1), most recent entrants first.
     Those { at: usize, state: EndState, limit: usize },
@@ -65,6 +65,9 @@ impl std::fmt::Display for ExplainQuery {
 }
 
 impl ExplainQuery {
+    /// Parses the parameters of a funnel, and those that select the people to explain: `user`, or
+    /// `at`, `state` and `limit`.
+    ///
     /// # Errors
     /// As [`FunnelQuery::parse`].
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
@@ -118,7 +121,7 @@ impl ExplainQuery {
 }
 
 impl Who {
-    /// Whether a person with this result was requested.
+    /// Whether the query selects a person with this funnel outcome.
     fn has(&self, found: Found) -> bool {
         let Self::Those { at, state, .. } = self else { return false };
         let ends = |end| found.reached + 1 == *at && found.end == end;
@@ -149,7 +152,8 @@ impl Who {
     }
 }
 
-/// The people who entered last, sorted by the time of their entry. At most `limit`.
+/// The people who entered the funnel most recently, sorted by entry time. Holds at most `limit` of
+/// them.
 struct Last<'p> {
     who: &'p Who,
     limit: usize,

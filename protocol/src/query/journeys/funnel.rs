@@ -52,8 +52,8 @@ pub const FUNNEL_PARAMETERS: [&str; 21] = [
 const RANGE_DEFAULT: &str = "7d";
 const WINDOW_MS_DEFAULT: i64 = 7 * DAY_MS;
 const GRACE_MS_DEFAULT: i64 = SECOND_MS;
-/// Value of `window` for steps within one visit, which ends with a pause of half an hour, as in
-/// `/v1/sessions`.
+/// The value of `window` that requires all steps to be in one visit. A visit ends after half an
+/// hour of inactivity, as in `/v1/sessions`.
 const OF_SESSION: &str = "session";
 const VISIT_GAP_MS: i64 = 30 * MINUTE_MS;
 /// Maximum of `sample`.
@@ -67,7 +67,7 @@ const POINTS_MAX: usize = 1_000;
 /// Maximum number of time steps summed over all groups.
 const CELLS_MAX: usize = 20_000;
 
-/// The query of a client.
+/// A parsed funnel query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunnelQuery {
     /// Time range, time zone, filters, groups and time steps, as in a metric query.
@@ -219,10 +219,10 @@ impl FunnelQuery {
         self.sample as usize
     }
 
-    /// Restricts the query to what the caller may see.
+    /// Restricts the query to the data that the caller may see.
     ///
     /// # Errors
-    /// Those of `narrow`.
+    /// Any error that `narrow` returns.
     pub fn narrowed(
         mut self,
         narrow: impl FnOnce(MetricQuery) -> Result<MetricQuery, Problem>,
@@ -253,7 +253,7 @@ impl FunnelQuery {
             .flat_map(|(kind, (step, _))| step.patterns(STEPS_MAX + kind, definitions));
         let others = match (self.order, self.touch) {
             (Order::Strict, _) => Others::All,
-            // Any event continues a visit.
+            // Any event extends a visit, so all events are needed.
             _ if self.is_of_visits => Others::All,
             (_, Touch::First | Touch::Last) => Others::Saying,
             (_, Touch::Entry) => Others::None,
@@ -407,7 +407,7 @@ fn exclusions(text: &str, steps: usize) -> Result<Vec<(Step, Range<usize>)>, Pro
 pub struct PreparedFunnel {
     pub asked: ShardRowsQuery,
     pub funnel: Funnel,
-    /// Time range in which people enter.
+    /// Time range in which people enter the funnel.
     pub range: TimeRange,
     /// Start of each time step. Empty if no series is requested.
     pub starts: Vec<i64>,
@@ -559,7 +559,7 @@ impl FunnelQuery {
         }
     }
 
-    /// The steps that may have no events at all, judging by an answer.
+    /// Returns the steps that nobody reached in `answer`, for which there may be no events at all.
     pub fn unreached(&self, answer: &FunnelAnswer) -> Vec<&Step> {
         let is_empty = |step: usize| answer.data.iter().all(|group| group.steps[step].people == 0);
         let place = |at: usize| if self.order == Order::Any { self.steps.len() - 1 } else { at };

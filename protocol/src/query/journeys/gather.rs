@@ -1,4 +1,4 @@
-//! The query for each shard, and the combination of their answers.
+//! The query that is sent to each shard, and the merging of the shards' answers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::filter::Filter;
 use crate::query::GroupKey;
 use crate::query::events::{Place, ShardEventsQuery};
 
-/// Events that match one part of a query.
+/// Selects the events for one part of a query, such as a funnel step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
     /// Bit of this part in [`Row::fits`].
@@ -27,7 +27,7 @@ pub struct Pattern {
 pub enum Others {
     #[default]
     None,
-    /// Events with a value for the groups.
+    /// Events that have a value for the grouping fields.
     Saying,
     All,
 }
@@ -73,11 +73,12 @@ pub struct Named {
 /// The answer of a shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FoundRows {
-    /// Cached rows of a longer time range, with the meaning of their kinds for this query.
+    /// Cached rows, which may cover more than the requested time range, together with the result of
+    /// evaluating this query for each of their event kinds.
     pub kept: Vec<Source>,
     /// Rows from events that were read one by one.
     pub rows: Vec<Row>,
-    /// Groups by [`Row::context`], which starts at 1.
+    /// The group keys, numbered from 1 as in [`Row::context`].
     pub groups: Vec<GroupKey>,
     pub links: Vec<Link>,
     pub names: Vec<Named>,
@@ -90,8 +91,8 @@ pub struct FoundRows {
     pub has_read_files: bool,
     /// Whether the query needs properties that were too long to be stored.
     pub is_cut: bool,
-    /// Confirms [`ShardRowsQuery::is_by_session`] to another node. Older builds ignore that
-    /// request, and return rows by person.
+    /// Tells the requesting node that [`ShardRowsQuery::is_by_session`] was honoured. Older builds
+    /// ignore that flag, and return rows by person.
     pub is_by_session: bool,
 }
 
@@ -153,7 +154,7 @@ impl Gathering {
             };
             meaning.map(|(fits, context)| (fits, number(context)))
         };
-        // Runs of one shard share their meanings.
+        // The runs of one shard share one `meanings` table, so convert it only once.
         let mut last: Option<[Arc<[Meaning]>; 2]> = None;
         for source in &mut more.kept {
             if !last.as_ref().is_some_and(|[own, _]| Arc::ptr_eq(own, &source.meanings)) {
@@ -188,7 +189,8 @@ impl Gathering {
         })
     }
 
-    /// Replaces runs by blocks that contain them. Returns the runs that are worth joining next.
+    /// Replaces cached runs of rows by the larger blocks that contain them. Returns the runs that
+    /// are worth joining into a block next.
     pub fn stand_in(&mut self, blocks: &Blocks, asked: &ShardRowsQuery) -> ToJoin {
         let (kept, to_join) =
             blocks.stand_in(std::mem::take(&mut self.found.kept), asked.from_ms, asked.to_ms);
@@ -196,7 +198,7 @@ impl Gathering {
         to_join
     }
 
-    /// Groups the rows by user. The other results stay.
+    /// Groups the rows by user. The other results remain in `self`.
     pub fn people(&mut self, asked: &ShardRowsQuery) -> People {
         let mut sources = std::mem::take(&mut self.found.kept);
         let rows = std::mem::take(&mut self.found.rows);
@@ -205,7 +207,7 @@ impl Gathering {
         People::new(sources, asked.from_ms, asked.to_ms)
     }
 
-    /// All parts that some event can match, as bits of [`Row::fits`].
+    /// Returns the parts of the query that at least one event may match, as bits of [`Row::fits`].
     pub fn fits(&self) -> u32 {
         let of_kinds = self
             .found

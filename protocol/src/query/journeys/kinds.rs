@@ -40,7 +40,7 @@ pub struct Meant {
     pub is_cut: bool,
 }
 
-/// Index of a text in a kind; `None` for its name.
+/// Index of a value in the `texts` of a kind, or `None` for the event name.
 type Place = Option<usize>;
 
 fn place(name: &str, properties: &[String]) -> Place {
@@ -73,8 +73,8 @@ impl KindSaid {
 }
 
 impl ShardRowsQuery {
-    /// The properties that must distinguish kinds, in order. `None` if the query needs more than a
-    /// kind has.
+    /// Returns the sorted properties by which event kinds must be distinguished for this query.
+    /// `None` if the query needs data that kinds do not have.
     pub fn properties(&self) -> Option<Vec<String>> {
         if self.people.is_some() || self.is_by_session {
             return None;

@@ -42,7 +42,7 @@ const TOP_MAX: usize = 50;
 const TOP_DEFAULT: usize = 8;
 const GAP_MS_DEFAULT: i64 = 30 * MINUTE_MS;
 
-/// The query of a client.
+/// A parsed paths query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PathsQuery {
     pub number: MetricQuery,
@@ -174,7 +174,7 @@ impl PathsQuery {
         let found = paths(people, self.depth, self.gap_ms, &range, should_stop)?;
         let text =
             |context: &u32| groups.group(*context).and_then(|group| group.first().cloned()?);
-        // By column: the names that are shown separately.
+        // For each column, the names that get an entry of their own.
         let apart: Vec<HashMap<u32, String>> = (0..self.depth)
             .map(|column| {
                 let mut sizes: HashMap<u32, u64> = HashMap::new();
@@ -205,7 +205,7 @@ impl PathsQuery {
             for (column, nodes) in columns.iter_mut().enumerate() {
                 let here = name(path, column);
                 *nodes.entry(here.clone()).or_default() += people;
-                // There are no links from people who did nothing more.
+                // People whose path has ended have no link to the next column.
                 if column + 1 < self.depth && here.is_some() {
                     *links.entry((column, here, name(path, column + 1))).or_default() += people;
                 }

@@ -124,7 +124,7 @@ impl GatheredRows {
         Ok(Self { all, shards: ShardsAnswered { asked: shards, answered } })
     }
 
-    /// The receipt, as far as it is known before people are counted.
+    /// Returns the receipt, with the fields that are known before people are counted.
     pub fn receipt(&self, range: TimeRange) -> JourneyReceipt {
         let found = &self.all.found;
         let is_kept = found.kept_since_ms.is_none_or(|since_ms| since_ms <= range.from_ms);

@@ -39,7 +39,7 @@ const PERIODS_DEFAULT: usize = 7;
 /// Maximum number of cohorts in an answer.
 const COHORTS_MAX: usize = 200;
 
-/// The query of a client.
+/// A parsed retention query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RetentionQuery {
     pub number: MetricQuery,
@@ -188,7 +188,7 @@ impl RetentionQuery {
         now_ms: i64,
     ) -> Result<PreparedRetention, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
-        // Avoids counting the days of ten thousand years one by one.
+        // This check avoids iterating day by day over a range of up to ten thousand years.
         let is_short = range.length_ms() / self.width.ms() <= 2 * COHORTS_MAX as i64;
         let cohorts = if is_short {
             step_starts(range, self.width, &self.number.zone)?.len()

@@ -35,7 +35,7 @@ struct Head {
     runs: Vec<Said>,
     /// Whether more runs have to be requested.
     has_more: bool,
-    /// The meanings of the kinds, for all runs.
+    /// The result of evaluating the query for each event kind. Applies to all runs.
     meanings: Arc<[Meaning]>,
     groups: Vec<GroupKey>,
     kept_since_ms: Option<i64>,
@@ -105,7 +105,7 @@ impl KnownRuns {
     }
 }
 
-/// The cached runs of one shard that another node leads.
+/// This node's cache of the runs of rows from a shard that another node leads.
 #[derive(Debug, Default)]
 pub struct TheirRuns(HashMap<u64, Arc<Run>>);
 
@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// A run of one hour. Few of them fit into a message.
+    /// Creates a run of one hour, large enough that only a few fit into a message.
     fn source(number: u64, meanings: &Arc<[Meaning]>) -> Source {
         let mut run = RunBuilder::default();
         (0..150_000u64)

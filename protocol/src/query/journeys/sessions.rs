@@ -37,7 +37,7 @@ const GROUPS_DEFAULT: usize = 20;
 /// Stands for all groups beyond `top`. No group has this number.
 const REST: u32 = u32::MAX;
 
-/// The query of a client.
+/// A parsed sessions query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SessionsQuery {
     pub number: MetricQuery,
@@ -135,8 +135,8 @@ impl SessionsQuery {
             patterns: vec![Pattern { bit: 0, names: None, filters: Vec::new() }],
             filters: self.number.filters.clone(),
             groups: self.number.group_by.clone(),
-            // Sessions that began before the range do not count, and those that began in it may end
-            // after it. Both have to be recognized.
+            // Read beyond both ends of the range, to recognise sessions that began before it (which
+            // do not count) and sessions that began in it but end after it.
             from_ms: range.from_ms.saturating_sub(gap_ms),
             to_ms: range.to_ms.saturating_add(DAY_MS.max(gap_ms)),
             is_by_session: self.gap_ms.is_none(),

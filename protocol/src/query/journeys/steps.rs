@@ -191,7 +191,8 @@ fn filter(field: &str, text: &str) -> Result<Filter, Problem> {
     Ok(filter)
 }
 
-/// Profile properties are joined when events are counted, and are not part of the events.
+/// Refuses a dimension that is a profile property. These are joined when events are counted, and
+/// are not part of the events.
 pub(super) fn check_dimension(field: &str, name: &str) -> Result<(), Problem> {
     if !matches!(FieldRef::parse(name), FieldRef::Profile(_)) {
         return Ok(());

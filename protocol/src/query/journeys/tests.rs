@@ -98,7 +98,8 @@ fn contradictory_parameters_are_refused_with_their_field() {
     }
 }
 
-/// Two shards. The second one has later events of a visitor from the first, after logging in.
+/// Returns the answers of two shards. The second has the events that a visitor from the first sent
+/// after logging in.
 fn shards() -> Vec<(ShardId, Result<FoundRows, Problem>)> {
     let row = |person, ago_s: i64, fits, context| Row {
         person,

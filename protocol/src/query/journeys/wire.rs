@@ -34,7 +34,7 @@ struct Head {
     is_cut: bool,
     #[serde(default)]
     is_by_session: bool,
-    /// The meanings of the kinds in each run.
+    /// For each run, the result of evaluating the query for each event kind.
     meanings: Vec<Arc<[Meaning]>>,
 }
 

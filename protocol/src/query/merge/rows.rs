@@ -1,4 +1,5 @@
-//! Turns merged cells into the rows of an answer: order, pages, filled steps, comparison.
+//! Turns merged cells into the rows of an answer: sorts and paginates them, fills in empty steps,
+//! and adds comparisons.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ pub struct Layout<'a> {
     /// Only rows after this position.
     pub after: Option<&'a PagePosition>,
     pub fill: Fill,
-    /// Whether no data is missing, so that a step without a cell has no events.
+    /// Whether the data is complete, in which case a step without a cell had no events.
     pub complete: bool,
     /// The current time. Later steps are not over yet, so a lack of events there does not mean
     /// zero.
@@ -105,7 +106,7 @@ pub fn lay_out(
     }
     let by_value = matches!(layout.order, Order::Value | Order::ValueDescending);
     if by_value && !layout.aggregates.is_empty() {
-        // The remaining groups come last, whatever their total value is.
+        // The group that combines all remaining groups comes last, whatever its value.
         let is_rest = |line: &Line| {
             !layout.group_names.is_empty()
                 && groups.get(line.group as usize).is_some_and(|g| g.is_empty())
@@ -139,7 +140,8 @@ pub fn lay_out(
     Ok(Page { rows, next, error })
 }
 
-/// Name of the group for all remaining groups, which must differ from all others.
+/// Returns a name for the group that combines all remaining groups. It differs from the names of
+/// all other groups.
 fn rest_name(groups: &[&GroupKey]) -> String {
     let mut name = REST.to_owned();
     while groups.iter().any(|group| group.iter().any(|value| value.as_deref() == Some(&name))) {
@@ -230,7 +232,7 @@ impl Layout<'_> {
         }
     }
 
-    /// Null comes last in both directions.
+    /// Compares two values in the requested sort order. Null comes last in both directions.
     fn compare_values(&self, a: Option<f64>, b: Option<f64>) -> Ordering {
         match (a, b) {
             (Some(a), Some(b)) if self.order == Order::ValueDescending => b.total_cmp(&a),
@@ -243,7 +245,8 @@ impl Layout<'_> {
         self.starts.and_then(|starts| starts.get(bucket as usize)).copied().unwrap_or(0)
     }
 
-    /// The step of a position, and the number of groups up to and including its group.
+    /// Returns the step of a page position, and the number of groups up to and including the
+    /// position's group.
     fn place_of(&self, after: &PagePosition, groups: &[&GroupKey]) -> (u32, u32) {
         let bucket = self.starts.unwrap_or_default().partition_point(|s| *s < after.time_ms);
         (bucket as u32, groups.partition_point(|g| compare_groups(g, &after.group).is_le()) as u32)

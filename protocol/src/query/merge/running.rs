@@ -127,7 +127,8 @@ mod tests {
     use crate::aggregate::Wants;
     use crate::hash::text_hash;
 
-    /// Cells of one group: for each step the users who did something, with a value of 1 each.
+    /// Builds the cells of one group. `steps` lists the active users of each step, and each event
+    /// has the value 1.
     fn merged(steps: &[&[u64]]) -> Merged {
         let wants = Wants { values: true, users: true, ..Wants::default() };
         let cell = |(bucket, users): (u32, &&[u64])| {

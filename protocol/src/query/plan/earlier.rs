@@ -11,22 +11,22 @@ use crate::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
 /// How far back a comparison goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shift {
-    /// Calendar days: to the same time of day, regardless of clock changes.
+    /// A number of calendar days, keeping the time of day across clock changes.
     Days(i64),
-    /// Calendar months: to the same day of the month. If that month is shorter, the day has no
-    /// counterpart.
+    /// A number of calendar months, keeping the day of the month. If the earlier month is too
+    /// short, the day has no counterpart.
     Months(i64),
     Ms(i64),
 }
 
-/// Plans the range that `current`, the plan for `asked`, is compared with. Each bucket is compared
-/// with the one at the same position of the calendar. What has not happened yet is left out, so a
-/// running period is compared with the same part of the earlier one. `before` is `current` with the
-/// additional steps that moving averages need.
+/// Plans the earlier range for a comparison with `current`, which is the plan for `asked`. Each
+/// bucket is compared with the one at the same position in the calendar. Time that is still in the
+/// future is left out, so an unfinished period is compared with the same part of the earlier one.
+/// `before` is `current` with the additional steps that moving averages need.
 ///
 /// # Errors
-/// 422: the calendar does not go back that far, or the stored windows cannot provide the steps
-/// there.
+/// 422: the calendar does not go back that far, or the stored windows cannot provide the steps of
+/// the earlier range.
 pub fn plan_earlier(
     current: &QueryPlan,
     before: Option<&QueryPlan>,
@@ -156,9 +156,9 @@ fn beside(
     Ok((plan, rounded))
 }
 
-/// The distance to the range just before. Ranges of whole days, including a running one, move by
-/// whole days, so that each day is compared with one of the same kind. Shorter ranges move by their
-/// own length, in whole steps.
+/// Returns the shift to the immediately preceding range. Ranges of whole days, even if the last day
+/// is unfinished, move by whole days, so that days are compared with days. Shorter ranges move by
+/// their own length, in whole steps.
 fn just_before(
     range: TimeRange,
     step: Option<StepWidth>,
@@ -171,7 +171,7 @@ fn just_before(
     }
     let (from, to) = (local(range.from_ms, zone)?, local(range.to_ms, zone)?);
     if step == Some(StepWidth::Month) {
-        // A range of whole months moves by as many months.
+        // A range of whole months moves back by that number of months.
         let whole = from.until((Unit::Month, &to)).map_err(|_| no_earlier())?.get_months();
         let is_all = from.checked_add(whole.months()).is_ok_and(|end| end >= to);
         return Ok(Shift::Months(i64::from(whole) + i64::from(!is_all)));
@@ -190,8 +190,8 @@ fn just_before(
     Ok(Shift::Ms((length_ms + width_ms - 1) / width_ms * width_ms))
 }
 
-/// The distance to a range that begins at a given moment. It is measured by the calendar if both
-/// begin at the same time of day.
+/// Returns the shift to a range that begins at `at_ms`. It is measured in calendar units if both
+/// ranges begin at the same time of day.
 fn back_to(at_ms: i64, from_ms: i64, zone: &Zone) -> Result<Shift, Problem> {
     if at_ms >= from_ms {
         let detail = format!(
@@ -231,7 +231,7 @@ impl Shift {
         }
     }
 
-    /// The earlier step for the one that begins at this time.
+    /// Returns the earlier step that the step beginning at `start_ms` is compared with.
     fn step(self, start_ms: i64, width: StepWidth, zone: &Zone) -> Result<Place, Problem> {
         // If a clock change repeated an hour in the earlier range, the repetition has no
         // counterpart in the requested range.

@@ -129,7 +129,8 @@ fn a_too_fine_step_is_refused_with_one_that_fits() {
     let problem = every(StepWidth::Day, "0002-01-01T00:00:00Z", "9000-01-01T00:00:00Z", "UTC")
         .expect_err("3 million days");
     assert_eq!((problem.code, problem.suggested_step), (ErrorCode::TooManyPoints, None));
-    // Steps of 15 minutes would be few enough, but are not stored for so long.
+    // With 15-minute steps the number of points would be within the limit, but the windows for them
+    // are not kept that long.
     let asked = range("2024-02-01T00:00:00Z", "2026-01-01T00:00:00Z");
     let retention = Retention { minute_ms: Some(90 * DAY_MS as u64), ..Retention::default() };
     let refused =
@@ -160,7 +161,7 @@ fn automatic_steps_stay_within_the_number_of_points() {
     }
 }
 
-/// Minutes for a day, hours for 10 days, days for 100.
+/// Keeps minute windows for a day, hour windows for 10 days, and day windows for 100 days.
 const SHORT: Retention = Retention {
     minute_ms: Some(DAY_MS as u64),
     hour_ms: Some(10 * DAY_MS as u64),
@@ -275,7 +276,7 @@ fn adjacent_ranges_neither_share_nor_miss_events() {
     };
     for tz in ["Asia/Kolkata", "Europe/Berlin", "America/New_York", "Asia/Kathmandu"] {
         let zone = zone(tz);
-        // The months of three years, some at each grain.
+        // Three years of months, so that each grain is needed for some of them.
         let month = |n: i16| {
             jiff::civil::date(2024 + n / 12, (n % 12 + 1) as i8, 1)
                 .to_zoned(zone.rules.clone())
@@ -615,7 +616,8 @@ fn hours_are_compared_with_the_same_local_hour() {
     // overlap.
     let rolling = compared(Compare::Previous, "2026-03-28T11:00:00Z", "2026-03-29T11:00:00Z");
     assert!(read(&rolling).iter().sum::<f64>() <= 24.0);
-    // Ninety minutes by the hour: the same parts of an hour are compared.
+    // A range of ninety minutes in hourly steps: partial hours are compared with equally partial
+    // ones.
     let short = super::tests::compared(
         Compare::Previous,
         "2026-12-01T10:50:00Z",
@@ -638,7 +640,7 @@ const ZONES: [&str; 8] = [
     "America/Sao_Paulo",
 ];
 
-/// Identifies a step by the local time of a single minute.
+/// Returns a label for the step that contains a minute, using only that minute's local time.
 fn label(zone: &Zone, width: StepWidth, at_ms: i64) -> (jiff::civil::Date, i64, i32) {
     let at = Timestamp::from_millisecond(at_ms).expect("in range").to_zoned(zone.rules.clone());
     match width {
@@ -686,7 +688,8 @@ proptest! {
         let moved =
             (asked.from_ms - plan.range.from_ms).abs().max((asked.to_ms - plan.range.to_ms).abs());
         prop_assert!(moved < plan.grain.ms().max(HOUR_MS));
-        // Days may begin slightly off. Every other step must begin exactly where it says.
+        // Steps of a day or more may be rounded. Shorter steps must begin exactly at their stated
+        // start.
         let is_exact = width < StepWidth::Day || !plan.rounded;
         let mut at = plan.range.from_ms;
         let mut bucket_of_label = std::collections::HashMap::new();

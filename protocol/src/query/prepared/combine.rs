@@ -69,11 +69,11 @@ pub(crate) fn combine(
                 .or_insert_with(|| vec![None; answers.len()])[part] = Some(row);
         }
     }
-    // If parts were answered by different shards, their values cannot be combined.
+    // If the parts were answered by different sets of shards, their values cannot be combined.
     let is_whole =
         answers.iter().all(|answer| answer.receipt.shards.answered == answer.receipt.shards.asked);
     let is_complete = answers.iter().all(|answer| answer.receipt.complete);
-    // Steps begin at full seconds, so they can be compared as text.
+    // Steps begin on whole seconds, so their timestamps can be compared as text.
     let now = rfc3339(prepared.now_ms().div_euclid(SECOND_MS) * SECOND_MS);
     let errors: Vec<f64> = sources
         .iter()

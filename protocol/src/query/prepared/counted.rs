@@ -22,8 +22,8 @@ pub struct Counted {
 }
 
 impl PreparedQuery {
-    /// The same query, answered from the windows of a defined metric that counts everything it
-    /// needs. Only the shards know whether the metric is old enough.
+    /// Rewrites the query to read the windows of a defined metric that counts everything the query
+    /// needs. Only the shards know whether the metric's data goes back far enough.
     ///
     /// Aggregates of values are always answered from raw events, because the older windows of a
     /// changed definition may have been computed from another field.
@@ -63,7 +63,7 @@ impl PreparedQuery {
             };
         let all = definitions.iter().chain(definitions.ready_made());
         let all = all.filter_map(|defined| found(defined).map(|places| (defined, places)));
-        // With fewer dimensions, fewer keys have to be read.
+        // Prefer the metric with the fewest dimensions, because it has fewer keys to read.
         let (defined, (group_by, filters)) =
             all.min_by_key(|(defined, _)| defined.dimensions.len())?;
         let metric = defined.definition.name.clone();

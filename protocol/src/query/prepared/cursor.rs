@@ -1,9 +1,10 @@
-//! Cursors for pages of rows. A cursor fixes the range for which the first page was read
-//! (`range=24h` moves on, but pages must not), and says where the last page ended.
+//! Cursors for pages of rows. A cursor pins the time range of the first page (`range=24h` moves
+//! with the clock, but all pages must cover the same range), and records where the previous page
+//! ended.
 //!
-//! A cursor belongs to one query and is opaque. A checksum detects damaged or foreign ones. It is
-//! not signed, because it allows nothing that the query itself does not: its content is validated
-//! like any other parameter.
+//! A cursor belongs to one query and is opaque. A checksum detects cursors that are damaged or
+//! belong to another query. A cursor is not signed, because it allows nothing that the query itself
+//! does not: its content is validated like any other parameter.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,14 +1,14 @@
-//! Exact distinct users (`exact=1`), however many there are. The events are partitioned by the hash
-//! of their user. No user is in two partitions, so their numbers add up, and each partition is
-//! small enough for an exact set.
+//! Counts distinct users exactly (`exact=1`), however many there are. The events are partitioned by
+//! the hash of their user. No user is in two partitions, so the partitions' counts can be added up,
+//! and each partition is small enough for an exact set.
 
 use std::collections::BTreeMap;
 
 use crate::query::answer::Row;
 use crate::query::request::{Aggregate, MetricQuery, Order};
 
-/// Name of the partition among the groups of a row, until the partitions are added up. No property
-/// has this name.
+/// Name of the temporary group dimension that holds a row's partition until the partitions are
+/// added up. No property has this name.
 pub(crate) const PART: &str = "\0part";
 /// Number of partitions. The set of each has at most [`crate::limits::ANSWER_EXACT_ENTRIES_MAX`]
 /// members.

@@ -1,6 +1,6 @@
 //! `agg=people`: the number of distinct people, including those without a `user_id`. Events from
-//! before a login belong to the user who logged in on that device. Windows do not know this, so
-//! people are counted from the raw events ([`tallymesh_journeys`]).
+//! before a login belong to the user who logged in on that device. Windows do not record this link,
+//! so people are counted from the raw events ([`tallymesh_journeys`]).
 
 use std::ops::Range;
 
@@ -76,8 +76,8 @@ impl MetricQuery {
 }
 
 impl ShardQuery {
-    /// The rows that are needed to count people. `None` if the query reads windows, or its range is
-    /// empty.
+    /// Returns the shard query for the rows needed to count people. `None` if the query reads
+    /// windows, or its range is empty.
     pub fn people_asked(&self) -> Option<ShardRowsQuery> {
         let MetricSelector::Events(read) = &self.metric else { return None };
         let slices = &self.plan.slices;
@@ -94,8 +94,8 @@ impl ShardQuery {
         })
     }
 
-    /// The same query for an empty time range. The answers only have the state of the shards, such
-    /// as their watermarks.
+    /// Returns this query with an empty time range, so that the answers contain only the state of
+    /// the shards, such as their watermarks.
     pub fn about_shards(&self) -> Self {
         let names = match &self.metric {
             MetricSelector::Events(read) => {

@@ -20,12 +20,12 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Resolves the names. A defined metric takes precedence over an event of the same name. Only
-    /// the shards know whether an event name exists.
+    /// Resolves the names in a query. A defined metric takes precedence over an event of the same
+    /// name. Only the shards know whether an event name exists.
     ///
     /// # Errors
-    /// 422 for a dimension that the metric does not have, with the most similar one, or otherwise
-    /// with a command to define a metric that has it.
+    /// 422 for a dimension that the metric does not have. The error suggests the most similar
+    /// dimension or, failing that, a command to define a metric that has it.
     pub fn of(query: &MetricQuery, definitions: &DefinitionSet) -> Result<Self, Problem> {
         if query.counts_people() {
             return Err(people::not_there());
@@ -107,7 +107,7 @@ impl Resolved {
         }
     }
 
-    /// Resolves the names for raw events, whatever metrics exist.
+    /// Resolves the names for a query that reads raw events, even if a metric could answer it.
     pub fn of_events(query: &MetricQuery, definitions: &DefinitionSet) -> Self {
         let (names, own) = events_behind(&query.metric, definitions);
         let (mut fields, mut group_names) = (Vec::<String>::new(), Vec::new());
@@ -149,7 +149,7 @@ impl Resolved {
     }
 }
 
-/// Profiles only have current values, not those at the time of an event.
+/// Refuses profile properties in a query with `as_of`, because profiles hold only current values.
 fn check_past(query: &MetricQuery, read: &Resolved) -> Result<(), Problem> {
     let MetricSelector::Events(read) = &read.selector else { return Ok(()) };
     let names = read.fields.iter().chain(read.filters.iter().map(|filter| &filter.dimension));
@@ -336,7 +336,7 @@ struct Dimensions<'a> {
 }
 
 impl Dimensions<'_> {
-    /// Other names for the existing dimensions that people are likely to use.
+    /// Returns aliases that users are likely to type for the existing dimensions.
     fn aliases(&self) -> impl Iterator<Item = &str> {
         let is_known =
             |alias: &str| self.names.iter().any(|n| FieldRef::parse(n) == FieldRef::parse(alias));

@@ -276,7 +276,8 @@ fn a_cursor_continues_after_the_page_with_the_same_range() {
     let cells = [("a", 0, 5), ("b", 0, 9), ("c", 0, 5), ("d", 0, 1)];
     let first = answer(&prepare(&base).expect("prepares"), [Ok(partial(&cells))]).expect("answers");
     let cursor = first.cursor.clone().expect("two more rows");
-    // Half an hour later the range has moved on, but the second page must not.
+    // Half an hour later `range=24h` means a different range, but the second page must use the
+    // original one.
     let params = QueryParams::from_pairs(
         [("metric", "page_view"), ("range", "24h"), ("cursor", &cursor)].into_iter().chain(base),
     )

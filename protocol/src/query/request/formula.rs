@@ -60,7 +60,7 @@ impl Part {
         Self { metric, filters, aggregates: vec![aggregate], value, users_of }
     }
 
-    /// Adds an operand if the same query can answer it.
+    /// Adds an operand if this query can answer it too, and returns whether it was added.
     fn takes(&mut self, operand: &Operand) -> bool {
         let other = Self::of(operand);
         let is_same = self.metric == other.metric && self.filters == other.filters;

@@ -63,19 +63,19 @@ pub enum ResponseFormat {
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricQuery {
     pub metric: String,
-    /// At least one, without duplicates.
+    /// The requested aggregates: at least one, without duplicates.
     pub aggregates: Vec<Aggregate>,
-    /// The event field of the aggregates, if it is not that of the metric:
+    /// The event field to aggregate, if it is not the metric's own value field:
     /// `sum(properties.amount)`.
     pub value: Option<String>,
     /// The field that `users` counts, if it is not the user: `users(properties.account)`.
     pub users_of: Option<String>,
-    /// The formula. Metric and aggregates are then those of its first operand.
+    /// The formula, if any. `metric` and `aggregates` then describe its first operand.
     pub formula: Option<Arc<Formula>>,
     pub period: Period,
     pub step: Step,
     pub running: Option<Running>,
-    /// In the order of the query, without duplicates.
+    /// The dimensions to group by, in the order of the query and without duplicates.
     pub group_by: Vec<String>,
     /// Number of groups that are returned separately: those with the highest first aggregate over
     /// the whole range. All others are combined into one.
@@ -88,7 +88,7 @@ pub struct MetricQuery {
     pub fill: Fill,
     /// Whether to count distinct users exactly, from raw events.
     pub exact: bool,
-    /// Answer as of this moment, using only events that had arrived by then, UTC milliseconds.
+    /// If set, only events that had arrived by this time are counted. In UTC milliseconds.
     pub as_of_ms: Option<i64>,
     pub compare: Option<Compare>,
     pub timeout_ms: Option<u64>,
@@ -158,7 +158,7 @@ impl MetricQuery {
         std::iter::once(self.metric.as_str()).chain(of_formula)
     }
 
-    /// The queries for a formula.
+    /// Returns the subqueries of the formula, if there is one.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Self> {
         self.formula.iter().flat_map(|formula| &formula.parts).map(move |part| self.of_part(part))
     }
@@ -193,7 +193,7 @@ impl MetricQuery {
         }
     }
 
-    /// Changes the query by additional parameters.
+    /// Applies additional parameters to the query.
     ///
     /// # Errors
     /// As [`Self::parse`].
@@ -312,7 +312,7 @@ impl MetricQuery {
 /// A metric name and, for a formula, the formula itself. The name is then that of its first metric.
 type About = (String, Option<Arc<Formula>>);
 
-/// The requested metric, or the formula with its first metric.
+/// Returns the requested metric, or the formula and the metric of its first operand.
 fn about(params: &QueryParams) -> Result<Option<About>, Problem> {
     let formula = formula(params)?;
     let metric = match &formula {
@@ -453,7 +453,7 @@ impl Aggregate {
     /// Parses one item of `agg=`.
     ///
     /// # Errors
-    /// 422 naming the possible aggregates, and the most similar one.
+    /// 422 for an unknown aggregate. The error lists the valid ones and suggests the most similar.
     pub fn parse(text: &str) -> Result<Self, Problem> {
         aggregate(text)
     }

@@ -30,8 +30,8 @@ pub struct TimeRange {
     pub to_ms: i64,
 }
 
-/// The time range of a query as it was written. A range up to now moves with the clock:
-/// [`Self::at`] returns it for a moment.
+/// The time range of a query as it was written. A range that ends now moves with the clock;
+/// [`Self::at`] resolves it for a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Period {
     /// The last `span_ms` milliseconds, including the current minute.
@@ -43,7 +43,7 @@ pub enum Period {
         from_ms: i64,
     },
     Between(TimeRange),
-    /// `today`, `last_week`: by the calendar of the time zone.
+    /// A calendar range in the query's time zone, such as `today` or `last_week`.
     Calendar(CalendarRange),
 }
 
@@ -98,7 +98,7 @@ impl Zone {
     /// Parses the name of a time zone.
     ///
     /// # Errors
-    /// 422 with the most similar name.
+    /// 422 for an unknown name. The error suggests the most similar one.
     pub fn parse(name: &str) -> Result<Self, Problem> {
         match ZONES.get(name) {
             Ok(rules) => Ok(Self {
@@ -207,19 +207,19 @@ impl Period {
         }))
     }
 
-    /// The error for a query without a time.
+    /// Returns the error for a query without a time range.
     pub(super) fn missing() -> Problem {
         let detail = "the time range is missing: use `range=24h` (15m, 7d, 4w, today, \
                       last_month), or `from` and `to` as RFC 3339 or epoch milliseconds";
         bad_range("range", detail)
     }
 
-    /// The range at a moment. A range up to now includes the current minute, so the last five
-    /// minutes are the current one and the four before. Anything shorter than two minutes is
-    /// extended, because the current one has hardly begun.
+    /// Resolves the range at `now_ms`. A range that ends now includes the current minute, so the
+    /// last five minutes are the current one and the four before. A range shorter than two minutes
+    /// is extended, because the current minute may have only just begun.
     ///
     /// # Errors
-    /// 422 if the range begins before the year 1, or after its end.
+    /// 422 if the range begins before the year 1, or begins after it ends.
     pub fn at(self, now_ms: i64, zone: &Zone) -> Result<TimeRange, Problem> {
         let end_ms = Grain::Minute.ceil(now_ms);
         match self {
@@ -240,7 +240,8 @@ impl Period {
         }
     }
 
-    /// Adapts a comparison: for a calendar month `previous` is the month before, not as many days.
+    /// Adapts a comparison to this period. For a calendar month, `previous` means the month before,
+    /// not the same number of days before.
     pub(crate) fn compared(self, compare: Compare) -> Compare {
         match (self, compare) {
             (Self::Calendar(range), Compare::Previous) => range.previous(),
@@ -276,8 +277,8 @@ impl TimeRange {
         ))
     }
 
-    /// The last steps that cover `span_ms`, including the current one: seven days by the hour are
-    /// the current hour and the 167 before it.
+    /// Returns the range of the most recent whole steps that cover `span_ms`, including the current
+    /// step. For example, seven days in hourly steps are the current hour and the 167 before it.
     ///
     /// # Errors
     /// 422 if the calendar does not go back that far.
@@ -371,8 +372,8 @@ fn date(text: &str) -> Option<civil::Date> {
     text.parse().ok().filter(|_| text.len() == 10)
 }
 
-/// Numbers that are probably seconds: 2001 to 5138. As milliseconds they would be a few days in the
-/// 1970s, and the query would return all data.
+/// Timestamps in this range are taken as seconds (the years 2001 to 5138). As milliseconds they
+/// would fall in the early 1970s, and the query would return all data.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
 
 /// Parses a moment: RFC 3339, milliseconds or seconds since 1970, or a date, which means its first
@@ -416,7 +417,8 @@ pub fn moment(field: &str, text: &str, zone: &Zone) -> Result<i64, Problem> {
     }
 }
 
-/// Rounds down even before 1970, so that `from` never moves later.
+/// Converts a timestamp to milliseconds. Rounds down even before 1970, so that `from` never moves
+/// later.
 fn floor_ms(moment: Timestamp) -> i64 {
     moment.as_nanosecond().div_euclid(1_000_000) as i64
 }

@@ -65,7 +65,7 @@ impl QueryParams {
     }
 
     /// Creates parameters from an object in a POST body. Lists may be arrays or comma-separated
-    /// texts, numbers may be numbers.
+    /// strings, and numbers need not be quoted.
     ///
     /// # Errors
     /// As [`Self::from_pairs`]; 422 for values of another type.

@@ -26,7 +26,7 @@ impl MetricQuery {
         out
     }
 
-    /// Identifies a query, ignoring its page.
+    /// Returns a hash that identifies the query, regardless of which page is requested.
     pub fn fingerprint(&self) -> u64 {
         xxh3_64(self.rows().as_bytes())
     }
@@ -44,7 +44,7 @@ impl MetricQuery {
         )
     }
 
-    /// The parameters that determine the rows and their order, ignoring the page.
+    /// Prints the parameters that determine the rows and their order, without those for pagination.
     fn rows(&self) -> String {
         let mut out = String::with_capacity(128);
         match &self.formula {

@@ -1,5 +1,5 @@
-//! The body of answers: for each shard its groups and cells as columns, or a problem as the JSON
-//! that clients get.
+//! The body of an answer message. For each shard it contains either the groups and cells as
+//! columns, or a problem in the JSON format that clients receive.
 
 use std::borrow::Cow;
 

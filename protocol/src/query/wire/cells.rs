@@ -13,7 +13,7 @@ use crate::query::answer::Cell;
 #[derive(Archive, Serialize, Default)]
 struct WireCounts {
     low: Vec<u32>,
-    /// The upper halves. Empty if all are 0.
+    /// The upper 32 bits of each count. Empty if all are 0.
     high: Vec<u32>,
 }
 
@@ -45,7 +45,7 @@ impl ArchivedWireCounts {
     }
 }
 
-/// Limits totals, so that adding up many shards cannot overflow.
+/// Checks that a total is small enough to be summed over many shards without overflow.
 fn within(total: u64) -> Result<(), WireError> {
     if total <= ANSWER_EVENTS_MAX {
         Ok(())

@@ -11,7 +11,8 @@ use crate::varint;
 /// Limit for the sum of weights, in millionths, so that adding up many shards cannot overflow.
 pub(super) const WEIGHTS_MAX: u128 = 1 << 96;
 
-/// The cells that have such data, ascending, and where each ends in its column.
+/// The indexes of the cells that have variable-length data, ascending, and the offset in the column
+/// at which each cell's data ends.
 #[derive(Archive, Serialize, Default)]
 struct WirePieces {
     cells: Vec<u32>,

@@ -313,7 +313,8 @@ impl ArchivedWireQuery {
             };
             let (from_ms, to_ms) = (self.slice_from[i].to_native(), self.slice_to[i].to_native());
             let bucket = self.slice_buckets[i].to_native();
-            // Times must be inside the calendar, because grains will be added to them.
+            // Times must be inside the calendar, so that adding the length of a window cannot
+            // overflow.
             let is_time = |ms| jiff::Timestamp::from_millisecond(ms).is_ok();
             if from_ms < last_ms || from_ms >= to_ms || !is_time(from_ms) || !is_time(to_ms) {
                 return Err(WireError::Damaged("slices are not disjoint and in the order of time"));

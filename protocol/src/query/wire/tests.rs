@@ -140,8 +140,8 @@ fn shared(ranges: &[std::ops::Range<u32>]) -> Distinct {
     all
 }
 
-/// Tests every kind of set around the sizes at which its form changes, and merges any two of them,
-/// one or both received from another node.
+/// Tests every kind of set at sizes around those where its representation changes. Merges every
+/// pair of them, with one or both sent through the wire format.
 #[test]
 fn sets_keep_their_representation_and_merge_equally() {
     let most = ANSWER_EXACT_ENTRIES_MAX as u32;

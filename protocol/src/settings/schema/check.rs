@@ -26,7 +26,7 @@ use crate::limits::{
 )]
 #[serde(rename_all = "snake_case")]
 pub enum DifferenceCode {
-    /// The event names an unknown version.
+    /// The event specifies an unknown schema version.
     Version,
     Missing,
     Type,
@@ -76,7 +76,7 @@ impl Verdict<'_> {
     }
 }
 
-/// Why a schema is invalid; a message for people.
+/// A human-readable message that explains why a schema is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SchemaError(String);
@@ -128,9 +128,9 @@ impl CompiledSchemas {
 
     /// Checks an event. `None` if there is no schema for it.
     ///
-    /// An event that names a version is checked against the newest compatible one. An event without
-    /// a version may match any, so that existing clients are not rejected because of a newer
-    /// schema; schemas in `observe` mode do not count for this.
+    /// An event that specifies a version is checked against the newest compatible one. An event
+    /// without a version may match any version, so that existing clients are not rejected because
+    /// of a newer schema. Matching a schema in `observe` mode is not enough for this.
     pub fn judge(&self, event: &Event<'_>) -> Option<Verdict<'_>> {
         let known = self.events.get(&*event.name)?;
         let newest = known.first()?;

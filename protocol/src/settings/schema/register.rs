@@ -38,7 +38,8 @@ fn follow(known: &[Schema], newest: &Schema, mut wanted: Schema) -> Result<Schem
         known.iter().find(|schema| schema.version.major == wanted.version.major)
     };
     let Some(before) = before else {
-        // The first schema of a major version may break anything, but must have a higher version.
+        // The first schema of a major version need not be compatible, but its version must be
+        // higher than all existing ones.
         return if wanted.version > newest.version {
             Ok(wanted)
         } else {

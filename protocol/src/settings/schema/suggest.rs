@@ -28,7 +28,8 @@ const IDENTITIES: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_i
 pub fn outline(event: &Event<'_>) -> String {
     let mut all = Map::new();
     members(event, |name, is_of_event, value| {
-        // A property with the name of a field would replace that field.
+        // Skip a property that has the name of a built-in field, because its rule would replace
+        // that of the field.
         if !is_of_event && is_field(name) {
             return;
         }
@@ -61,13 +62,13 @@ pub struct Field {
 struct Seen {
     events: u64,
     types: BTreeMap<Type, u64>,
-    /// The text values, as long as there are only a few.
+    /// The distinct text values with their counts, tracked while there are only a few.
     texts: BTreeMap<String, u64>,
     examples: Vec<String>,
 }
 
-/// A schema that fits nearly all of the `outlines`, and statistics about them. It is in `observe`
-/// mode.
+/// Returns a schema in `observe` mode that fits nearly all of the `outlines`, and statistics about
+/// them.
 pub fn suggested<'o>(
     event: &str,
     outlines: impl IntoIterator<Item = &'o str>,
@@ -139,7 +140,8 @@ impl Seen {
             .collect();
         let are_all =
             types == [Type::String] && self.events >= SURE_FROM && self.texts.len() <= CHOICES_MAX;
-        // A value that occurred only once may be one of many, and a constant value may change.
+        // Only restrict the values to a fixed list if there are several and each occurred more than
+        // once. A value seen once may be one of many, and a constant value may change.
         let is_closed =
             are_all && self.texts.len() > 1 && self.texts.values().all(|events| *events > 1);
         let choices = if is_closed {

@@ -1,4 +1,5 @@
-//! The part of the state machine that compares everything, and writes differences again.
+//! The part of the state machine that compares all windows with ClickHouse, and rewrites those that
+//! differ.
 
 use std::collections::BTreeSet;
 
@@ -68,8 +69,8 @@ impl Flusher {
         self.shards.iter().filter(|(_, shard)| shard.is_in_round).map(|(id, _)| *id)
     }
 
-    /// Starts the next comparison. Only one runs at a time, because it reads a lot, and only once
-    /// known differences are written.
+    /// Starts the next comparison once all known differences are written. Only one comparison runs
+    /// at a time, because it reads a lot of data.
     pub(super) fn compare(&mut self, now_ms: i64) -> Option<Effect> {
         let awaits_repair = self.shards.values().any(|shard| shard.awaits_repair())
             || self.writing.iter().any(|(.., waiting)| waiting.at_once);
@@ -105,7 +106,7 @@ impl Flusher {
                 shards.push(*id);
             }
         }
-        // A failed survey is repeated.
+        // If listing the months fails, it is retried.
         self.rounds.is_busy = true;
         Some(Effect::Survey(shards))
     }
@@ -113,7 +114,7 @@ impl Flusher {
     fn end_round(&mut self, now_ms: i64) {
         for shard in self.shards.values_mut().filter(|shard| shard.is_in_round) {
             shard.is_in_round = false;
-            // More changes may have become uncertain during the comparison.
+            // If more changes may have been missed during the comparison, compare again soon.
             shard.compare_ms = now_ms.saturating_add(if shard.makes_sure {
                 self.options.compare_every_ms
             } else {

@@ -1,7 +1,7 @@
-//! Rounds of comparison. A round covers everything that the shards ever counted, one month of one
-//! grain at a time, newest first. A range that is too much for ClickHouse is compared in shorter
-//! pieces from then on. An interrupted round continues where it was. Months whose files in
-//! ClickHouse have not changed are skipped in the next round.
+//! Rounds of comparison. A round covers all windows of the shards, one month of one grain at a
+//! time, newest first. If a range is too large for ClickHouse, shorter ranges are used from then
+//! on. An interrupted round resumes where it stopped. Months whose files in ClickHouse have not
+//! changed are skipped in the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -35,7 +35,8 @@ struct UnchangedMonth {
 
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
-    /// The remaining ranges of the current round, the next one last.
+    /// The remaining ranges of the current round, in reverse order, so that the next one is at the
+    /// end.
     left: Option<Vec<Stretch>>,
     pub is_busy: bool,
     /// Hours that were written since the current comparison began. The comparison may have missed
@@ -172,7 +173,7 @@ impl Rounds {
     }
 }
 
-/// Splits a range into pieces of at most this length.
+/// Splits a time range into ranges of at most `longest_ms`.
 fn cut(stretch: Stretch, longest_ms: Option<i64>) -> impl Iterator<Item = Stretch> {
     let longest_ms =
         longest_ms.unwrap_or(i64::MAX).min(stretch.to_ms.saturating_sub(stretch.from_ms)).max(1);

@@ -33,10 +33,12 @@ pub(super) struct Shard {
     /// the time at which this node became leader of the shard.
     pub compare_ms: i64,
     pub compared_ms: i64,
-    /// Whether the current round includes the shard, and when it began.
+    /// Whether the current comparison round includes the shard. The next field is the time at which
+    /// the round began.
     pub is_in_round: bool,
     pub round_ms: i64,
-    /// Whether the round began after all uncertain changes.
+    /// Whether the round began after all changes that may have been missed, and will therefore find
+    /// them.
     pub makes_sure: bool,
     /// Any change after this entry may have been missed, until a comparison has checked everything.
     pub unsure_after: Option<u64>,

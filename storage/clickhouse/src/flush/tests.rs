@@ -34,7 +34,8 @@ impl Log {
 
     fn changes(&self, since: u64, closed_ms: i64) -> Changes {
         let (since, until) = (since as usize, self.0.len());
-        // The feed returns the hours that it remembers, and says so if some are missing.
+        // The feed returns the hours that it still remembers, and sets `everything` if some are
+        // missing.
         let from = since.max(until.saturating_sub(FEED_MAX)).min(until);
         let hours: BTreeSet<MetricHour> = self.0[from..].iter().copied().collect();
         let hours = hours.into_iter().map(|hour| Wanted { hour, keys: None }).collect();
@@ -49,7 +50,7 @@ struct World {
     /// The rows in ClickHouse: version and content.
     rows: BTreeMap<(ShardId, MetricHour), (u64, u64)>,
     progress: BTreeMap<ShardId, u64>,
-    /// Actions of the nodes that are not completed.
+    /// Actions that nodes have started but not completed.
     begun: Vec<(usize, Begun)>,
 }
 
@@ -305,7 +306,7 @@ proptest! {
         let mut nodes = [Flusher::new(options), Flusher::new(options)];
         let mut led = 0u16;
         let give = |world: &mut World, nodes: &mut [Flusher; 2], node: usize, input: Input| {
-            // The node that started the action has ended.
+            // The node that started the action may have stopped since.
             let effects = nodes.get_mut(node)
                 .map(|flusher| flusher.step(input, world.now_ms))
                 .unwrap_or_default();
@@ -331,7 +332,7 @@ proptest! {
                 }
                 Step::Restart { node } => {
                     nodes[node] = Flusher::new(options);
-                    // The rows of a node that ended may still arrive.
+                    // Rows sent by a node that has stopped may still arrive.
                     for (of, begun) in std::mem::take(&mut world.begun) {
                         match begun {
                             Begun::Rows(_) if of == node => world.begun.push((2, begun)),

@@ -1,4 +1,4 @@
-//! Checks whether a server is suitable.
+//! Checks whether a ClickHouse server can be used for the export.
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,7 @@ const IS_THERE: u32 = 57;
 pub struct Progress {
     /// All changes up to this version are in ClickHouse.
     pub flushed: BTreeMap<ShardId, u64>,
-    /// There may be rows up to this version.
+    /// For each shard, the highest version that its rows in ClickHouse may have.
     pub written: BTreeMap<ShardId, u64>,
     /// Added to the epoch of the cluster; see [`Server::take_over`].
     pub taken_over: u32,
@@ -66,7 +66,7 @@ impl Server {
         )))
     }
 
-    /// How far a cluster has written.
+    /// Reads the export progress of a cluster.
     ///
     /// # Errors
     /// As [`Self::claim`].
@@ -148,10 +148,11 @@ impl Server {
             .await
     }
 
-    /// How far events are written: the version of the next event by shard.
+    /// Reads the progress of the event export: for each shard, the version of the next event to
+    /// write.
     ///
     /// # Errors
-    /// Errors of ClickHouse.
+    /// Errors from ClickHouse.
     pub async fn events_sent(&self) -> Result<BTreeMap<ShardId, u64>, Failure> {
         let rows = self.versions("tallymesh_events", "version").await?;
         Ok(rows.into_iter().map(|(_, shard, version)| (ShardId(shard), version)).collect())

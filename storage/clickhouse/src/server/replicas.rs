@@ -11,13 +11,14 @@ use super::{Failure, Server, Target};
 /// The servers of each shard.
 pub struct Replicas {
     shards: Vec<Vec<Server>>,
-    /// Counter that selects the replica in use. It increases when one does not answer.
+    /// Counter that selects the replica in use. It is incremented when a replica does not answer.
     turn: AtomicUsize,
 }
 
 impl Replicas {
-    /// Uses the hosts that [`Server::check`] returned. If there is only one shard, the configured
-    /// server gets everything, because it may be a load balancer for all replicas.
+    /// Creates the list of servers from the hosts that [`Server::check`] returned. If there is only
+    /// one shard, all requests go to the configured server, because it may be a load balancer for
+    /// all replicas.
     pub fn new(target: &Target, hosts: &Hosts) -> Self {
         let at = |host: &String| {
             Server::new(&Target { url: with_host(&target.url, host), ..target.clone() })

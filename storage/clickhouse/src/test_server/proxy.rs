@@ -13,13 +13,13 @@ use tokio::task::AbortHandle;
 /// What happens to a request that inserts rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
-    /// It is executed, but the answer is lost.
+    /// The request is executed, but the answer is lost.
     LoseAnswer,
-    /// The connection breaks in the middle.
+    /// The connection breaks in the middle of the request.
     Cut,
     /// The proxy answers with an error, and the server gets nothing.
     Refuse,
-    /// It arrives late.
+    /// The request is delayed.
     Slow(Duration),
 }
 

@@ -26,7 +26,8 @@ pub(super) struct OwnColumn {
     kind: Physical,
     /// Position among all columns of the file.
     at: usize,
-    /// Whether some events have the property in their JSON, instead of or beside the column.
+    /// Whether some events have the property in their JSON, instead of or in addition to the
+    /// column.
     is_astray: bool,
 }
 
@@ -114,7 +115,8 @@ impl<'f> OwnCells<'f> {
         }
     }
 
-    /// The properties of the next event as JSON. `rest` is its JSON column.
+    /// Returns the properties of the next event as JSON. `rest` is the event's value in the JSON
+    /// column.
     pub fn next<'r>(&'r mut self, rest: Option<&'r str>) -> Result<Option<&'r str>, ParquetError> {
         let json = &mut self.json;
         json.clear();

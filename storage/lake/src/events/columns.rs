@@ -109,7 +109,8 @@ fn name_of(property: &str) -> Option<String> {
     })
 }
 
-/// The schema of a file or table: the common columns, then these, each with its position.
+/// Builds the schema of a file or table: the common columns, followed by the property columns in
+/// `own`. Each of these comes with its position among the tenant's columns.
 pub(crate) fn schema<'a>(
     own: impl Iterator<Item = (usize, &'a PropertyColumn)>,
 ) -> Result<Arc<Type>, ParquetError> {
@@ -132,14 +133,15 @@ pub(crate) fn schema<'a>(
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     pub columns: PropertyColumns,
-    /// Properties that metric definitions use. They get a column however few events have them.
+    /// Properties that metric definitions use. They get a column no matter how few events have
+    /// them.
     pub defined: BTreeSet<String>,
 }
 
 /// Properties that should get columns, by tenant.
 pub type Wanted = BTreeMap<String, Vec<(String, Kind)>>;
 
-/// The property columns of all tenants, and those found to be missing.
+/// The property columns of all tenants, and the properties that turned out to need a new column.
 #[derive(Clone, Debug, Default)]
 pub struct Typing {
     pub known: BTreeMap<String, Known>,
@@ -171,7 +173,8 @@ impl Seen {
     }
 }
 
-/// Whether a property with this many events gets a column in a file with this many rows.
+/// Whether a property that occurs in `events` of a file's `rows` events is common enough to get a
+/// column.
 pub(super) fn is_common(events: usize, rows: usize) -> bool {
     events * 100 > rows
 }

@@ -14,8 +14,8 @@ const ROW_BYTES: usize = 512;
 /// Stands for a missing text.
 const NONE: u32 = u32::MAX;
 
-/// A collected event. It has its own event id, user, anonymous id, session and properties, and
-/// shares source, device type, country and schema version with others.
+/// A collected event. Its event id, user, anonymous id, session and properties are stored per
+/// event; source, device type, country and schema version are shared with other events.
 #[derive(Clone, Copy)]
 pub(super) struct Row {
     pub name: u32,
@@ -53,7 +53,7 @@ impl Shared {
         self.all.get(place as usize).cloned()
     }
 
-    /// The sort order of each text.
+    /// Returns the position of each text in sorted order.
     pub fn ranks(&self) -> Vec<u32> {
         let mut places: Vec<u32> = (0..self.all.len() as u32).collect();
         places.sort_unstable_by_key(|place| self.all[*place as usize].data());

@@ -26,7 +26,7 @@ pub struct ParquetEvents {
     own: Vec<OwnColumn>,
 }
 
-/// Why reading stopped: an error in the file, or the caller.
+/// Why reading stopped: the file has an error, or the caller ended the scan.
 enum Stopped {
     File(ParquetError),
     Asker(ScanStopped),

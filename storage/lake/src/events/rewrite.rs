@@ -1,4 +1,4 @@
-//! Rewrites files of raw events without some events.
+//! Rewrites files of raw events to remove some of the events.
 
 use parquet::errors::ParquetError;
 use tallymesh_protocol::hash::ShardId;

@@ -59,7 +59,7 @@ pub(super) struct Cells {
     /// Whether some events have the property in their JSON: the value has another type, or is a
     /// number that the column could not reproduce exactly.
     pub is_astray: bool,
-    /// The last row with this property, plus one.
+    /// One more than the index of the last row that has this property.
     named: u32,
 }
 
@@ -136,7 +136,7 @@ pub(super) struct Split<'a> {
 }
 
 impl<'a> Splitter<'a> {
-    /// Creates a splitter. `texts` is the text of `bytes`.
+    /// Creates a splitter. `texts` is the content of `bytes` as a string.
     pub fn new(texts: &'a str, bytes: Bytes, known: &'a Known) -> Self {
         let names = known.columns.iter().map(|of| of.property.as_str());
         Self {
@@ -177,8 +177,8 @@ impl<'a> Splitter<'a> {
         }
     }
 
-    /// Stores a value in its column. Returns whether it can be left out of the JSON, or `None` if
-    /// the event has the property twice.
+    /// Stores a value in its column. Returns whether the value can be left out of the JSON, or
+    /// `None` if the event has the property twice.
     fn take(&mut self, place: usize, row: u32, value: Member<'a>, member: Span) -> Option<bool> {
         let cells = &mut self.cells[place];
         if cells.named == row + 1 {

@@ -60,7 +60,7 @@ fn batch(texts: &[String]) -> rkyv::util::AlignedVec<16> {
     batch.encode_with(&raw)
 }
 
-/// The events that are found, as JSON, and whether files were read.
+/// Returns the events that a search finds, as JSON, and whether any files were read.
 fn found(
     state: &ShardState,
     open: &OpenEvents,
@@ -281,7 +281,7 @@ fn events_are_equal_whether_read_from_batches_or_from_files() {
     assert_eq!(counted(&state, &open), halves);
 }
 
-/// A shard that has these events in a snapshot.
+/// Creates a shard that has these events in a snapshot.
 fn shard_of(texts: &[String]) -> ShardState {
     let files = ShardFiles::open(Arc::new(SimDisk::new()), "/shard-0").expect("opens");
     let mut state = ShardState::new(ShardOptions { dedup_memory_bytes_max: 1 << 20 });
@@ -306,7 +306,7 @@ fn leave(state: &mut ShardState, typing: &mut Typing) -> Vec<Written> {
     written
 }
 
-/// Unusual properties that people send.
+/// Unusual properties that clients may send.
 const ODD: [&str; 22] = [
     r#"{"page":"/home","price":5,"is_new":true}"#,
     r#"{"page":"/a","price":1.50,"is_new":false}"#,

@@ -37,11 +37,11 @@ const DIFFER_MAX: f64 = 0.5;
 /// Text columns that are mostly unique per event, in the order of [`Row::own`].
 const OWN_TEXTS: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_id"];
 
-/// Writes all selected events. `typing` has the property columns, and collects those that are
-/// missing.
+/// Writes all selected events. `typing` provides the existing property columns, and collects the
+/// columns that are still missing.
 ///
 /// # Errors
-/// The events cannot be read. Writing into memory cannot fail otherwise.
+/// Fails if the events cannot be read. Writing into memory cannot fail otherwise.
 pub fn write_events(
     leaving: &LeavingRaw,
     shard: ShardId,
@@ -195,8 +195,8 @@ fn properties(
     properties.build()
 }
 
-/// The rows with their texts, sorted by event name, time and number. Each column then reads
-/// memory from front to back, which is much faster than jumping.
+/// Copies the rows and their texts, sorted by event name, time and event number. Writing a column
+/// then reads memory sequentially, which is much faster than random access.
 fn sorted(texts: &str, rows: &[Row], ranks: &[u32]) -> (String, Vec<Row>) {
     let mut order: Vec<(u32, i64, u64, u32)> = rows
         .iter()

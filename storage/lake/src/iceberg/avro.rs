@@ -19,7 +19,7 @@ impl Record {
         self
     }
 
-    /// Selects the second type of a union whose first one is null.
+    /// In a union whose first type is null, selects the second type.
     pub fn some(&mut self) -> &mut Self {
         self.number(1)
     }

@@ -5,7 +5,8 @@ use parquet::basic::{ConvertedType, Type as Physical};
 use parquet::schema::types::Type;
 use serde_json::{Value, json};
 
-/// All columns of a file. Readers refuse files that have more columns than their table.
+/// Returns all columns of a file's schema. None may be left out, because readers refuse files that
+/// have more columns than their table.
 pub fn columns(schema: &Type, id: usize) -> Value {
     let fields: Vec<Value> = schema.get_fields().iter().map(|field| column(field)).collect();
     json!({"type": "struct", "schema-id": id, "fields": fields})

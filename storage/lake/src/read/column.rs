@@ -1,4 +1,4 @@
-//! Reads a column of a row group piece by piece.
+//! Reads a column of a row group in batches of rows.
 
 use parquet::column::reader::{ColumnReaderImpl, get_typed_column_reader};
 use parquet::data_type::DataType;
@@ -14,9 +14,9 @@ pub struct Column<D: DataType> {
     values: std::vec::IntoIter<D::T>,
     levels: Vec<i16>,
     repeats: Vec<i16>,
-    /// Index of the next level.
+    /// Index of the next Parquet definition level to read.
     at: usize,
-    /// Number of rows of the current piece that were not read yet.
+    /// Number of rows in the current batch that have not been read yet.
     rows: usize,
     /// Number of rows to skip before the next one is read.
     skipped: usize,
@@ -35,7 +35,7 @@ impl<D: DataType> Column<D> {
         )
     }
 
-    /// Opens the column at a position. `name` is for error messages.
+    /// Opens the column with index `at`. `name` is used in error messages.
     pub fn at(
         group: &dyn RowGroupReader,
         at: usize,

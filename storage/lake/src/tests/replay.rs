@@ -67,7 +67,8 @@ fn opened(kept: &KeptFile) -> Arc<crate::read::ParquetHistory> {
         .expect("opens")
 }
 
-/// Names of the files with windows of the metric, and whether they have other windows too.
+/// Returns the names of the files that contain windows of the metric, and for each file whether it
+/// also contains other windows.
 fn with_metric(state: &ShardState) -> Vec<(String, bool)> {
     let of = |kept: &Arc<KeptFile>| {
         let open = opened(kept);

@@ -68,7 +68,8 @@ enum Fate {
     Never,
 }
 
-/// Number of rounds. Every fourth one adds an event for a time that may have been moved.
+/// Number of rounds. Every fourth round adds an event for a time whose windows may already be in
+/// history files.
 const ROUNDS: u64 = 80;
 
 #[test]
@@ -184,7 +185,7 @@ fn files_of_an_older_writer_are_merged_with_new_ones() {
     );
 }
 
-/// One event in a file of its own.
+/// Creates a history file that contains a single event.
 fn one_file() -> (HistoryFile, bytes::Bytes) {
     let event = Event {
         time_ms: T0 + MINUTE_MS,

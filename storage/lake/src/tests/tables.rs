@@ -1,4 +1,5 @@
-//! Tables for other programs: every event is in exactly one of their files.
+//! Tests the tables that are published for other programs: every event must be in exactly one of
+//! their files.
 
 use tallymesh_storage::shard::held::TableOf;
 

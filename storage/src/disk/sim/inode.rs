@@ -33,7 +33,7 @@ impl Inode {
         &self.cached
     }
 
-    /// Moves the end to the length of the file, as opening a file for appending does.
+    /// Moves the append offset to the end of the file, as opening a file for appending does.
     pub fn open_at_end(&mut self) {
         self.end = self.cached.len();
     }

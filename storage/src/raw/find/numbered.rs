@@ -50,8 +50,8 @@ impl PinnedRaw {
         self.files.iter().map(|file| &file.entry)
     }
 
-    /// A value that changes when events that arrived in this range are deleted. For expired events
-    /// it changes at most once an hour.
+    /// Returns a version stamp that changes when events that arrived in this range are deleted.
+    /// Expiry changes it at most once an hour.
     pub(crate) fn mark(&self, (arrived_from_ms, arrived_ms): (i64, i64)) -> u64 {
         let gone_ms = self
             .gone_ms
@@ -110,8 +110,8 @@ impl PinnedRaw {
         self.part(part, names, each).map(drop)
     }
 
-    /// Passes who did what and when to `each`, for the events of a part with these numbers and a
-    /// matching home key.
+    /// Passes the kind, user and time of events in a part to `each`. Only events whose number is in
+    /// `numbers` and whose home key `kind_of` accepts are included.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if the batch is damaged.

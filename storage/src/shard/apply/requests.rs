@@ -28,7 +28,8 @@ pub struct RequestKey {
 }
 
 impl RequestKey {
-    /// The key of a part that is not a batch of events.
+    /// Returns the key of a part that is not a batch of events, or `None` if the request has no
+    /// number.
     pub fn of_bytes(number: u64, part: &[u8]) -> Option<Self> {
         (number != 0).then(|| Self { number, about: text_hash(part) })
     }

@@ -30,9 +30,9 @@ pub struct Mark {
 pub(in crate::shard) struct RunningChecksum {
     /// The checksum over everything applied, or [`UNKNOWN`].
     hash: u64,
-    /// Sum over the rows of the current entry.
+    /// Combined hash of the rows of the current entry.
     rows: u64,
-    /// Recorded checksums. Slots with an unknown one are empty.
+    /// Recorded checksums. A slot whose checksum is unknown counts as empty.
     marks: [[Mark; KEPT]; LEVELS],
 }
 
@@ -98,8 +98,8 @@ impl RunningChecksum {
     }
 }
 
-/// The first and last 8 bytes. The log itself checks every byte; this only distinguishes commands
-/// with the same effect.
+/// Combines the first and last 8 bytes of a command. The log itself checks every byte; this only
+/// distinguishes commands that have the same effect.
 fn ends(command: &[u8]) -> u64 {
     let word = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes));
     checksum::add(word(command.first_chunk()), word(command.last_chunk()))

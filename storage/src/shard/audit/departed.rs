@@ -16,7 +16,7 @@ use crate::windows::{KeptFile, Opener, ScanStopped, Tally, WindowsSave};
 /// Number of windows between checks of whether the audit should stop.
 const LOOK_EVERY: u64 = 4_096;
 
-/// A history file, and which layers refer to it.
+/// A history file, and whether the state in memory, the snapshot or both refer to it.
 struct Named<'a> {
     kept: &'a Arc<KeptFile>,
     in_memory: bool,
@@ -32,7 +32,7 @@ impl Named<'_> {
 pub(super) struct Departed<'a> {
     files: Vec<Named<'a>>,
     open: Opener<'a>,
-    /// Event time from which, for each grain, all files could be read, UTC milliseconds.
+    /// For each grain, the event time from which all files could be read, UTC milliseconds.
     pub read_from_ms: [i64; 3],
 }
 
@@ -55,8 +55,8 @@ impl<'a> Departed<'a> {
         Self { files: files.into_values().collect(), open, read_from_ms: [i64::MIN; 3] }
     }
 
-    /// Adds the windows that begin in `period` to the layers that refer to their files. Each file
-    /// is read once.
+    /// Adds the windows that begin in `period` to the totals of each layer (memory or snapshot)
+    /// that refers to their file. Each file is read once.
     ///
     /// # Errors
     /// [`Unknown::Cancelled`].
@@ -185,8 +185,8 @@ fn read(
         }
     }
     let classes = memory.classes_of(&metrics);
-    // Metrics are never forgotten. If memory does not know one, the layers that still count it will
-    // report that.
+    // Metrics are never removed. If one is missing from memory, the comparison with the layers that
+    // still count it will report that.
     let class_of = |key: u32| {
         classes
             .get(keys.metric(key)? as usize)

@@ -112,12 +112,13 @@ impl InMemory {
             .collect();
     }
 
-    /// Whether windows of a class may already be deleted because of its own, shorter retention.
+    /// Whether a window of this class of metrics may already have been deleted because the class
+    /// has its own, shorter retention.
     pub(super) fn is_past_own(&self, class: u32, grain: Grain, start_ms: i64) -> bool {
         self.own_whole_from_ms.get(&class).is_some_and(|from_ms| start_ms < from_ms[grain as usize])
     }
 
-    /// For each class, whether it is a single metric.
+    /// Returns, for each class of metrics, whether it consists of a single metric.
     pub(super) fn singles(&self) -> Vec<bool> {
         let mut metrics = vec![0u32; self.classes.len()];
         self.classes.iter().for_each(|class| metrics[*class as usize] += 1);
@@ -132,8 +133,8 @@ impl InMemory {
         self.metrics.get(class as usize)
     }
 
-    /// The classes of metrics that the log names, in the same order. Metrics that memory does not
-    /// know get new numbers.
+    /// Returns the class of each metric in `named`, in the same order. Metrics that are unknown in
+    /// memory get new class numbers.
     pub(super) fn classes_of(&self, named: &[MetricName]) -> Vec<u32> {
         let numbers: HashMap<&MetricName, u32> = self.metrics.iter().zip(0..).collect();
         let class = |(at, name): (usize, &MetricName)| {

@@ -21,7 +21,7 @@ use super::{Counted, FILES_ADVICE, InMemory, MetricName, Unknown};
 use crate::shard::changes::{ChangesSave, NotedHour};
 use crate::windows::{Opener, Sums, Tally};
 
-/// Length of the period that is compared at a time. It bounds the memory for the figures.
+/// Length of the period that is compared in one pass. It limits the memory needed for the counts.
 const PART_MS: i64 = 7 * DAY_MS;
 
 const MEMORY_ADVICE: &str = "Restart this node: it then rebuilds its memory from its snapshot and \
@@ -51,8 +51,8 @@ struct Fault {
 pub(super) type NameOf<'a, 'n> = &'a dyn Fn(u32) -> Option<&'n MetricName>;
 
 impl Hour {
-    /// Decides whether this hour has a difference. `is_known` says that files and log could be
-    /// read.
+    /// Returns the discrepancy in this hour, if there is one. `is_known` is set if the files and
+    /// the log could be read.
     fn fault(&self, is_known: bool) -> Option<Fault> {
         let fault = |layer: Layer, expected: u64, found: u64, what: &'static str| {
             (expected != found).then_some(Fault { layer, expected, found, what })
@@ -115,7 +115,7 @@ impl Hour {
 /// The figures of a replica, and the differences found.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
-    /// Number of compared hours, added up over metrics.
+    /// Number of hours compared, summed over all metrics.
     pub hours: u64,
     /// Number of events in the period: in memory, in the files, and in files and log together.
     pub events: u64,
@@ -131,11 +131,14 @@ pub(super) struct Judge {
     /// Result for history files, if there are any.
     pub warm: Option<LayerAudit>,
     pub differences: Differences,
-    /// Classes and days with a difference.
+    /// The pairs of metric class and day in which a difference was found.
     pub(super) faulty: HashSet<(u32, i64)>,
 }
 
 impl Judge {
+    /// Compares the event counts in memory, in the snapshot files and in the log for `period`, and
+    /// collects the differences.
+    ///
     /// # Errors
     /// [`Unknown::Cancelled`].
     pub fn new(
@@ -211,7 +214,7 @@ impl Judge {
                 events: memory.counters.events.wrapping_sub(files.counters.events),
                 id_sum: memory.counters.id_sum.wrapping_sub(files.counters.id_sum),
             };
-            // This also covers hours outside the period.
+            // Comparing the totals also catches differences in hours outside the period.
             if since != log.all && !log.takes_back && judge.differences.total == 0 {
                 let what = "since the snapshot other events were counted than the log has; they \
                             are not of the time that was compared";

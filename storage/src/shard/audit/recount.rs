@@ -20,7 +20,8 @@ use crate::dedup::{Dedup, INSERT_CHUNK};
 use crate::shard::apply::EVENT_TIME_MS_MAX;
 use crate::windows::Contents;
 
-/// Bytes of a key up to the end of the metric's name, without the texts.
+/// Size in bytes of the fixed fields in a key's prefix up to the metric name, excluding the tenant
+/// and metric texts.
 const KEY_HEAD_BYTES: usize = 5;
 
 pub(super) struct Recount {
@@ -38,8 +39,8 @@ pub(super) struct Recount {
     period: Range<i64>,
     /// The total over all events, each counted once.
     pub all: Counted,
-    /// Metrics whose windows were recomputed. They cannot be compared until the next snapshot has
-    /// them.
+    /// Metrics whose windows were recomputed. They cannot be compared until the next snapshot
+    /// contains the new windows.
     pub replaced: BTreeSet<MetricName>,
     /// Whether events were deleted. Ids that the snapshot knows may then have been counted again.
     pub takes_back: bool,

@@ -117,9 +117,10 @@ impl ChangeFeed {
 }
 
 impl ShardState {
-    /// The changes after log entry `index`. Start with 0 and continue with `until` of the previous
-    /// answer; `u64::MAX` asks only for the current position. It takes a few milliseconds even if
-    /// all [`super::CHANGED_HOURS_MAX`] hours changed, so it may run under the lock.
+    /// Returns the changes after log entry `index`. Start with 0 and continue with `until` from the
+    /// previous result; `u64::MAX` returns only the current position. The call takes a few
+    /// milliseconds even if all [`super::CHANGED_HOURS_MAX`] hours changed, so it may run under the
+    /// lock.
     pub fn changes_since(&self, index: u64) -> Changes {
         let hours = self.changes.since(index, self.keys.metric_of());
         let mut numbers: Vec<u32> = hours.iter().map(|hour| hour.metric).collect();

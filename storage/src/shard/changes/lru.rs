@@ -17,7 +17,7 @@ pub(super) struct Item<K, V> {
     /// Log entry that changed the item last.
     pub index: u64,
     pub value: V,
-    /// Neighbours in the order of changes.
+    /// The neighbouring items in the list that is ordered by last change.
     older: Slot,
     newer: Slot,
 }
@@ -124,7 +124,7 @@ impl<K: Copy + Eq + Hash, V> LruTable<K, V> {
         slot
     }
 
-    /// Adds an item at the end of the order.
+    /// Links an item into the list as the most recently changed one.
     fn enter_order(&mut self, slot: Slot) {
         let older = std::mem::replace(&mut self.newest, slot);
         match self.items.get_mut(older as usize) {
@@ -153,7 +153,8 @@ impl<K: Copy + Eq + Hash, V> LruTable<K, V> {
     /// from there.
     pub fn evict(&mut self, mut forget: impl FnMut(&K, Slot)) {
         while let Some(&Item { key, index, .. }) = self.item(self.oldest) {
-            // A log may begin with entry 0. Nobody asks for changes before it.
+            // `forgotten == 0` is a special case: a log may begin with entry 0, and nobody requests
+            // changes before that entry.
             if self.len() <= self.items_max && (index > self.forgotten || self.forgotten == 0) {
                 break;
             }

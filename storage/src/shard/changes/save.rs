@@ -31,7 +31,7 @@ impl ChangesManifest {
 
 #[derive(Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Archive {
-    /// Changes of hours and of late keys up to these entries were forgotten.
+    /// The log indexes up to which changes of hours, and changes of late keys, have been discarded.
     hours_forgotten: u64,
     keys_forgotten: u64,
     forgotten_hour_ms: i64,
@@ -115,6 +115,8 @@ impl ChangesSave {
         hours.chain(keys).fold(forgotten, u64::wrapping_add)
     }
 
+    /// Writes the feed to a file. Nothing is written if there has been no change yet.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<ChangesManifest, StorageError> {
@@ -166,8 +168,10 @@ impl ChangeFeed {
         })
     }
 
+    /// Loads the feed from a snapshot, or returns an empty feed if the manifest has no file.
+    ///
     /// # Errors
-    /// I/O errors, or damage.
+    /// I/O errors, or a damaged file.
     pub fn load(
         manifest: &ChangesManifest,
         files: &dyn ImmutableFiles,

@@ -14,7 +14,8 @@ fn entry(
     feed.end();
 }
 
-/// Metric, hour, number of events and whether that is complete, for each changed hour.
+/// Returns, for each changed hour, the metric, the hour, the number of events and whether that
+/// number is complete.
 fn hours_since(feed: &ChangeFeed, index: u64) -> Vec<(u32, i64, u64, bool)> {
     feed.since(index, &[])
         .iter()

@@ -86,6 +86,8 @@ impl KeysSave {
             | self.free << 32
     }
 
+    /// Writes the pending chunk of keys, if there is one, and returns the manifest of all chunks.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<KeysManifest, StorageError> {

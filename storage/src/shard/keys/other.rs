@@ -92,8 +92,8 @@ impl KeyTable {
         self.intern(key_hash(&other), &other).map(Admitted::Other)
     }
 
-    /// The metric whose `__other__` key counts a new key. `None` if the budget allows the key
-    /// itself.
+    /// If a new key exceeds the budget, returns the metric whose `__other__` key counts it instead.
+    /// Returns `None` if the budget has room for the key.
     fn beyond<'k>(&self, key: KeyView<'k>, budget: &KeyBudget) -> Option<&'k str> {
         if is_other(key) || key.dimensions().next().is_none() {
             return None;
@@ -120,8 +120,9 @@ impl KeyTable {
     /// Whether an event name was known before the name budget was first exceeded. If so, none of
     /// the events under `__other__` has this name, because names are never forgotten.
     pub fn knew_before(&self, name: &str, unnamed: &MetricKeys) -> bool {
-        // Metrics are numbered in order of first appearance. If events are really called
-        // `__other__`, that metric may be older than the first name beyond the budget.
+        // Metrics are numbered in order of first appearance. If a client sends events that are
+        // literally named `__other__`, that metric may be older than the first name beyond the
+        // budget.
         self.metric(MetricKind::Default, &unnamed.tenant, name)
             .is_some_and(|known| known.number < unnamed.number)
     }

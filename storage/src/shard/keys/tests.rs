@@ -131,7 +131,7 @@ proptest! {
         let mut held: Vec<Option<Vec<u8>>> = Vec::new();
         let mut metrics: Vec<(MetricKind, String)> = Vec::new();
         for (i, (batch, gone)) in batches.iter().enumerate() {
-            // The save is started before the changes and durable after them.
+            // The save starts before the changes and becomes durable after them.
             let slow = table.save_plan();
             for bytes in batch {
                 let id = table.intern(key_hash(bytes), bytes).expect("a key") as usize;

@@ -78,7 +78,7 @@ struct GroupsSeen {
     numbers: HashMap<Vec<u8>, u32>,
     key: Vec<u8>,
     fields: usize,
-    /// Number of events beyond [`EVENTS_GROUPS_MAX`].
+    /// Number of events that got no group of their own because [`EVENTS_GROUPS_MAX`] was reached.
     beyond: u64,
 }
 
@@ -137,7 +137,7 @@ impl EventsRead {
         if bytes > READ_BYTES_MAX {
             return Err(QueryFailed::TooMuch { bytes, bytes_max: READ_BYTES_MAX });
         }
-        // These fields follow those of the groups.
+        // The value and user fields come after the group-by fields.
         let (value, users) = (read.fields.len(), read.fields.len() + 1);
         let fields: Vec<&str> = read
             .fields

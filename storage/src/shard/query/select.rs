@@ -91,7 +91,7 @@ pub fn select(keys: &KeyTable, query: &ShardQuery) -> Selection {
     (selection.groups, selection.keys) = if dimensions_matter || parts.iter().any(Part::is_split) {
         select_keys(keys, query, &parts)
     } else {
-        // Only the metric matters, so totals by metric are sufficient.
+        // Only the metric matters, so the per-metric totals are sufficient.
         select_metrics(keys, query, &parts)
     };
     if let (MetricSelector::Event(name), Some(unnamed)) = (&query.metric, other_names)
@@ -244,7 +244,7 @@ impl GroupNumbers {
 enum Verdict {
     Selected,
     Excluded,
-    /// The filter needs values that were not stored.
+    /// The filter cannot be evaluated, because it needs dimension values that were not stored.
     Unknown,
 }
 
@@ -277,16 +277,17 @@ fn needs_more(query: &ShardQuery, metric: &str) -> bool {
     query.group_by.iter().chain(query.filters.iter().map(|f| &f.dimension)).any(is_lost)
 }
 
-/// How a query treats a key that is only known by its texts.
+/// How a query treats a key that is known only by its text, not by an id.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Judged {
     pub group: Option<GroupKey>,
-    /// For an `__other__` key that concerns the query: whether it is selected; see
-    /// [`Selection::others`].
+    /// Set for an `__other__` key that is relevant to the query, and says whether the key is
+    /// selected; see [`Selection::others`].
     pub other: Option<bool>,
 }
 
-/// Treats a key from a history file as [`select`] treats those in the table.
+/// Decides how a query treats a key from a history file, by the same rules that [`select`] applies
+/// to keys in the key table.
 pub fn judge(query: &ShardQuery, key: KeyView<'_>, may_be_beyond: bool) -> Judged {
     let is_asked = key.tenant == query.tenant
         && match &query.metric {

@@ -99,6 +99,8 @@ impl ReplaysSave {
             .then(|| checksum::of(self.over.iter().copied().chain(running)))
     }
 
+    /// Writes the new windows and the deleted events of the running replay, if there is one.
+    ///
     /// # Errors
     /// I/O errors.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<SavedReplays, StorageError> {
@@ -167,8 +169,10 @@ impl Replays {
         }
     }
 
+    /// Loads the state of the replays from a snapshot.
+    ///
     /// # Errors
-    /// I/O errors, or damage.
+    /// I/O errors, or a damaged file.
     pub fn load(
         manifest: &ReplaysManifest,
         settings: WindowSettings,

@@ -10,7 +10,7 @@ use super::manifest::Manifest;
 use crate::StorageError;
 use crate::files::FileRef;
 
-/// Name for error messages, as the manifest has no path.
+/// The name that error messages use, because this manifest has no path.
 const NAME: &str = "a snapshot in a backup";
 
 /// Everything that belongs to a snapshot apart from its manifest.
@@ -53,7 +53,7 @@ impl SnapshotContents {
     }
 }
 
-/// What changes when a snapshot is restored.
+/// The settings that change when a snapshot is restored into a new cluster.
 #[derive(Clone, Debug)]
 pub struct Destination<'a> {
     /// The metadata of the new log.

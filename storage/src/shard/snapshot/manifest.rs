@@ -118,6 +118,8 @@ impl Manifest {
         self.files().map(|f| f.name.clone()).collect()
     }
 
+    /// Encodes the manifest together with the metadata of the log.
+    ///
     /// # Errors
     /// [`StorageError::Invalid`] when it cannot be written as JSON.
     pub fn encode(&self, last_log_meta: &[u8]) -> Result<Vec<u8>, StorageError> {

@@ -1,4 +1,5 @@
-//! An audit finds no difference in any valid history, and names the layer that was damaged.
+//! Tests that an audit finds no difference after any valid sequence of entries, and that it names
+//! the damaged layer otherwise.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! Keys beyond the cardinality budget, compared with plain maps that implement the same rule
-//! independently.
+//! Tests keys beyond the cardinality budget against a model that implements the same rule
+//! independently, with plain maps.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -43,8 +43,8 @@ struct Counted {
     key: Key,
 }
 
-/// The rule in its simplest form: which keys are counted separately, and under which key every row
-/// is counted.
+/// A simple model of the budget rule: it decides which keys are counted separately, and under which
+/// key each row is counted.
 #[derive(Default)]
 struct Oracle {
     budget: Option<KeyBudget>,
@@ -141,7 +141,8 @@ impl Oracle {
                 row.key.0 == MetricKind::Default && row.key.1 == name
             });
         }
-        // Known keys and `__other__` keys, each as a group of its own.
+        // Group by every dimension, so that each known key and each `__other__` key forms its own
+        // group.
         let dimensions = [0, 1, 2].map(DimensionRef::Index);
         let answer = ask(
             state,

@@ -1,4 +1,5 @@
-//! Power cuts at every operation of a snapshot, with every effect on unsynced data.
+//! Tests a power cut at every disk operation of a snapshot, with every possible effect on unsynced
+//! data.
 
 use super::*;
 use crate::disk::{PowerCut, Unsynced};

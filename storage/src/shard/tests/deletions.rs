@@ -1,5 +1,5 @@
-//! Deleted events: from the log entry on, no query finds or counts them, and the same events may be
-//! sent again.
+//! Tests the deletion of events: once the log entry is applied, no query finds or counts them, and
+//! the same events may be sent again.
 
 use tallymesh_protocol::history::{HistoryEntry, Move, OfMetric};
 use tallymesh_protocol::replay::deleted::{DeletedEvents, Numbers, half_of};
@@ -120,7 +120,8 @@ fn deleted_events_are_gone_everywhere_and_can_be_sent_again() {
             ([30, 1, 30], 61, 61)
         );
     }
-    // They are removed from disk when their file is converted to Parquet without them.
+    // The deleted events are removed from disk when their file is converted to Parquet without
+    // them.
     let mut left = 0;
     while let Some(leaving) = opened.leaving_raw(u64::MAX) {
         let read = leaving.read(&mut |_, event| {

@@ -251,7 +251,7 @@ proptest! {
     }
 }
 
-/// A state whose only event was moved to history, as far as possible.
+/// Creates a state with a single event, and moves as much of its data to history as possible.
 fn one_left() -> (ShardState, Model, Store) {
     let (mut state, mut model, store) =
         (ShardState::new(OPTIONS), Model::default(), Store::default());

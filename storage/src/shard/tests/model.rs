@@ -23,10 +23,10 @@ pub struct Event {
     /// In the third dimension, 0 stands for null and any other number for a text.
     pub dimensions: [u8; 3],
     pub time_ms: i64,
-    /// 0 for none.
+    /// The user number, or 0 if the event has no user.
     pub user: u8,
     pub value: Option<f64>,
-    /// In millionths.
+    /// The event's weight, in millionths.
     pub weight: u64,
     /// Dimension and value of a row in the defined metric `amounts`.
     pub derived: Option<(u8, Option<f64>)>,
@@ -201,7 +201,7 @@ pub fn steps() -> impl Strategy<Value = Vec<Step>> {
         .prop_map(|steps| [vec![Step::Configure(60_000)], steps].concat())
 }
 
-/// A random query over three days, each read at another grain.
+/// Generates a random query over three days, each of which is read at a different grain.
 pub fn query() -> impl Strategy<Value = ShardQuery> {
     let metric = prop_oneof![
         Just(MetricSelector::All),
@@ -294,7 +294,7 @@ pub struct Model {
 #[derive(Debug, Default, PartialEq)]
 struct Expected {
     count: u64,
-    /// In millionths.
+    /// The total weight, in millionths.
     weight: u64,
     sum: f64,
     values: Vec<f64>,
@@ -309,7 +309,7 @@ impl Model {
         &self.counted
     }
 
-    /// The same history with every event changed.
+    /// Returns a copy of the model in which `change` has been applied to every event.
     pub fn as_if(&self, change: impl Fn(&Event) -> Event) -> Self {
         Self { counted: self.counted.iter().map(change).collect(), ..Self::default() }
     }

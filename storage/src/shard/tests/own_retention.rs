@@ -99,7 +99,7 @@ fn data_of_a_metric_is_deleted_after_its_own_retention() {
     }
     assert_eq!(state.stats().windows.expired, 2, "a minute of each of two days");
 
-    // They are removed from disk a day later, when their file is converted to Parquet.
+    // The raw events are removed from disk a day later, when their file is converted to Parquet.
     assert!(state.leaving_raw(u64::MAX).is_none());
     apply(&mut state, encode_tick(BASE_MS + 3 * DAY_MS + HOUR_MS));
     let leaving = state

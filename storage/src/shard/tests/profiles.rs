@@ -45,7 +45,7 @@ enum Step {
     Pass {
         days: i64,
     },
-    /// Saves while other profiles change.
+    /// Saves a snapshot while these profile changes are applied.
     Save(Vec<(u64, usize, Option<u8>)>),
     Restart,
 }

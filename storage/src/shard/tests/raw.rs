@@ -182,7 +182,7 @@ fn many_snapshots_make_few_files_and_damage_is_detected() {
     assert!(matches!(found, Err(FindStopped::Damaged)), "a part is not told as all");
 }
 
-/// A history file with this many events, one byte long.
+/// Describes a history file that has this many events and a size of one byte.
 fn parquet(name: &str, events: u64) -> HistoryFile {
     HistoryFile {
         tenant: "default".to_owned(),

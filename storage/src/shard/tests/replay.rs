@@ -1,5 +1,5 @@
-//! Replays: up to the entry that replaces the windows every answer comes from the old ones, and
-//! afterwards from the new ones. A plain list of events gives the expected values for both.
+//! Tests replays: answers come from the old windows until the entry that replaces them, and from
+//! the new windows afterwards. A plain list of events gives the expected values for both.
 
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep, is_within};
 
@@ -77,7 +77,7 @@ fn apply(state: &mut ShardState, model: &mut Model, attempt: u64, step: ReplaySt
     });
 }
 
-/// Some of the days that the events belong to.
+/// Generates a random selection of the days that the events belong to.
 fn some_days() -> impl Strategy<Value = Vec<Days>> {
     let days = |from: i64, to: i64| {
         let first_ms = Grain::Day.floor(BASE_MS);
@@ -226,7 +226,7 @@ fn the_feed_reports_recomputed_windows_and_a_cancelled_replay_changes_nothing() 
     apply(&mut state, &mut model, 3, ReplayStep::Whole { pieces: 1 }, &[]);
     let swap = swap(&state);
     apply(&mut state, &mut model, 3, swap, &[]);
-    // Including hours that have no events any more.
+    // The reported changes must include hours that no longer have any events.
     let (mut told, mut hours) = (of_amounts(&state.changes_since(until)), of_amounts(&before));
     told.sort_unstable();
     hours.sort_unstable();

@@ -183,8 +183,8 @@ fn write_golden(dir: &std::path::Path) {
 /// and open rows, some with weights. Never edit it.
 #[test]
 fn a_snapshot_of_version_2_opens() {
-    // Determined at run time, because a test binary from another checkout may be reused from a
-    // shared target directory.
+    // The path is determined at run time, because a test binary from another checkout may be reused
+    // from a shared target directory.
     let package = std::env::var("CARGO_MANIFEST_DIR")
         .unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     let golden = std::path::Path::new(&package).join("testdata/shard-v2");

@@ -130,7 +130,7 @@ impl Replay {
 
     fn checkpoint(&mut self, groups: Vec<GroupCheckpoint>, place: Place, path: &Path) {
         let starts_log = self.starts_log(place.segment, u64::from(place.offset));
-        // A checkpoint lists every group, unless it says otherwise.
+        // A checkpoint lists every group, unless it contains an entry for `NO_GROUP`.
         if groups.iter().all(|checkpoint| checkpoint.group != NO_GROUP) {
             self.group(NO_GROUP).unproven = None;
         }

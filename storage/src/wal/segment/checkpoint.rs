@@ -18,7 +18,7 @@ const META: u16 = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::wal) struct GroupCheckpoint {
     pub group: u16,
-    /// Number of the group's last record.
+    /// Sequence number of the group's last record.
     pub sequence: u32,
     /// Whether the group was stopped because of damage.
     pub damaged: bool,

@@ -12,20 +12,20 @@ use crate::wal::{Damage, LogEntry};
 
 #[derive(Clone, Debug)]
 pub(in crate::wal) struct Slot {
-    /// Number of the record within its group. It distinguishes the entry from a truncated one with
-    /// the same index.
+    /// Sequence number of the record within its group. It distinguishes the entry from a truncated
+    /// one with the same index.
     pub sequence: u32,
     /// Length of the record.
     pub len: u32,
     /// `None` until the record is written.
     pub place: Option<Place>,
-    /// Meta and body while they are in memory.
+    /// The entry's metadata and body, as long as they are held in memory.
     pub kept: Option<(Bytes, Bytes)>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::wal) struct GroupIndex {
-    /// Number of the last record.
+    /// Sequence number of the last record.
     pub sequence: u32,
     pub purged: Option<(u64, Bytes)>,
     pub vote: Option<Bytes>,

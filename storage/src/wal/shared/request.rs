@@ -48,7 +48,7 @@ impl Op {
 
 pub(in crate::wal) struct Request {
     pub group: u16,
-    /// Number of the request's first record within its group.
+    /// Sequence number of the request's first record within its group.
     pub sequence: u32,
     pub op: Op,
     pub bytes: usize,
@@ -82,7 +82,7 @@ impl Drop for Answer {
     }
 }
 
-/// Checks whether a request is allowed, and simplifies it if it has no effect.
+/// Validates a request, and turns it into a no-op if it would have no effect.
 pub(super) fn check(index: &GroupIndex, group: u16, op: Op) -> Result<Op, StorageError> {
     let refuse = |detail: String| Err(StorageError::Invalid(format!("group {group}: {detail}")));
     match &op {

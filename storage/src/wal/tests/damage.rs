@@ -233,7 +233,7 @@ fn segments_can_be_removed_one_at_a_time() {
         opened.now(|wal, done| wal.purge(group, in_first + 4, Bytes::new(), done)).unwrap();
     }
     assert!(!disk.exists(&first) && !disk.exists(&bare));
-    // The state that a power cut between the two removals leaves.
+    // Recreate the state that a power cut between the two removals would leave.
     disk.put(&bare, &bytes);
     for _ in 0..2 {
         let opened = open(&disk);
@@ -342,7 +342,8 @@ fn bytes_that_look_like_a_record_are_not_read_as_one() {
     assert_eq!(opened.wal.state(2).unwrap().vote, None);
 }
 
-/// The files after a workload, closed cleanly or not, and the states of each group.
+/// Returns the disk after a workload, with the log closed cleanly or not, and the expected states
+/// of each group.
 fn image(seed: u64, is_marked: bool) -> (SimDisk, Oracle) {
     let (disk, mut oracle) = (SimDisk::new(), Oracle::new());
     let mut opened = open(&disk);

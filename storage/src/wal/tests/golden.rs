@@ -5,7 +5,8 @@ use super::*;
 const SEGMENT_1: &[u8] = include_bytes!("../../../testdata/wal-v1/000000000001.wal");
 const SEGMENT_2: &[u8] = include_bytes!("../../../testdata/wal-v1/000000000002.wal");
 
-/// Every kind of record, with and without padding, a segment change, and a mark.
+/// Writes a log that contains every kind of record, with and without padding, a segment change, and
+/// a sync mark (a closing checkpoint).
 fn written() -> SimDisk {
     let disk = SimDisk::new();
     let mut opened = open(&disk);

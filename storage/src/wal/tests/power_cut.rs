@@ -219,7 +219,7 @@ fn preallocated_zeroes_are_no_damage_and_are_truncated_when_a_segment_closes() {
             "marked: {is_marked}"
         );
         assert_eq!(reopened.wal.read(1, 0..100).unwrap(), entries(1, 6, 100));
-        // It is no longer the last segment, and was cut to its records.
+        // The segment is no longer the last one, so it was truncated to the end of its records.
         assert!(length(&disk)[0] < 2_048, "marked: {is_marked}");
         let again = try_open_with(&disk, ahead()).unwrap();
         assert_eq!(

@@ -76,8 +76,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Sets the start of the following windows, as a number of grains after the start of the
-    /// partition.
+    /// Sets the start time of the windows that are added next. `index` is the number of window
+    /// lengths since the start of the partition.
     pub fn start(&mut self, index: u8) {
         self.close_start();
         self.starts.push(index);

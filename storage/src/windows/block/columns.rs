@@ -25,8 +25,8 @@ pub(in crate::windows) enum Packed {
 
 impl Packed {
     pub fn of<T: Copy + Into<u64>>(values: &[T]) -> Self {
-        // Combining all values by OR is sufficient to find the width, because only the highest bit
-        // matters.
+        // The bitwise OR of all values is enough to find the integer width they need, because only
+        // the highest set bit matters.
         let bits = values.iter().fold(0u64, |bits, &v| bits | v.into());
         let wide = values.iter().map(|&v| v.into());
         if bits <= u64::from(u8::MAX) {
@@ -76,7 +76,8 @@ impl ArchivedPacked {
         (0..self.len()).map(|i| self.get(i))
     }
 
-    /// Range `[start, end)` of list `index`, if this is a column of list ends.
+    /// Treats this column as the end offsets of lists, and returns the range `[start, end)` of list
+    /// `index`.
     #[inline]
     pub fn range(&self, index: usize) -> std::ops::Range<usize> {
         #[inline(always)]
@@ -96,7 +97,8 @@ impl ArchivedPacked {
         }
     }
 
-    /// Whether this is a valid column of ends for `lists` lists with `entries` entries in total.
+    /// Whether this column holds valid end offsets for `lists` lists with `entries` entries in
+    /// total.
     fn ends(&self, lists: usize, entries: usize) -> bool {
         if self.len() != lists {
             return false;
@@ -274,7 +276,8 @@ pub(in crate::windows) struct Columns {
     pub partition_ms: i64,
     /// Sum of `counts`.
     pub events: u64,
-    /// Distinct window starts, in grains since the start of the partition, ascending.
+    /// The distinct start times of the windows, ascending, as numbers of window lengths since the
+    /// start of the partition.
     pub starts: Vec<u8>,
     /// For each entry of `starts`, the index after its last window.
     pub start_ends: Vec<u32>,
@@ -288,8 +291,9 @@ pub(in crate::windows) struct Columns {
     /// Time of the last value, in milliseconds since the start of the window.
     pub last_offsets: Packed,
     pub last_ids: Vec<u64>,
-    /// Windows (by rank among those with values) that have several values, or weights. For the
-    /// others the sum is also min, max and last.
+    /// The windows that have several values or have weights, indexed by their rank among the
+    /// windows with values. For all other windows, the sum is also the minimum, maximum and last
+    /// value.
     pub several: Bits,
     pub value_counts: Packed,
     pub mins: Vec<f64>,
@@ -347,7 +351,7 @@ impl ArchivedColumns {
         }
     }
 
-    /// Start of directory entry `at`, UTC milliseconds.
+    /// Returns the start time at index `at` of `starts`, in UTC milliseconds.
     #[inline]
     pub fn start_ms(&self, at: usize) -> i64 {
         self.partition_ms.to_native() + i64::from(self.starts[at]) * self.grain().ms()
@@ -360,7 +364,7 @@ impl ArchivedColumns {
         if self.sums.len() == self.keys.len() { Some(window) } else { self.valued.rank(window) }
     }
 
-    /// The windows of directory entry `at`.
+    /// Returns the range of windows that begin at index `at` of `starts`.
     #[inline]
     pub fn windows_of(&self, at: usize) -> std::ops::Range<usize> {
         let start = if at == 0 { 0 } else { self.start_ends[at - 1].to_native() as usize };

@@ -82,7 +82,7 @@ pub(crate) struct Merged {
     pub sessions: Collected,
     /// `None` as long as every event has the weight 1.
     pub weights: Option<WindowWeights>,
-    /// Bins with their counts, or with weights as soon as there are any.
+    /// The bins with their counts, or with their weights once any event has a weight other than 1.
     bins: Vec<(i32, u64)>,
 }
 

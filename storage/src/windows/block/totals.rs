@@ -71,7 +71,7 @@ impl Unions {
             union.used = true;
             return union.union.clone();
         }
-        // Computed without the lock, like totals.
+        // Like totals, the union is computed without holding the lock.
         let union = Arc::new(IdentitySet::union(sets));
         let bytes = union.bytes() + size_of::<Union>() + sets.len() * 2 * size_of::<usize>();
         let mut made = self.made.lock();
@@ -112,7 +112,7 @@ impl Unions {
     }
 }
 
-/// The classes of keys that totals are added up over.
+/// How keys are grouped into classes when totals are added up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyClass {
     /// One metric.
@@ -188,7 +188,7 @@ impl<T> std::ops::Deref for CachedTotals<T> {
 
 type Slot<T> = Mutex<Option<Arc<CachedTotals<T>>>>;
 
-/// The totals for one kind of class.
+/// The cached totals for one way of grouping keys: by metric or by family.
 #[derive(Default)]
 struct Level {
     counts: Slot<u64>,
@@ -366,7 +366,7 @@ impl Totaller<'_> {
     ) -> Totals<T> {
         let columns = self.block.columns();
         let mut totals = Totals { ends: Vec::new(), entries: Vec::new() };
-        // Position + 1 of each class among those of this start time.
+        // For each class, its position among the classes of this start time, plus one.
         let mut position_of: Vec<u32> = Vec::new();
         let mut stretch: Vec<(u32, A)> = Vec::new();
         let starts = columns.starts.len();

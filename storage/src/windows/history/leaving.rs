@@ -48,7 +48,8 @@ pub struct LeavingFiles<'a> {
     pub files: Vec<LeavingFile>,
 }
 
-/// Position of a part of a window.
+/// Locates the part of a window that one block holds, and gives its sort position in the output
+/// files.
 struct Place {
     file: u32,
     metric: u32,
@@ -90,8 +91,8 @@ impl WindowStore {
         over.flatten().or_else(old).map(|(leaving, _)| leaving)
     }
 
-    /// Selects blocks of one grain, up to `wanted.end` bytes, and returns them with their size. It
-    /// stops at the end of a month if it has at least `wanted.start` bytes by then.
+    /// Selects blocks of one grain, up to `wanted.end` bytes, and returns them with their size. The
+    /// selection stops at the end of a month if it has at least `wanted.start` bytes by then.
     fn leaving_of(
         &self,
         grain: Grain,
@@ -203,8 +204,9 @@ impl Leaving {
         self.blocks.iter().map(|block| block.events).sum()
     }
 
-    /// Sorts the windows. `key_of` returns the encoded key, `dimensions_of` the dimension names of
-    /// a tenant's defined metric. `None` if a key is unknown.
+    /// Sorts the windows into files. `key_of` returns the encoded key for an id, and
+    /// `dimensions_of` returns the dimension names of a tenant's defined metric. Returns `None` if
+    /// a key is unknown.
     pub fn files<'k>(
         &self,
         key_of: impl Fn(u32) -> Option<&'k [u8]>,

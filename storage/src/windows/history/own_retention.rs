@@ -110,8 +110,9 @@ impl WindowStore {
         &self.history.own_gone
     }
 
-    /// Time before which the windows of a metric that is kept for `kept_ms` should be deleted now,
-    /// if that is worth a log entry. It has the same delay as the general retention.
+    /// Returns the time before which the windows of a metric with a retention of `kept_ms` should
+    /// now be deleted, or `None` if that is not worth a log entry. Deletion is delayed in the same
+    /// way as for the general retention.
     pub fn expires_before_ms(&self, of: &OfMetric, grain: Grain, kept_ms: u64) -> Option<i64> {
         let span_ms = partition_span_ms(grain);
         let before_ms = partition_start_ms(

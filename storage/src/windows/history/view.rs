@@ -108,10 +108,11 @@ impl OpenPart<'_> {
         self.open.keys()
     }
 
-    /// Reads the selected windows in the slices of the file's grain, each with its bucket.
+    /// Reads the selected windows that lie in the plan's slices of the file's grain, and passes
+    /// each window to `each` together with its bucket.
     ///
     /// # Errors
-    /// Errors of `each`. Also if `should_stop` returns true or the file cannot be read.
+    /// Errors of `each`. Also fails if `should_stop` returns true or the file cannot be read.
     pub fn read(
         &self,
         wants: Wants,

@@ -138,8 +138,8 @@ impl CellMap {
         mut self,
         union: impl Fn(&[Arc<IdentitySet>]) -> Arc<IdentitySet>,
     ) -> (Vec<Cell>, StepCounts) {
-        // Several sets of a cell are merged here, because shards run in parallel. A single set is
-        // passed on unchanged.
+        // If a cell has several sets, they are merged here, because shards run in parallel. A
+        // single set is passed on unchanged.
         self.cells.iter_mut().for_each(|cell| cell.values.join_shared(&union));
         (
             self.cells,

@@ -21,13 +21,13 @@ pub struct WindowRow {
     pub values: Accumulator,
 }
 
-/// Position of a part of a window.
+/// Locates the part of a window that one source holds.
 #[derive(Clone, Copy)]
 struct Part {
     key: u32,
     /// Index of the source: first the blocks, then the open rows, then the history files.
     source: u32,
-    /// Directory entry in the block, and position of the window in the source.
+    /// Index of the window's start time in the block, and position of the window in the source.
     start: u32,
     at: u32,
 }
@@ -68,7 +68,8 @@ impl WindowView {
 }
 
 impl WindowRows {
-    /// Collects the parts for the next start time that has any.
+    /// Collects the window parts of the next start time that has any. Returns `false` if there are
+    /// no more.
     fn gather(&mut self) -> bool {
         self.parts.clear();
         self.taken = 0;

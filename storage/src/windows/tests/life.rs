@@ -163,8 +163,8 @@ fn repeated_windows_of_an_open_hour_are_compacted_at_any_block_size() {
     windows_that_come_again_and_again(1);
 }
 
-/// A stream that is repeated with other events. The rounds begin and end within an hour, and some
-/// rows are late, so blocks cover most of the hour.
+/// Sends a stream repeatedly, with different events each time. The rounds begin and end within an
+/// hour, and some rows are late, so blocks cover most of the hour.
 #[test]
 fn windows_of_a_repeated_stream_are_compacted_in_large_hours_too() {
     const ROUNDS: u64 = 16;
@@ -210,7 +210,8 @@ fn windows_of_a_repeated_stream_are_compacted_in_large_hours_too() {
     assert!(largest.is_some_and(|bytes| bytes < 2 << 20), "{largest:?} bytes in one block");
 }
 
-/// Ticks until there is no work left. It would not end if compaction kept merging its own output.
+/// Ticks until there is no work left. This would never end if compaction kept merging its own
+/// output.
 fn run_maintenance(store: &mut WindowStore, now: i64) {
     for _ in 0..200 {
         store.tick(now);

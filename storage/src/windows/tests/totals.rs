@@ -14,7 +14,7 @@ fn families() -> Vec<u32> {
     vec![0, 0, 0, 1, 1]
 }
 
-/// The same selection, by classes and by keys.
+/// Returns pairs of equivalent selections, one by key class and one by individual key.
 fn selections() -> Vec<(KeyGroups, Vec<u32>)> {
     let by_key = |group: &dyn Fn(u32) -> u32| {
         (0..KEYS).map(|key| group(key % METRICS)).collect::<Vec<u32>>()
@@ -120,8 +120,8 @@ fn totals_equal_windows_after_late_events_and_rolling_up() {
     let mut store = WindowStore::new(settings());
     let mut events = Vec::new();
     let mut now_ms = T0;
-    // Queried after every step, so that there are cached totals from before the late rows,
-    // compactions and roll-ups.
+    // The store is queried after every step, so that it has cached totals from before the late
+    // rows, compactions and roll-ups.
     let steps: [(u64, i64, i64, i64); 7] = [
         (5_000, T0, 3 * HOUR_MS, 10 * MINUTE_MS),
         (200, T0, 3 * HOUR_MS, 5 * MINUTE_MS),

@@ -164,7 +164,8 @@ async fn three_nodes_form_a_cluster_and_a_wiped_one_rejoins() {
         });
     }
 
-    // The third node loses its directory. It is rejected as long as its former self seems alive.
+    // The third node loses its directory. It is rejected as long as the node with its old id seems
+    // alive.
     let wiped = nodes.pop().expect("third");
     wiped.peers.shutdown().await;
     let mut again = start(9, "n3", &at[2], initial_members, Arc::default(), members.clone()).await;

@@ -62,7 +62,7 @@ fn decode(bytes: &[u8]) -> Result<MetaCommand, String> {
     Ok(read.command)
 }
 
-/// Cheap to clone; all clones share the state.
+/// The state machine of the metadata group. Cheap to clone; all clones share the state.
 #[derive(Clone)]
 pub struct MetaMachine {
     disk: Arc<dyn Disk>,
@@ -78,8 +78,10 @@ pub struct MetaMachine {
 }
 
 impl MetaMachine {
+    /// Loads the last snapshot, or starts with an empty state if there is none.
+    ///
     /// # Errors
-    /// The file cannot be read, or has another format.
+    /// Fails if the file cannot be read or has an unsupported format.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -154,7 +156,7 @@ impl MetaMachine {
         self.state.borrow().clone()
     }
 
-    /// The index of the last entry in [`Self::state`]; zero before the first.
+    /// Returns the index of the last entry applied to [`Self::state`], or zero if there is none.
     pub fn applied_index(&self) -> u64 {
         self.tail.lock().last_log_id.map_or(0, |id| id.index)
     }
@@ -219,8 +221,8 @@ impl MetaMachine {
         Ok(snapshot)
     }
 
-    /// Wakes a log purge that waits for a snapshot which never comes. openraft's core waits for the
-    /// purge, and a shutdown waits for the core.
+    /// Wakes a log purge that is waiting for a snapshot that will never come. Otherwise shutdown
+    /// would hang: it waits for openraft's core, which waits for the purge.
     fn wake_purge(&self) {
         self.durable.send_modify(|_| ());
     }
@@ -357,7 +359,7 @@ pub mod planted {
 
     use super::MetaCommand;
 
-    /// Adding one of these tenants panics, on every node of the process.
+    /// Adding one of these tenants causes a panic on every node in this process.
     pub static TENANTS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
     pub fn look(command: &MetaCommand) {

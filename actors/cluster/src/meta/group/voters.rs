@@ -42,8 +42,8 @@ pub fn choose_voters(
     members.into_iter().take(count).collect()
 }
 
-/// Whether the group may change to these voters now: new ones must be alive, and so must a
-/// majority. Otherwise the change, and every decision after it, would wait for them.
+/// Whether the group may change to these voters now: all new voters must be alive, and so must a
+/// majority. Otherwise the change, and every decision after it, would wait for the missing voters.
 pub fn can_change_to(
     wanted: &BTreeSet<u64>,
     voters: &BTreeSet<u64>,

@@ -32,7 +32,7 @@ use super::{PROTOCOL, TlsEndpoints};
 /// Paths of the PEM files that TLS is configured with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Certificates of trusted CAs: several while one replaces another.
+    /// Certificates of the trusted CAs. There are several during a CA rotation.
     pub ca: PathBuf,
     /// This node's certificate, followed by intermediate ones.
     pub cert: PathBuf,
@@ -60,7 +60,7 @@ pub enum TlsError {
     Library { cert: PathBuf, key: PathBuf, detail: String },
 }
 
-/// Tells whether a file has been written or replaced.
+/// File metadata that changes when the file is written or replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileFingerprint {
     modified: Option<SystemTime>,
@@ -69,7 +69,7 @@ pub struct FileFingerprint {
 }
 
 impl FileFingerprint {
-    /// `None` if the file does not exist.
+    /// Returns the fingerprint of a file, or `None` if the file does not exist.
     pub fn of(path: &Path) -> Option<Self> {
         let metadata = fs::metadata(path).ok()?;
         Some(Self {
@@ -94,7 +94,7 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// Remaining validity, if it is less than `ahead`.
+    /// Returns how long the certificate remains valid, if that is less than `ahead`.
     pub fn ends_within(&self, ahead: Duration, clock: &Arc<dyn Clock>) -> Option<Duration> {
         let now = now(clock).as_secs();
         let left = |ends: u64| Duration::from_secs(ends.saturating_sub(now));
@@ -135,7 +135,7 @@ impl TlsFiles {
     /// Reads and checks the files.
     ///
     /// # Errors
-    /// The first problem found.
+    /// Fails with the first problem found.
     pub fn load(&self, clock: &Arc<dyn Clock>) -> Result<Loaded, TlsError> {
         // Take the fingerprints before reading, so that the next check notices a concurrent change.
         let fingerprints = self.fingerprints();
@@ -218,8 +218,10 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }
 
+/// Reads a private key from a PEM file.
+///
 /// # Errors
-/// The file cannot be read or has no private key.
+/// Fails if the file cannot be read or has no private key.
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| match error {
         pem::Error::NoItemsFound => TlsError::NoKey { path: path.to_owned() },
@@ -227,8 +229,10 @@ pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
+/// Reads the certificates in a PEM file.
+///
 /// # Errors
-/// The file cannot be read or has no certificate.
+/// Fails if the file cannot be read or has no certificate.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -305,7 +309,7 @@ impl ServerCertVerifier for ClusterCaVerifier {
     }
 }
 
-/// Certificates are judged by the node's own clock, which tests can set.
+/// Makes certificate validation use the node's own clock, which tests can set.
 struct WallTime(Arc<dyn Clock>);
 
 impl std::fmt::Debug for WallTime {

@@ -45,14 +45,15 @@ impl Outbox {
         out.queue.push_back(Outgoing { head, body, sent: 0 });
     }
 
-    /// The next frame that fits into its window, urgent ones first.
+    /// Takes the next frame that fits into its lane's flow-control window. Urgent frames go first.
     pub fn next(&mut self) -> Option<(Head, Bytes)> {
         [Lane::Urgent, Lane::Normal]
             .into_iter()
             .find_map(|lane| self.lanes[slot(lane)].next(window(lane)))
     }
 
-    /// Returns false if the peer credits more than is in flight.
+    /// Adds flow-control credit to a lane. Returns `false` if the peer credits more bytes than are
+    /// in flight.
     pub fn credit(&mut self, lane: Lane, bytes: usize) -> bool {
         let out = &mut self.lanes[slot(lane)];
         match out.in_flight_bytes.checked_sub(bytes) {

@@ -178,7 +178,7 @@ fn protocol_violations_are_detected() {
     );
 }
 
-/// Two links with a network between them, driven at random. The expected answer follows from the
+/// Two links with a network between them, driven at random. The expected answer is derived from the
 /// request.
 struct World {
     links: [Link; 2],

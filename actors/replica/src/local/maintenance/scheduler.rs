@@ -7,30 +7,30 @@ use tallymesh_protocol::hash::ShardId;
 
 /// Maximum number of snapshots written at the same time. More would only compete for the disk.
 const SNAPSHOTS_AT_ONCE: usize = 2;
-/// After this time without a new snapshot, it is requested again.
+/// A requested snapshot that has not been written after this time is requested again.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A shard writes a snapshot when it holds more than the log's limit divided by this number. So
 /// idle shards do not force a busy shard to write more often, and it still restarts quickly.
 const ONE_SHARD_SHARE: u64 = 4;
 
-/// When all shards together hold more than this many eighths of the limit, those that hold the most
-/// write snapshots. So they take turns, and the amount of unsaved data stays about the same. If all
-/// wrote at once, memory use would swing up and down.
+/// When the unsaved log entries of all shards exceed this many eighths of the log's size limit, the
+/// shards with the largest share write snapshots. That way shards take turns, and the amount of
+/// unsaved data stays about the same. If all wrote at once, memory use would swing up and down.
 const ALL_SHARDS_EIGHTHS: u64 = 3;
 
 /// Maximum time until new events are in a snapshot, however few they are. Events that are only in
 /// the log have to be replayed at the next start.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How much of the log a shard needs.
+/// How much of the log a shard still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogUsage {
     pub shard: ShardId,
     /// Size of the log after the shard's last snapshot, in bytes.
     pub live_bytes: u64,
-    /// Whether the last snapshot lacks any entry.
+    /// Whether there are entries that the last snapshot does not include.
     pub is_behind: bool,
-    /// Whether the last snapshot lacks any event.
+    /// Whether there are events that the last snapshot does not include.
     pub has_unsaved_events: bool,
     /// Whether a new snapshot would free disk space, because the last one refers to files that are
     /// no longer needed.
@@ -92,8 +92,8 @@ impl SnapshotScheduler {
                 || is_old(&h.shard)
                 || h.live_bytes > self.log_bytes_max / ONE_SHARD_SHARE
         });
-        // Log files are deleted from the oldest on. So shards that need the oldest file go first,
-        // and among those the ones that hold the most.
+        // Log files are deleted oldest first. So shards that need the oldest file go first, and
+        // among them those with the most unsaved log data.
         wanted.sort_by_key(|h| (!h.pins_oldest, u64::MAX - h.live_bytes, h.shard));
         wanted.truncate(SNAPSHOTS_AT_ONCE.saturating_sub(self.requested.len()));
         for usage in &wanted {

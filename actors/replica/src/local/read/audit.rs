@@ -14,10 +14,10 @@ use crate::raft::LogEnd;
 
 impl LocalShards {
     /// Compares the state in memory with the snapshot's files and the log, both read from disk.
-    /// `period` is a range of event time, UTC milliseconds.
+    /// `period` is a range of event time, in UTC milliseconds.
     ///
     /// # Errors
-    /// Why they cannot be compared.
+    /// Fails with the reason if they cannot be compared.
     pub async fn audit_copy(
         &self,
         shard: ShardId,

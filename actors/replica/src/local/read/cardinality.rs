@@ -14,12 +14,13 @@ use tallymesh_storage::shard::keys::DimensionUse;
 use crate::local::LocalShards;
 use crate::raft::SharedState;
 
-/// The keys of one metric.
+/// How much of its cardinality budget one metric uses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MetricUse {
     pub kind: MetricKind,
     pub metric: String,
-    /// Number of distinct keys. For [`OTHER`], only events that really have that name.
+    /// Number of distinct keys. For the metric [`OTHER`], this only covers events that really have
+    /// that name.
     pub keys: u64,
     /// Rows that exceeded the budget since the shards were created.
     pub other_rows: u64,
@@ -38,19 +39,21 @@ pub struct Offender {
     pub samples: Vec<String>,
 }
 
-/// Sums up one metric over several shards.
+/// Accumulates the usage of one metric over several shards.
 #[derive(Default)]
 struct Gathering {
     keys: u64,
-    /// Hashes of the keys, for defined metrics and hot events, whose keys may be in several shards.
+    /// Hashes of the keys, used to count each key once. Only for defined metrics and hot events,
+    /// whose keys may be in several shards.
     distinct: HashSet<u128>,
     other_rows: u64,
     dimensions: Vec<DimensionUse>,
 }
 
 impl LocalShards {
-    /// All metrics of a tenant that have keys in these shards, by kind and name. Only shards with a
-    /// replica here are included. `hot` are the events that several shards count.
+    /// Returns all metrics of a tenant that have keys in these shards, by kind and name. Only
+    /// shards with a replica on this node are included. `hot` lists the events whose counting is
+    /// spread over several shards.
     pub async fn metric_uses(
         &self,
         tenant: &Tenant,
@@ -149,7 +152,7 @@ fn named(names: &DimensionUse) -> Vec<Offender> {
     if offender.values == 0 { Vec::new() } else { vec![offender] }
 }
 
-/// The dimension with the most values, and those with at least half as many.
+/// Returns the dimension with the most values, and all dimensions with at least half as many.
 fn offenders(dimensions: &[DimensionUse]) -> Vec<Offender> {
     let most = dimensions.iter().map(|d| d.values.len()).max().unwrap_or(0);
     let mut offenders: Vec<Offender> = dimensions

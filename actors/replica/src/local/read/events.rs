@@ -18,8 +18,8 @@ impl LocalShards {
     /// Finds events of a shard, including every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// [`tallymesh_protocol::error::ErrorCode::ShardUnavailable`], also if another node leads the
-    /// shard, and `QueryTimeout`.
+    /// [`tallymesh_protocol::error::ErrorCode::ShardUnavailable`] if the shard is unavailable or
+    /// another node leads it, and `QueryTimeout` if the deadline passes.
     pub async fn events(
         &self,
         cluster: &dyn ClusterContext,
@@ -61,10 +61,10 @@ impl LocalShards {
         }
     }
 
-    /// Opens a file of raw events, wherever it is.
+    /// Opens a file of raw events, downloading it if necessary.
     ///
     /// # Errors
-    /// The file is not available now.
+    /// Fails if the file is currently unavailable.
     pub async fn open_events(
         &self,
         others: &dyn OtherCopies,

@@ -36,7 +36,8 @@ const SENT_ROWS_MAX: i64 = 900_000;
 
 const _: () = assert!((SENT_ROWS_MAX as usize) * ROW_BYTES + (8 << 20) < MESSAGE_BYTES_MAX);
 
-/// The number of rows that one answer may still use. Shared by everything that gathers rows for it.
+/// The number of rows that one query may still use. Shared by all tasks that gather rows for the
+/// query.
 #[derive(Clone)]
 pub struct RowsBudget {
     left: Arc<AtomicI64>,
@@ -44,7 +45,7 @@ pub struct RowsBudget {
 }
 
 impl RowsBudget {
-    /// The budget for one answer, over all shards.
+    /// Creates the budget for one query, over all shards.
     pub fn of_answer() -> Self {
         Self::new(ROWS_MAX)
     }
@@ -127,7 +128,7 @@ impl LocalShards {
         let cached = self.inner.rows.get(shard, &asked.tenant, &properties);
         let known = tokio::time::timeout_at(until, cached.rows.clone().lock_owned()).await;
         let mut known = known.map_err(|_| timed_out())?;
-        // Frees runs that were cached while another node led the shard.
+        // Frees the rows that were cached while another node led the shard.
         if let Ok(mut theirs) = cached.remote_runs.try_lock() {
             *theirs = TheirRuns::default();
         }
@@ -141,7 +142,8 @@ impl LocalShards {
         let identities = self.identities(cluster, &asked.tenant)?;
         let find = self.run_with_permit(until, move |should_stop| {
             let found = known.find(&pinned, &own, &identities, &files, should_stop);
-            // Updated here because the cached rows are kept even if the caller has gone.
+            // The size of the cache entry is updated here, because the rows stay cached even if the
+            // caller has stopped waiting.
             local.inner.rows.update_weight(shard, &own.tenant, &properties, &cached, known.bytes());
             found
         });
@@ -177,11 +179,13 @@ impl LocalShards {
             .ok_or_else(|| unavailable("this node does not know the tenant yet"))
     }
 
-    /// The rows of a shard, including every write that was acknowledged before the call.
+    /// Returns the event rows of a shard, including every write that was acknowledged before the
+    /// call.
     ///
     /// # Errors
-    /// [`ErrorCode::ShardUnavailable`], also if another node leads the shard;
-    /// [`ErrorCode::QueryTimeout`]; 422 if there is more than can be read or held in memory.
+    /// [`ErrorCode::ShardUnavailable`] if the shard is unavailable or another node leads it,
+    /// [`ErrorCode::QueryTimeout`] if the deadline passes, and status 422 if there is more data
+    /// than can be read or held in memory.
     pub async fn rows(
         &self,
         cluster: &dyn ClusterContext,
@@ -230,7 +234,7 @@ impl LocalShards {
         Ok(())
     }
 
-    /// Opens files of raw events, wherever they are. Returns them by name.
+    /// Opens files of raw events, downloading them if necessary. Returns them by name.
     async fn open_raw_files(
         &self,
         cluster: &dyn ClusterContext,

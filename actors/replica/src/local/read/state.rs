@@ -12,8 +12,8 @@ use crate::local::problems::unavailable;
 use crate::local::{ClusterContext, LocalShards};
 
 impl LocalShards {
-    /// What changed after log entry `since` in a shard that this node leads, including every write
-    /// that was acknowledged before the call.
+    /// Returns the changes after log entry `since` in a shard that this node leads, including every
+    /// write that was acknowledged before the call.
     ///
     /// # Errors
     /// See [`Self::look`].
@@ -32,8 +32,8 @@ impl LocalShards {
     /// should only pin the data ([`ShardState::pin_windows`], for example), to be read afterwards.
     ///
     /// # Errors
-    /// [`ErrorCode::ShardUnavailable`], also if another node leads the shard;
-    /// [`ErrorCode::QueryTimeout`].
+    /// [`ErrorCode::ShardUnavailable`] if the shard is unavailable or another node leads it, and
+    /// [`ErrorCode::QueryTimeout`] if the deadline passes.
     pub async fn look<T: Send + 'static>(
         &self,
         cluster: &dyn ClusterContext,

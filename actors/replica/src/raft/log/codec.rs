@@ -16,7 +16,7 @@ use crate::raft::{Command, LogId, Membership, ShardRaft};
 
 const VERSION: u8 = 1;
 const META_BYTES: usize = 10;
-/// Version of an entry that includes the committed index.
+/// The format version of entries that include the committed index.
 const VERSION_COMMITTED: u8 = 2;
 const COMMITTED_META_BYTES: usize = META_BYTES + 8;
 
@@ -94,7 +94,8 @@ fn decode_meta(index: u64, meta: &[u8]) -> Result<(u8, LogId), StorageError> {
     Ok((meta[1], log_id(u64::from_le_bytes(term), index)))
 }
 
-/// The index known to be committed when this entry was written; 0 if the entry does not have it.
+/// Returns the index that was known to be committed when the entry was written, or 0 if the entry
+/// does not record it.
 pub fn decode_committed(meta: &[u8]) -> u64 {
     let said = meta.get(META_BYTES..).and_then(|bytes| bytes.try_into().ok());
     said.map_or(0, u64::from_le_bytes)
@@ -104,7 +105,7 @@ pub fn decode_log_id(index: u64, meta: &[u8]) -> Result<LogId, StorageError> {
     decode_meta(index, meta).map(|(_, id)| id)
 }
 
-/// Index and command of an entry. The command is empty for entries of Raft itself.
+/// Decodes the index and the command of an entry. The command is empty for Raft's internal entries.
 pub fn decode_command(
     LogEntry { index, meta, body }: LogEntry,
 ) -> Result<(u64, Bytes), StorageError> {
@@ -127,7 +128,8 @@ pub fn decode_entry(
     Ok(Entry { log_id, payload })
 }
 
-/// Encodes the id of an entry as its meta, for a purge mark.
+/// Encodes the id of an entry in the format of entry metadata, for the marker that records a log
+/// purge.
 pub fn encode_log_id(id: &LogId) -> Bytes {
     let mut meta = [0; META_BYTES];
     meta[0] = VERSION;
@@ -143,7 +145,7 @@ pub fn decode_vote(bytes: &[u8]) -> Result<Vote<u64>, StorageError> {
     from_json("the vote", bytes)
 }
 
-/// What the node's log keeps of a removed replica, besides its vote.
+/// The record that the node's log keeps of a removed replica, besides its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaTombstone {
     /// Whether the removal is complete. If not, it has to be continued.

@@ -29,10 +29,10 @@ impl LogEnd {
         self.shard
     }
 
-    /// The last entry that the replica has, or had before a snapshot replaced it.
+    /// Returns the id of the replica's last entry, even if a snapshot has replaced that entry.
     ///
     /// # Errors
-    /// A log that cannot be read.
+    /// Fails if the log cannot be read.
     pub fn last(&self) -> Result<Option<LogId>, StorageError> {
         let state = self.wal.state(self.shard.0)?;
         let purged =
@@ -47,10 +47,10 @@ impl LogEnd {
     }
 
     /// Reads the first entries of a range from disk, even if they are cached, and returns their
-    /// commands. Entries of Raft itself have an empty command.
+    /// commands. Raft's internal entries have an empty command.
     ///
     /// # Errors
-    /// A log that cannot be read.
+    /// Fails if the log cannot be read.
     pub fn read_back(&self, range: Range<u64>) -> Result<Vec<(u64, Bytes)>, StorageError> {
         let entries = self.wal.read_back(self.shard.0, range, PAGE_BYTES_MAX)?;
         entries.into_iter().map(codec::decode_command).collect()
@@ -59,8 +59,8 @@ impl LogEnd {
     /// Checks that the log can continue after a snapshot that ends with `last`.
     ///
     /// # Errors
-    /// [`StorageError::Invalid`] if the log begins later or has another entry at that index; a log
-    /// that cannot be read.
+    /// [`StorageError::Invalid`] if the log begins later or has a different entry at that index.
+    /// Also fails if the log cannot be read.
     pub fn check_follows(&self, last: LogId) -> Result<(), StorageError> {
         let purged = self.wal.state(self.shard.0)?.purged.map_or(0, |(index, _)| index);
         if last.index < purged {

@@ -71,9 +71,9 @@ impl LogStore {
     /// Opens the log of a group.
     ///
     /// # Errors
-    /// A log that cannot be read, or [`StorageError::WriterLost`], which is also noted in `stop`.
-    /// In that case the files have to be read again first: some entries may only be in memory, and
-    /// the replica would vouch for entries that it does not have.
+    /// Fails if the log cannot be read, or with [`StorageError::WriterLost`], which is also
+    /// recorded in `stop`. After a lost writer the files have to be read again first: some entries
+    /// may only be in memory, and the replica would acknowledge entries that are not on disk.
     pub fn open(
         wal: Wal,
         shard: ShardId,
@@ -187,7 +187,7 @@ impl LogStore {
             .collect()
     }
 
-    /// Records why the shard stops. openraft ends the group because of the returned error.
+    /// Records why the shard stops, and returns an error that makes openraft stop the group.
     fn failed(
         &self,
         subject: fn(openraft::AnyError) -> StorageIOError<u64>,
@@ -266,9 +266,10 @@ impl RaftLogStorage<ShardRaft> for LogStore {
             .await
     }
 
-    /// Returns the vote, but not as committed. openraft would otherwise take a restarted leader for
-    /// the current one. Its disk may have lost recent writes, and another replica may have been
-    /// elected since. So it has to hear from a leader, or win an election.
+    /// Returns the stored vote, but never marked as committed. Otherwise openraft would treat a
+    /// restarted leader as the current one, although its disk may have lost recent writes and
+    /// another replica may have been elected since. So a restarted replica has to hear from a
+    /// leader, or win an election.
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
         let vote = self.vote().map_err(|e| self.failed(StorageIOError::read_vote, &e))?;
         fail_point!(LeadTakenBack => return Ok(vote));
@@ -298,8 +299,8 @@ impl RaftLogStorage<ShardRaft> for LogStore {
         for entry in entries {
             last = last.max(Some(entry.log_id));
             if self.purged.is_some_and(|purged| entry.log_id.index <= purged.index) {
-                // Already covered by a snapshot. A leader that does not know that may still send
-                // the entry.
+                // This entry is already covered by a snapshot. A leader that does not know that may
+                // still send it.
                 continue;
             }
             let committed = self.committed.map_or(0, |id| id.index);
@@ -337,9 +338,9 @@ impl RaftLogStorage<ShardRaft> for LogStore {
         Ok(())
     }
 
-    /// Waits until a durable snapshot covers the deleted entries. openraft purges while the
-    /// snapshot that allows it may still be being installed, and a crash in between would lose
-    /// both.
+    /// Deletes entries, but first waits until a durable snapshot covers them. openraft may purge
+    /// while that snapshot is still being installed, and a crash in between would lose both the
+    /// entries and the snapshot.
     async fn purge(&mut self, log_id: LogId) -> Result<(), RaftStorageError> {
         let mut durable = self.durable.clone();
         let mut covered = durable.reaches(log_id.index, &self.stop).left_future();

@@ -26,10 +26,10 @@ use crate::raft::{Blocking, LogId};
 /// What is left of a closed replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClosedReplica {
-    /// Term of its last vote.
+    /// The term of the replica's last vote.
     pub term: u64,
     pub tombstone: Option<ReplicaTombstone>,
-    /// Whether it has log entries, or a purge mark.
+    /// Whether the replica has log entries, or a marker of purged entries.
     pub has_log: bool,
 }
 
@@ -37,7 +37,7 @@ impl ClosedReplica {
     /// Reads what is left of a replica.
     ///
     /// # Errors
-    /// Data that cannot be read, or a group that was stopped because of damage.
+    /// Fails if the data cannot be read, or if the group was stopped because of damage.
     pub fn of(wal: &Wal, shard: ShardId) -> Result<Self, StorageError> {
         let state = wal.state(shard.0)?;
         let vote = state.vote.map(|vote| codec::decode_vote(&vote)).transpose()?;

@@ -68,7 +68,8 @@ struct WireAppend {
     entries: Vec<WireEntry>,
 }
 
-/// `outcome`: 0 success, 1 partial success up to `log`, 2 conflict, 3 higher vote.
+/// The wire format of the answer to an append. `outcome` is 0 for success, 1 for partial success up
+/// to `log`, 2 for a conflict, and 3 for a higher vote.
 #[derive(Archive, Serialize, Deserialize)]
 struct WireAppendAnswer {
     outcome: u8,
@@ -163,7 +164,7 @@ where
     Ok(Bytes::from_owner(out))
 }
 
-/// Returns the head, and the offset of the bodies.
+/// Decodes the head of a message. Also returns the offset at which the entry bodies begin.
 fn decode<T>(bytes: &Bytes) -> Result<(T, usize), MessageError>
 where
     T: Archive,

@@ -20,7 +20,7 @@ pub trait SnapshotFetch: Send + Sync + 'static {
     /// this succeeds.
     ///
     /// # Errors
-    /// Why it failed. The leader tries again later.
+    /// Fails if the files cannot be fetched. The leader tries again later.
     fn fetch(
         &self,
         from: NodeId,
@@ -148,7 +148,7 @@ impl ReplicaServer {
                 // A repeated request waits here, and then finds the snapshot installed.
                 let turn = self.installing.clone().lock_owned().await;
                 fetch.fetch(request.from, request.shard, manifest).await?;
-                // The task ends with the Raft group at the latest.
+                // The task does not outlive the Raft group.
                 let installed = ReplicaRuntime::spawn_task(async move {
                     let _turn = turn;
                     replica.install_full_snapshot(vote, snapshot).await

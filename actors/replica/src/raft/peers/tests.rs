@@ -25,7 +25,7 @@ use crate::replicator::{Committed, Replicator, ReplicatorError};
 
 const SHARD: ShardId = ShardId(2);
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Longer than the lease of a lost leader, during which followers refuse to vote.
+/// A duration longer than the lease of a lost leader, during which followers refuse to vote.
 const TURN: Duration = Duration::from_secs(2);
 
 struct Answers(ReplicaServer);
@@ -89,7 +89,8 @@ impl Node {
         let networks = PeerNetworks::new(Arc::new(peers.clone()), SHARD);
         let open = OpenReplica { node: number, shard: SHARD, log, state, stop };
         let replica = RaftReplica::join(open, networks).await.expect("replica");
-        // As in a cluster, where the failure detector decides which replica starts an election.
+        // Automatic elections are off, as in a cluster, where the failure detector decides which
+        // replica starts an election.
         replica.raft().runtime_config().elect(false);
         peers.listen(Arc::new(Answers(ReplicaServer::new(replica.voter(Arc::new(peers.clone()))))));
         Self { id, peers, replica, state: shared, _log: log_thread }
@@ -356,7 +357,7 @@ async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_th
     for node in &nodes {
         reach(node, next).await;
     }
-    // A late request deposes nobody.
+    // A late request to release the lease does not depose the leader.
     assert!(!others[0].replica.release_lease(term, others[1].id.member()).await);
     assert_eq!(leader(all.iter().copied()).await.id, target.id);
     for node in &nodes {
@@ -426,8 +427,8 @@ async fn append_slower_than_the_heartbeat_interval_is_sent_once_with_heartbeats_
     assert!(next.is_err() && slow.appends.lock().len() == 1, "another append is sent");
 }
 
-/// Receives a snapshot: fetches one byte of its files at each interval, and answers after
-/// `answers_after`, if at all.
+/// Simulates the receiver of a snapshot: fetches one byte of its files at each interval, and
+/// answers after `answers_after`, if at all.
 struct Receiver {
     began: Instant,
     byte_every: Duration,
@@ -463,7 +464,7 @@ impl ReplicaChannel for Receiver {
     }
 }
 
-/// Sends a snapshot to such a receiver. Returns whether it succeeded, and how long it took.
+/// Sends a snapshot to a `Receiver`. Returns whether the transfer succeeded, and how long it took.
 async fn send_snapshot(byte_every: Duration, answers_after: Option<Duration>) -> (bool, Duration) {
     let receiver = Arc::new(Receiver {
         began: Instant::now(),
@@ -650,7 +651,7 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
         .expect("encodes")
     };
     asked(&server, RpcKind::AppendEntries, append(0..2)).await.expect("taken");
-    // openraft's metrics are updated a little later than it answers.
+    // openraft updates its metrics shortly after it answers.
     let knows = |metrics: &openraft::RaftMetrics<u64, Peer>| {
         metrics.membership_config.voter_ids().any(|member| member == 9)
     };

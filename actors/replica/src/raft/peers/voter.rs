@@ -37,8 +37,9 @@ use super::{ReplicaChannel, message};
 use crate::raft::log::end::LogEnd;
 use crate::raft::{LogId, ShardRaft, VoteThreshold};
 
-/// After all voters were restarted, the first election waits this long for unreachable voters, and
-/// for replicas with a longer log to start it.
+/// After all voters were restarted, a replica waits up to this long before the first election, so
+/// that unreachable voters can come back and a replica with a longer log can start the election
+/// instead.
 pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time limit for asking another voter for its status. After that it counts as unreachable.
 const VOTER_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
@@ -79,8 +80,8 @@ impl VoterReports {
         Ok(self.statuses.values().map(|its| its.term).fold(mine.term, u64::max))
     }
 
-    /// Whether a replica with an unconfirmed log may vote for a candidate whose log ends with
-    /// `last`. `refused` is how long it has been refusing votes.
+    /// Checks whether a replica with an unconfirmed log may vote for a candidate whose log ends
+    /// with `last`. `refused` is how long the replica has been refusing votes.
     fn may_vote(
         &self,
         vote: &Vote<u64>,
@@ -152,11 +153,11 @@ impl Voter {
         &self.0.raft
     }
 
-    /// Starts an election if the rules allow it, after `waited` without a leader. Has no effect on
-    /// the leader.
+    /// Starts an election if the rules allow it. `waited` is how long the group has had no leader.
+    /// Has no effect on the leader.
     ///
     /// # Errors
-    /// Why the replica does not start an election now.
+    /// Returns the reason why the replica may not start an election now.
     pub async fn campaign(&self, waited: Duration) -> Result<(), ElectionRefusal> {
         if !self.has_restored_log() {
             return Err(ElectionRefusal::LogNotRestored);
@@ -177,8 +178,8 @@ impl Voter {
         Ok(())
     }
 
-    /// The answer to a candidate that this replica must not vote for. `None` if Raft's usual rules
-    /// decide.
+    /// Returns the refusal to send if this replica must not vote for the candidate, or `None` if
+    /// Raft's usual rules decide.
     pub(super) async fn refusal_for(
         &self,
         request: &VoteRequest<u64>,
@@ -200,7 +201,8 @@ impl Voter {
             %refusal,
             "refused to vote"
         );
-        // Reports the newest term and log, as the other voters would.
+        // The refusal reports the newest term and log position among the other voters, as they
+        // would themselves.
         let newest =
             reports.statuses.values().max_by_key(|its| its.term).copied().unwrap_or_default();
         let leader_id = LeaderId { term: newest.term, voted_for: newest.voted_for };
@@ -208,10 +210,11 @@ impl Voter {
         Some(VoteResponse::new(Vote { leader_id, committed: false }, last, false))
     }
 
-    /// Called after an append of the leader was accepted: the log equals the leader's up to
-    /// `matched`. Connections end with the process, so the message was sent after this process
-    /// started. Everything that this replica may have forgotten was committed by then, and the log
-    /// is confirmed once it includes what the leader knows to be committed.
+    /// Called after an append from the leader was accepted, when the log equals the leader's up to
+    /// `matched`. Marks the log as confirmed once it includes everything that the leader knows to
+    /// be committed. This is safe because connections end with the process: the message was sent
+    /// after this process started, and everything that this replica may have forgotten was
+    /// committed by then.
     pub(super) fn on_appended(&self, matched: Option<LogId>, committed: Option<LogId>) {
         self.0.leader_commit.fetch_max(committed.map_or(0, |id| id.index), Ordering::Relaxed);
         if committed.is_some() && matched >= committed {
@@ -237,7 +240,8 @@ impl Voter {
         }
     }
 
-    /// Whether the log has reached [`VoteThreshold`] again.
+    /// Whether the log of a previously removed replica has caught up to its [`VoteThreshold`].
+    /// Always true if there is no threshold.
     pub(super) fn has_restored_log(&self) -> bool {
         self.0.vote_threshold.as_ref().is_none_or(VoteThreshold::is_reached)
     }
@@ -246,7 +250,8 @@ impl Voter {
         if self.0.is_confirmed.load(Ordering::Acquire) {
             return true;
         }
-        // A stored vote is never read as committed, so this replica was elected after its start.
+        // A stored vote is never read as committed, so a committed vote for this replica means that
+        // it was elected after it started.
         let vote = self.0.raft.metrics().borrow().vote;
         let has_led = vote.committed && vote.leader_id.voted_for == Some(self.0.me);
         if has_led {

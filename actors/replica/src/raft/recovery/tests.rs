@@ -23,7 +23,7 @@ fn open(disk: &SimDisk) -> (Wal, WalWriter) {
     (opened.wal, opened.writer)
 }
 
-/// Runs the recovery, and the log's writer beside it.
+/// Runs the recovery while driving the log's writer.
 fn force(wal: &Wal, writer: &mut WalWriter) {
     let forced =
         make_only_voter(wal, SHARD, ME, Peer::default(), vec![Bytes::from_static(b"decided")]);
@@ -42,7 +42,7 @@ fn force(wal: &Wal, writer: &mut WalWriter) {
 /// Index and term of an entry, and the voters if it changes them.
 type Read = (u64, u64, Vec<u64>);
 
-/// The entries from `from` on as openraft reads them, and the vote.
+/// Returns the entries starting at index `from`, as openraft reads them, and the vote.
 fn read(wal: &Wal, from: u64) -> (Vec<Read>, Vote<u64>) {
     let (_, durable) = DurableIndex::new(None);
     let mut log =

@@ -1,6 +1,6 @@
-//! The oneshot channel on which openraft sends its responses. The receiver can be awaited, as
-//! openraft's own calls do, or call a function as soon as the value arrives. That needs no extra
-//! task, which would cost more than the work of a small request.
+//! The oneshot channel on which openraft sends its responses. The receiver can either be awaited,
+//! as in openraft's own calls, or run a callback as soon as the value arrives. A callback needs no
+//! extra task, which would cost more than the work of a small request.
 
 use std::fmt;
 use std::future::Future;
@@ -27,10 +27,10 @@ enum Slot<T> {
     Closed,
 }
 
-/// The half that openraft uses.
+/// The sending half, which openraft uses.
 pub struct Sender<T>(Option<Arc<Mutex<Slot<T>>>>);
 
-/// The half that the caller of openraft uses.
+/// The receiving half, which the caller of openraft uses.
 pub struct Receiver<T>(Arc<Mutex<Slot<T>>>);
 
 pub fn channel<T>() -> (Sender<T>, Receiver<T>) {

@@ -76,7 +76,7 @@ impl Bench {
     }
 }
 
-/// Lets every other task run until it waits.
+/// Lets every other task run until it has to wait.
 async fn run_other_tasks() {
     for _ in 0..20 {
         tokio::task::yield_now().await;

@@ -25,7 +25,8 @@ impl DailyChecksum {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Called after each entry. `before_ms` is the log time before it.
+    /// Collects the state if its checksum is due. Called after each entry; `before_ms` is the log
+    /// time before that entry.
     pub(super) fn on_applied(&self, shard: ShardId, before_ms: i64, state: &ShardState) {
         if is_due(shard, before_ms, state.log_time_ms()) && self.is_enabled.load(Ordering::Relaxed)
         {
@@ -33,7 +34,7 @@ impl DailyChecksum {
         }
     }
 
-    /// Discards everything, because the state was replaced.
+    /// Discards the collected state and the last checksum, because the shard's state was replaced.
     pub(super) fn reset(&self) {
         (*self.pending.lock(), *self.last.lock()) = (None, None);
     }

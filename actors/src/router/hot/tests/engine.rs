@@ -9,7 +9,7 @@ use crate::router::hot::load::Load;
 
 const LOOK_MS: i64 = 10_000;
 
-/// Each home key has an event name, a shard and a number of events.
+/// Builds a load from `homes`, which gives the event name, shard and event count of each home key.
 fn load(shards: usize, homes: &[(&str, usize, u64)], to_ms: i64) -> Load {
     let mut load = Load { from_ms: to_ms - LOOK_MS, to_ms, shards: vec![BTreeMap::new(); shards] };
     homes.iter().for_each(|(event, shard, events)| {

@@ -18,6 +18,8 @@ pub struct FakeClock {
 }
 
 impl FakeClock {
+    /// Creates a clock with no offset, controlled by a file in `dir`.
+    ///
     /// # Errors
     /// The file cannot be written.
     pub fn new(dir: &Path, name: &str) -> Result<Self> {
@@ -34,7 +36,7 @@ impl FakeClock {
         std::fs::write(&self.file, offset).with_context(|| self.file.display().to_string())
     }
 
-    /// Start options for the node.
+    /// Returns the start options that make a node use this clock.
     ///
     /// # Errors
     /// The library is not installed.

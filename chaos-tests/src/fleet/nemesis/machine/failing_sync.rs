@@ -9,8 +9,8 @@ use anyhow::Result;
 use super::find;
 use crate::fleet::node::StartOptions;
 
-/// Makes all syncs of the node fail, starting with number `first`. The trace is written next to the
-/// logs.
+/// Returns start options that make every sync fail, from sync number `first` on. The trace is
+/// written next to the logs.
 ///
 /// # Errors
 /// strace is not installed.

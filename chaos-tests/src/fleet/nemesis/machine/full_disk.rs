@@ -16,7 +16,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts it at a directory, which is created if necessary.
+    /// Mounts a disk of `mib` MiB at `dir`, which is created if necessary.
     ///
     /// # Errors
     /// The process does not run as root, or mounting failed.

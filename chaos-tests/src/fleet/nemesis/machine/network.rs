@@ -10,7 +10,8 @@ use crate::fleet::Addresses;
 use crate::fleet::node::StartOptions;
 use crate::fleet::proxy::{HTTP_PORT, PEER_PORT};
 
-/// Host number of the first node. The bridge, which the clients use, has the last one.
+/// Host number of the first node's address. The bridge, which the clients use, has the last host
+/// number.
 const FIRST_NODE: u8 = 1;
 const BRIDGE: u8 = 254;
 
@@ -22,6 +23,8 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
+    /// Creates a bridge, and a namespace connected to it for each node.
+    ///
     /// # Errors
     /// The process does not run as root, or `ip` failed.
     pub fn make(nodes: usize) -> Result<Self> {
@@ -112,6 +115,8 @@ impl Namespaces {
         self.inside(to, &["nft", &format!("add rule inet chaos input ip saddr {source} drop")])
     }
 
+    /// Removes all rules that drop packets.
+    ///
     /// # Errors
     /// `nft` failed.
     pub fn heal(&self) -> Result<()> {
@@ -119,7 +124,8 @@ impl Namespaces {
             .try_for_each(|node| self.inside(node, &["nft", "flush chain inet chaos input"]))
     }
 
-    /// Takes a node's link down, for clients too, or up again.
+    /// Takes a node's link down or brings it back up. While it is down, clients cannot reach the
+    /// node either.
     ///
     /// # Errors
     /// `ip` failed.

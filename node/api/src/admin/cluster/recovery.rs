@@ -110,7 +110,8 @@ fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
     }
 }
 
-/// Here, a refusal never means that a majority is missing, so it is always an error in the request.
+/// Converts a refusal to an error in the request. During recovery, a refusal never means that a
+/// majority is missing.
 fn refused(AdminError(why): AdminError) -> Problem {
     Problem::new(ErrorCode::BadParameter, why)
 }

@@ -413,8 +413,8 @@ fn this_is_ready(app: &App) -> bool {
     app.router.is_ready() && !app.life.is_draining()
 }
 
-/// Figures of a shard from the status of its leader, or of the most advanced replica. Without a
-/// status, everything is null.
+/// Builds a shard's statistics from the status of its leader, or of the most advanced replica.
+/// Without a status, they are all null.
 fn figures(shard: u16, leader: Option<String>, status: Option<&ShardStatus>) -> ClusterShard {
     ClusterShard {
         shard,
@@ -484,7 +484,7 @@ fn single_node(app: &App) -> Cluster {
 
 fn of_single_node(name: &str, status: &ShardStatus) -> ClusterShard {
     let leader = status.leader.filter(|_| status.stopped.is_none()).map(|_| name.to_owned());
-    // A replica that could not be opened has a reason, but no figures.
+    // A replica that could not be opened has a failure reason, but no statistics.
     let open = status.is_open.then_some(status);
     let replica = ClusterReplica {
         node: name.to_owned(),
@@ -619,7 +619,7 @@ mod tests {
 
     use super::*;
 
-    /// JSON of a shard, for reports of its replicas by member number.
+    /// Returns the JSON of a shard, given the status that each member reports for its replica.
     fn shown(leader: Option<u64>, replicas: Vec<(u64, Option<ShardStatus>)>) -> Value {
         let replica = |(member, status)| tallymesh_cluster::ClusterReplica {
             member,

@@ -141,7 +141,8 @@ impl Connection {
                 self.portals.insert(name.to_owned(), portal);
                 return Ok(());
             }
-            // Outside a transaction the rest can never be fetched, so it need not be computed.
+            // Outside a transaction the remaining rows can never be fetched, so they need not be
+            // computed.
             let is_all = self.status == TransactionStatus::Idle && self.session.input.has_sync();
             self.begin(&mut portal, command, Some(max).filter(|max| is_all && *max > 0)).await?;
         }

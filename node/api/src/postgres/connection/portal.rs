@@ -97,8 +97,11 @@ impl Connection {
         Ok(command(&portal.sql))
     }
 
+    /// Checks that the session has room for one more prepared statement or portal of `bytes` bytes.
+    /// `count` is the number of that kind that it already has.
+    ///
     /// # Errors
-    /// The session has too many statements or cursors.
+    /// The session has too many statements or cursors, or they would use too much memory.
     pub(super) fn make_room(&self, count: usize, bytes: usize) -> Result<(), Refusal> {
         let prepared = self.prepared.iter().map(|(name, prepared)| name.len() + prepared.bytes());
         let portals = self.portals.iter().map(|(name, portal)| name.len() + portal.bytes());

@@ -1,4 +1,4 @@
-//! `COPY … TO STDOUT`. In psql, `\copy` sends it.
+//! Parses `COPY … TO STDOUT`, which psql sends for `\copy`.
 
 use tallymesh_protocol::sql::CopyText;
 
@@ -13,7 +13,8 @@ pub enum CopyFormat {
     Unsupported(String),
 }
 
-/// `copy (select …) to stdout (format csv, header)`, or `copy events (time, event) to stdout csv`
+/// Parses `copy (select …) to stdout (format csv, header)` or `copy events (time, event) to stdout
+/// csv`.
 pub fn copy(sql: &str, tokens: &[Token<'_>]) -> Command {
     let end = tokens.windows(2).rposition(|words| words[0].is("to") && words[1].is("stdout"));
     let copied = end.and_then(|end| Some((query(sql, tokens.get(1..end)?)?, &tokens[end + 2..])));

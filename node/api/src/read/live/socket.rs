@@ -25,7 +25,7 @@ use crate::openapi::TailProblems;
 use crate::server::context::Peer;
 use crate::{AppState, HttpProblem};
 
-/// How long to wait for a client to take the close frame when the node ends.
+/// How long to wait for a client to receive the close frame when the node shuts down.
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 
 /// Watch queries over a WebSocket
@@ -48,7 +48,7 @@ pub(super) async fn get_socket(
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, HttpProblem> {
-    // Keys have their own list of origins.
+    // Only requests without a key are checked here, because a key has its own list of origins.
     if caller.key.is_none() {
         check_page(&headers, &app.config.http.cors_origins)?;
     }

@@ -105,8 +105,9 @@ pub struct Versions {
     data: Vec<Version>,
 }
 
-/// Whether the caller may run a query in SQL, which could read all data. A restricted key may only
-/// run the queries that it lists.
+/// Checks that the caller may run this named SQL query, which could read all data. A key that is
+/// restricted to some queries may only run those; a key that is restricted by metrics or filters
+/// may run none.
 fn may_ask(caller: &Caller, name: &str) -> Result<(), Problem> {
     caller.may_ask(name)?;
     let is_of_part = |key: &Arc<crate::caller::keyring::Grant>| {

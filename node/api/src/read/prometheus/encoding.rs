@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// Answers of up to this many bytes are not compressed, because that would not make them faster.
 const PLAIN_BYTES_MAX: usize = 1 << 10;
-/// Size of the pieces that are compressed at once, in bytes.
+/// Size of the chunks that are compressed at once, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
 
 enum Out {

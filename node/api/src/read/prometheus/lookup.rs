@@ -80,11 +80,12 @@ fn selectors(form: &Form) -> Result<Vec<Leaf>, Failure> {
     texts.into_iter().map(selector).collect()
 }
 
-/// A query that is needed for a selector.
+/// A query that must be run to evaluate a selector.
 struct Target {
     leaf: Leaf,
     dimensions: Vec<Dimension>,
-    /// Whether this is the query for all events. Then the event's name is the name of the metric.
+    /// Whether this is the query for all events, in which case each event name is used as a metric
+    /// name.
     is_events: bool,
     /// Whether another target has the same events with the default dimensions.
     is_covered: bool,
@@ -125,8 +126,8 @@ impl Target {
     }
 }
 
-/// The targets for some selectors. A selector without an exact name needs one for all events, and
-/// one for each defined metric that it may match.
+/// Returns the queries needed for these selectors. A selector without an exact name needs one query
+/// for all events, and one for each defined metric that it may match.
 fn targets(selectors: Vec<Leaf>, definitions: &DefinitionSet) -> Vec<Target> {
     let mut out = Vec::new();
     for leaf in selectors {
@@ -185,8 +186,8 @@ pub async fn labels(
         (form.limit()?, form.span(app.now_ms(), PROMQL_LOOKUP_MS)?, selectors(form)?);
     let definitions = app.router.definitions_of(&caller.tenant);
     if selectors.is_empty() {
-        // All possible labels, whether there are events or not. The default metrics all have the
-        // same.
+        // Return all possible labels, whether or not there are events. All default metrics have the
+        // same labels.
         let defined = definitions.iter().map(|d| d.definition.name.as_str());
         let names = std::iter::once(ALL).chain(defined);
         let mut out: BTreeSet<String> =
@@ -284,7 +285,7 @@ pub async fn series(
     Ok(out.into_iter().take(limit).collect())
 }
 
-/// The series of each leaf.
+/// Returns the series that match each selector in `leaves`.
 async fn found_of_each(
     app: &App,
     caller: &Caller,

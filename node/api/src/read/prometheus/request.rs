@@ -5,7 +5,8 @@ use tallymesh_promql::Failure;
 use tallymesh_promql::grid::{Grid, duration_ms};
 use tallymesh_promql::limits::PROMQL_POINTS_MAX;
 
-/// Accepted times: the years 1 to 9999, minus the longest range on both sides.
+/// Bounds for accepted times, in Unix seconds: the years 1 to 9999, narrowed at both ends by the
+/// maximum range.
 const SECONDS_MAX: f64 = 253_000_000_000.0;
 const SECONDS_MIN: f64 = -58_000_000_000.0;
 
@@ -24,7 +25,7 @@ impl Form {
         Self { pairs, takes_gzip: false }
     }
 
-    /// The first value, if it is not empty.
+    /// Returns the first value of a parameter, unless it is empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.pairs.iter().find(|(n, v)| n == name && !v.is_empty()).map(|(_, value)| value.as_str())
     }
@@ -56,7 +57,7 @@ impl Form {
             .transpose()
     }
 
-    /// Maximum length of a list. 0 or nothing means all.
+    /// Returns the maximum length of a list. A `limit` that is 0 or missing means no limit.
     pub fn limit(&self) -> Result<usize, Failure> {
         let Some(text) = self.get("limit") else { return Ok(usize::MAX) };
         match text.parse::<usize>() {
@@ -70,6 +71,9 @@ impl Form {
         Ok(Grid { times_ms: vec![self.moment("time")?.unwrap_or(now_ms)], step_ms: None })
     }
 
+    /// Returns the evaluation times of a range query, from the parameters `start`, `end` and
+    /// `step`.
+    ///
     /// # Errors
     /// 400 if a parameter is missing or invalid, the range is reversed, or there are too many
     /// points.

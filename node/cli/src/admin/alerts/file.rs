@@ -19,6 +19,8 @@ pub struct RulesFile {
 const ENVIRONMENT: &str = "env:";
 
 impl RulesFile {
+    /// Reads and parses a file, or standard input if the path is `-`.
+    ///
     /// # Errors
     /// The file cannot be read, or contains something other than channels and rules.
     pub fn read(path: &Path) -> Result<Self, CliError> {

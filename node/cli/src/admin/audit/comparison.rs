@@ -104,8 +104,8 @@ pub async fn run(
     Err(CliError::Failed(format!("{differing} counts differ")))
 }
 
-/// The first day, and the one after the last. Today is left out, because both sides still receive
-/// events.
+/// Returns the first day to compare and the day after the last. Today is left out, because both
+/// sides are still receiving events.
 fn days(range: &[(String, String)], today: Date) -> Result<(Date, Date), String> {
     let get =
         |name: &str| range.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
@@ -152,7 +152,8 @@ fn decoded(text: &str) -> String {
 }
 
 impl TheirTable {
-    /// Error messages do not repeat the address, because it may contain a password.
+    /// Parses the value of `--against`: an address followed by a SELECT. Error messages do not
+    /// repeat the address, because it may contain a password.
     fn parse(text: &str, password: Option<String>) -> Result<Self, String> {
         const FORM: &str = "write --against 'clickhouse://USER@HOST:8123/DATABASE SELECT \
                             toDate(time) AS date, name AS event, count() AS count FROM … GROUP BY \
@@ -325,7 +326,8 @@ async fn ours(
     }
 }
 
-/// People see the sum of each day and the rows that differ; programs get all rows.
+/// Builds the result table. For people it has each day's total and the rows that differ; for
+/// programs it has all rows.
 fn as_table(pairs: &Pairs, is_for_people: bool) -> Table {
     let mut table = Table::new(["day", "metric", "theirs", "ours", "difference"]);
     let mut row = |day: &Date, metric: &str, pair: Pair| {

@@ -123,8 +123,8 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     }
     let plan: Plan = serde_json::from_value(answer).unwrap_or_default();
     let stay = staying(&before, &plan, &args.node);
-    // A node without shards also gives up its vote if enough others have one. Otherwise the next
-    // failure of a node could cost the majority.
+    // A node without shards also stops being a voter if there are enough other voters. Otherwise
+    // the next node failure could cost the majority.
     let others =
         before.nodes.iter().filter(|node| node.name != args.node && !node.draining).count();
     let gives_up_vote = stay == 0 && others >= VOTERS_MIN;

@@ -55,7 +55,8 @@ pub struct StatusArgs {
 
 /// Maximum number of recent changes on the screen.
 const CHANGES_SHOWN: usize = 14;
-/// Time after which another node is asked. The node itself waits a while for nodes that are silent.
+/// Time-out after which another node is asked. It allows for the time that the node itself waits
+/// for unresponsive nodes.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
 /// Time after which the node counts as unreachable. The node itself queries all other nodes, and
 /// gives them two seconds to answer.

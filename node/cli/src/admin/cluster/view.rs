@@ -28,9 +28,9 @@ pub struct Cluster {
 #[serde(default)]
 pub struct Store {
     pub place: String,
-    /// When the node that answered last wrote a file there.
+    /// When the answering node last wrote a file to the store.
     pub last_stored: Option<String>,
-    /// Why it cannot be written to at the moment.
+    /// Why the store cannot be written to at the moment.
     pub failure: Option<String>,
 }
 
@@ -107,7 +107,7 @@ pub struct Shard {
     pub may_lose: Option<u64>,
     /// Nodes whose replicas differ from the others.
     pub unequal: Vec<String>,
-    /// `None`, like the following fields, if the node that answered has heard of no replica.
+    /// `None`, like the following fields, if the answering node has no report from any replica.
     pub term: Option<u64>,
     pub commit: Option<u64>,
     pub lag: Option<u64>,
@@ -303,7 +303,8 @@ impl Cluster {
         self.shards.iter().filter(holds).count() as u64
     }
 
-    /// How many log entries its slowest replica is behind; unknown for a node that does not answer.
+    /// Returns how many log entries the node's slowest replica is behind, or `None` if the node
+    /// does not answer.
     pub fn lag(&self, node: &Node) -> Option<u64> {
         if node.state() == State::Silent {
             return None;
@@ -407,7 +408,8 @@ impl Cluster {
             .collect()
     }
 
-    /// What changed between two views, oldest first.
+    /// Returns what changed since the view `before`: first the changes of nodes, then those of
+    /// shard leaders.
     pub fn changes(&self, before: &Self) -> Vec<Change> {
         let mut changes = Vec::new();
         let nodes: BTreeMap<&str, State> =

@@ -135,7 +135,7 @@ pub fn plan(held: &Held, wanted: Vec<Wanted>, prune: bool) -> Change {
         }
         let said = held.words.get(&name).cloned().unwrap_or_default();
         let is_own = named.contains(&name);
-        // The meaning of a defined metric is part of its definition.
+        // The `meaning` of a defined metric is part of its definition, so it is not compared here.
         let pairs = [
             ("owner", &said.owner, &words.owner),
             ("unit", &said.unit, &words.unit),

@@ -19,7 +19,7 @@ impl NodeRotation {
         Self { next: 0, avoid_until: vec![Duration::ZERO; nodes.max(1)] }
     }
 
-    /// The node for the next attempt.
+    /// Chooses the node for the next attempt, round-robin, skipping nodes that failed recently.
     pub fn take(&mut self, now: Duration) -> usize {
         let nodes = self.avoid_until.len();
         let in_turn = (0..nodes).map(|step| (self.next + step) % nodes);

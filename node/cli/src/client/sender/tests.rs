@@ -13,7 +13,7 @@ use crate::client::ServerArgs;
 
 type Answer = (StatusCode, [(&'static str, &'static str); 1], String);
 
-/// A server that gives these answers, one per request, and then repeats the last one.
+/// Starts a server that returns these responses, one per request, and then repeats the last one.
 async fn node(answers: Vec<Answer>) -> (Sender, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let seen = requests.clone();

@@ -30,7 +30,7 @@ const RATE_OVER: Duration = Duration::from_secs(5);
 /// With fewer nodes, killing one would leave no majority.
 pub const NODES_TO_KILL_ONE: u16 = 3;
 
-/// Collects statistics of acks.
+/// Collects statistics on acknowledged batches.
 #[derive(Default)]
 pub struct TrafficStats {
     traffic: Traffic,
@@ -59,7 +59,7 @@ impl TrafficStats {
     }
 }
 
-/// The history of one node.
+/// When a node was killed and restarted.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeHistory {
     /// When it was last killed with `k`.

@@ -173,7 +173,7 @@ fn event_count(count: &Value) -> String {
     format!("{} event{}", grouped(&count.to_string()), if *count == 1 { "" } else { "s" })
 }
 
-/// Describes what is removed, by day and name.
+/// Describes the events that a deletion removes, by day and event name.
 fn describe(deletion: &Value) -> String {
     let (mut out, days) =
         (String::new(), deletion["days"].as_array().map(Vec::as_slice).unwrap_or_default());

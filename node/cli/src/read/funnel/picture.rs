@@ -1,4 +1,4 @@
-//! Draws a funnel on a terminal: a bar for each step, and below it the people who were lost.
+//! Draws a funnel on a terminal: a bar for each step, and below it the people who dropped off.
 
 use tallymesh_protocol::query::journeys::{Explained, Explanation, FunnelAnswer, PersonState};
 

@@ -61,7 +61,7 @@ const KEYWORDS: [&str; 46] = [
 const BEFORE_TABLES: [&str; 2] = ["from", "join"];
 pub const COMMANDS: [&str; 5] = ["\\d", "\\df", "\\x", "\\?", "\\q"];
 
-/// Commands that people know from other prompts.
+/// Commands without a backslash that users know from other interactive shells.
 pub const PLAIN_COMMANDS: [&str; 3] = ["exit", "quit", "help"];
 
 /// The helper of the line editor.

@@ -42,8 +42,10 @@ enum Next {
     End,
 }
 
+/// Runs the interactive SQL prompt until the user leaves it.
+///
 /// # Errors
-/// No node is reachable, it refuses the key, or the terminal cannot be used.
+/// No node is reachable, the node refuses the key, or the terminal cannot be used.
 pub async fn run(client: &Client, options: QueryOptions) -> Result<(), CliError> {
     let broken = |e: ReadlineError| CliError::Failed(format!("the terminal cannot be used: {e}"));
     let config = Config::builder().completion_type(CompletionType::List).history_ignore_space(true);

@@ -14,7 +14,7 @@ const COLUMN_CHARS_MIN: usize = 10;
 /// The modes of `\\x`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Records {
-    /// Only if the table would be too wide.
+    /// Shows each column on its own line only if the table would be too wide.
     #[default]
     Auto,
     On,
@@ -30,7 +30,7 @@ fn text(value: &Value) -> String {
 }
 
 impl Rows {
-    /// A table for programs and files.
+    /// Converts the rows to a table for machine-readable output.
     pub fn table(&self) -> Table {
         let mut table = Table::new(self.columns.iter().map(|column| column.name.as_str()));
         // A list or an object becomes one cell.

@@ -56,7 +56,8 @@ pub fn is_done(text: &str) -> bool {
 }
 
 impl Statement<'_> {
-    /// Shows a line of the statement, with a mark under the column. Both count from 1.
+    /// Returns a line of the statement with a marker under the given column. `line` and `column`
+    /// count from 1.
     pub fn marked(&self, line: usize, column: usize) -> Option<String> {
         let text = self.text.lines().nth(line.checked_sub(1)?)?;
         let place = column.saturating_sub(1).min(text.chars().count());

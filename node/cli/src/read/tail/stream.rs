@@ -19,7 +19,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// The frames that this chunk completes.
+    /// Adds a chunk of the stream, and returns the frames that it completes.
     ///
     /// # Errors
     /// A line is too long.

@@ -1,4 +1,4 @@
-//! Measures the time from an ack to the first answer that includes the event.
+//! Measures the time from an event's acknowledgement to the first query result that includes it.
 
 use std::time::Duration;
 

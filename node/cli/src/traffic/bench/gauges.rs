@@ -7,6 +7,8 @@ use crate::CliError;
 pub struct Gauges(String);
 
 impl Gauges {
+    /// Fetches `/metrics` from the node at `address`.
+    ///
     /// # Errors
     /// The node is unreachable.
     pub async fn read(address: &str) -> Result<Self, CliError> {

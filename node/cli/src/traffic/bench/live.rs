@@ -1,5 +1,5 @@
-//! Simulates many live subscribers: streams of `/v1/live` over raw connections, with the time at
-//! which each received something.
+//! Simulates many live subscribers: reads `/v1/live` streams over raw connections, and records when
+//! each stream receives data.
 
 mod reader;
 
@@ -186,8 +186,8 @@ async fn read_on<P>(
 /// The acks of a steady stream, each with the total number of events counted so far.
 pub type Acks = Vec<Answer>;
 
-/// Sends requests at a steady pace for `lasts`. `counted` is the number of events that the node had
-/// before.
+/// Sends requests at a steady rate for the duration `lasts`. `counted` is the number of events that
+/// the node had counted beforehand.
 ///
 /// # Errors
 /// The node is unreachable or refuses a request.

@@ -171,6 +171,8 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Connects to the node at `address`.
+    ///
     /// # Errors
     /// Nothing listens at `address` (`host:port`).
     pub async fn open(address: &str) -> Result<Self, CliError> {
@@ -199,6 +201,8 @@ impl Connection {
         self.send(request).await
     }
 
+    /// Sends a GET request for `path`, and returns the status and body of the response.
+    ///
     /// # Errors
     /// As for [`Self::post`].
     pub async fn get(&mut self, path: &str) -> Result<(u16, Bytes), CliError> {
@@ -230,7 +234,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that counts lines, and refuses every `refuse_nth` request if that is not 0.
+    /// Starts a server that counts lines, and refuses one in every `refuse_nth` requests (none if
+    /// that is 0).
     async fn node(refuse_nth: usize) -> String {
         let requests = Arc::new(AtomicUsize::new(0));
         let handler = move |body: String| {

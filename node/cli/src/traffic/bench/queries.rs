@@ -21,7 +21,7 @@ const QUERIES: [(&str, &str); 4] = [
     ("p95 of value by hour", "metric=*&agg=p95&step=1h"),
 ];
 
-/// The queries as paths, with this range.
+/// Returns the name and URL path of each query, with `range` appended.
 pub fn paths(range: &str) -> Vec<(&'static str, String)> {
     QUERIES.iter().map(|&(name, query)| (name, format!("/v1/query?{query}&{range}"))).collect()
 }

@@ -14,7 +14,7 @@ use crate::CliError;
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// A node is idle if it uses less CPU time than this over this period.
+/// A node counts as idle if it uses less than `QUIET_CPU_SECONDS` of CPU time over this period.
 const QUIET_FOR: Duration = Duration::from_secs(2);
 const QUIET_CPU_SECONDS: f64 = 0.06;
 /// Unit of the CPU times in `/proc`, on every Linux architecture (`USER_HZ`).
@@ -46,8 +46,8 @@ impl ServerUnderTest {
     pub async fn start(data_dir: Option<PathBuf>, settings: &[String]) -> Result<Self, CliError> {
         let failed = |what: &str, e: std::io::Error| CliError::Failed(format!("{what}: {e}"));
         let program = std::env::current_exe().map_err(|e| failed("cannot find this program", e))?;
-        // A directory below the current one, because the system's temporary one may be in memory,
-        // and the log must reach a disk.
+        // Use a subdirectory of the current directory: the system's temporary directory may be in
+        // memory, and the log must be written to a real disk.
         let keep_data = data_dir.is_some();
         let data_dir = data_dir.unwrap_or_else(|| {
             PathBuf::from(format!("./tallymesh-data-bench-{}", std::process::id()))
@@ -109,7 +109,7 @@ impl ServerUnderTest {
         Usage::of(self.child.id())
     }
 
-    /// The size of all files, and of the log files among them.
+    /// Returns the total size of all files and the size of the log files alone, in bytes.
     pub fn disk_bytes(&self) -> (u64, u64) {
         let all = files(&self.data_dir);
         let is_log = |path: &Path| {

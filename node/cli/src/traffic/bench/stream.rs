@@ -217,8 +217,8 @@ const LINE_HEAD: &[u8] = b"{\"event_id\":\"";
 const ROUND_DIGITS: usize = 8;
 
 impl Body {
-    /// The same events with different ids in each round, so that they count as new events in the
-    /// same windows.
+    /// Returns the same events with ids that are unique to `round`, so that they count as new
+    /// events in the same windows.
     pub fn in_round(&self, round: u32) -> Self {
         if round == 0 {
             return self.clone();

@@ -6,8 +6,8 @@ use tallymesh_protocol::definition::MetricDefinition;
 /// Name of the rule that notices when sign-ups are not completed.
 pub const ALERT: &str = "signups_not_completed";
 
-/// That rule, in the format of `PUT /v1/alerts/{name}`. An hour has enough sign-ups for a reliable
-/// result, also at night.
+/// Returns the rule named `ALERT`, in the format of `PUT /v1/alerts/{name}`. An hour has enough
+/// sign-ups for a reliable result, even at night.
 pub fn alert() -> Value {
     json!({
         "query": {"metric": "signup_completed", "per": "signup_started", "over": "1h"},

@@ -10,7 +10,7 @@ use super::traffic::Traffic;
 /// How far back the demo sends events. It is a little less than the deduplication horizon, so that
 /// events of an earlier run are still recognised.
 pub const BACKFILL_MS: i64 = DAY_MS - 2 * MINUTE_MS;
-/// At higher rates, the past is thinned out to about this many events.
+/// At high rates, the backfill is reduced to about this many events.
 const BACKFILL_EVENTS_MAX: f64 = 1_000_000.0;
 
 /// The rate at which past events are generated for a live `rate`, in events per second.

@@ -17,7 +17,7 @@ const STEPS_MAX: u16 = 60;
 const VISITOR_SHARE: f64 = 0.49;
 /// Share of the web in [`SOURCES`]. Only web sessions can be without an account.
 const WEB_SHARE: f64 = 0.68;
-/// A higher error rate means that there is an outage.
+/// An error rate above this value means that there is an outage.
 const USUAL_ERRORS_MAX: f64 = 0.01;
 /// Share of the sign-ups that are completed.
 const CONVERSION: f64 = 0.38;

@@ -50,9 +50,9 @@ impl Traffic {
         Self { seed, rate, mails_lost_from_ms: i64::MAX }
     }
 
-    /// The same traffic, but from this time on nobody with a mailbox at
+    /// Returns the same traffic, except that from `from_ms` on nobody with a mailbox at
     /// [`MAILS_LOST_AT`](super::catalogue::MAILS_LOST_AT) can complete a sign-up. At low rates,
-    /// additional people try, so that the effect is always visible.
+    /// extra sign-up attempts are added, so that the effect is always visible.
     #[must_use]
     pub fn losing_mails_from(self, from_ms: i64) -> Self {
         Self { mails_lost_from_ms: from_ms, ..self }
@@ -161,16 +161,16 @@ fn poisson(mean: f64, chance: &mut Random) -> u64 {
     drawn
 }
 
-/// Activity by local time, with an average of 1 per day: a peak in the early afternoon, a dip at
-/// lunch, and little at night.
+/// Returns the activity factor for the local time of day, which averages 1 over a day. It peaks in
+/// the early afternoon, dips at lunch, and is low at night.
 fn time_of_day(time_ms: i64, offset_h: f64) -> f64 {
     let hour = time_ms.rem_euclid(DAY_MS) as f64 / HOUR_MS as f64 + offset_h;
     let turn = |hours: f64| hours / 24.0 * std::f64::consts::TAU;
     1.0 + 0.75 * turn(hour - 14.5).cos() + 0.12 * (2.0 * turn(hour - 10.5)).cos()
 }
 
-/// Activity by day, with an average of 1 per week. Weekends are quieter, with a transition of a few
-/// hours around midnight.
+/// Returns the activity factor for the day of the week, which averages 1 over a week. Weekends are
+/// quieter, with a transition of a few hours around midnight.
 fn day_of_week(time_ms: i64) -> f64 {
     let level = |ms: i64| {
         // 1970-01-01 was a Thursday.

@@ -34,7 +34,7 @@ pub struct UserTable {
     pub rows: Rows,
 }
 
-/// What happened to rows before they were sent.
+/// Counts of rows by how they were handled before sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     /// Number of rows that were not sent, and the reasons for the first few.
@@ -45,6 +45,9 @@ pub struct Rows {
 }
 
 impl UserTable {
+    /// Opens a table: detects its delimiter, reads its header, and finds the column with the user
+    /// id.
+    ///
     /// # Errors
     /// There is no header, or no column with the user id.
     pub fn open(
@@ -165,7 +168,7 @@ fn write_row<'r>(
 fn delimiter_of(start: &[u8]) -> u8 {
     let header = start.split(|b| *b == b'\n').next().unwrap_or_default();
     let count = |delimiter: u8| header.iter().filter(|b| **b == delimiter).count();
-    // `max_by_key` returns the last of several equal ones, so commas win.
+    // `max_by_key` returns the last of several equal maxima, so the comma wins a tie.
     [b'\t', b';', b','].into_iter().max_by_key(|delimiter| count(*delimiter)).unwrap_or(b',')
 }
 
@@ -192,7 +195,7 @@ mod tests {
         UserTable::open(Box::new(Cursor::new(text.as_bytes().to_vec())), user, keeps_empty)
     }
 
-    /// Returns the lines that are sent, and what happened to the others.
+    /// Returns the NDJSON lines that would be sent, and the row counts.
     fn read(text: &str, keeps_empty: bool) -> (Vec<String>, Rows) {
         let mut table = open(text, None, keeps_empty).expect("a table");
         let mut rows = Vec::new();

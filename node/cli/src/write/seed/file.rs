@@ -91,7 +91,7 @@ pub struct Batches<R> {
     pub counts: Arc<LineCounts>,
 }
 
-/// Counts lines by what happened to them before they were sent.
+/// Counts of lines by how they were handled before sending.
 #[derive(Debug, Default)]
 pub struct LineCounts {
     /// Lines that were not sent because they are too long.

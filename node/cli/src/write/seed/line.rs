@@ -101,7 +101,7 @@ impl Lines {
         } else {
             format!("{}{more}}}", plain.strip_suffix('}').unwrap_or(plain))
         };
-        // The node, too, ignores an invalid value without refusing the whole event.
+        // Ignore an invalid value without refusing the whole event, as the node does.
         let read = readable(if more.is_empty() { plain } else { &with_more });
         let Some(event) = read.as_deref().ok().and_then(|text| parse_event(text).ok()) else {
             out.extend_from_slice(format!("{members}{more}}}").as_bytes());
@@ -143,7 +143,8 @@ fn member<'a>(object: &'a str, path: &str) -> Option<&'a str> {
     (found != "null" && found != "\"\"").then_some(found)
 }
 
-/// The JSON of a time, with an offset added if only its zone is known.
+/// Returns a time as JSON. If it has no UTC offset and `zone` is given, adds the offset of that
+/// zone.
 fn in_zone<'a>(time: &'a str, zone: Option<&TimeZone>) -> Cow<'a, str> {
     let moment = |zone: &TimeZone| {
         let text: String = serde_json::from_str(time).ok()?;
@@ -157,8 +158,8 @@ fn in_zone<'a>(time: &'a str, zone: Option<&TimeZone>) -> Cow<'a, str> {
     zone.and_then(moment).unwrap_or(Cow::Borrowed(time))
 }
 
-/// Lines without an id that occurred before, by 64 bits of their hash. If two lines have the same
-/// hash, they still get different ids.
+/// The lines without an id that were seen so far, keyed by 64 bits of their hash. Two lines with
+/// the same hash still get different ids.
 #[derive(Default)]
 struct KnownLines {
     lines: u64,

@@ -7,31 +7,31 @@ use crate::output::grouped;
 
 /// Maximum number of line ranges that are listed.
 const PLACES_MAX: usize = 3;
-/// A request may have one line for every 16 sent before it. So the first 32 lines are sent one by
-/// one, and a file of any size takes about 150 additional requests.
+/// A request may contain one line for every 16 lines already sent. So the first 32 lines are sent
+/// one by one, and a file of any size takes about 150 additional requests.
 const PART_OF_LINES: u64 = 16;
 
-/// How many lines the next request has, at most `events_max`.
+/// Returns the number of lines for the next request, at most `events_max`.
 pub fn lines_at_once(sent: u64, events_max: u64) -> u64 {
     (sent / PART_OF_LINES).clamp(1, events_max)
 }
 
 #[derive(Debug, Default)]
 pub struct ResentLines {
-    /// First and last line of the first few requests with new lines, and the number of all such
-    /// requests.
+    /// The first and last line numbers of the first few requests that contained new lines, and the
+    /// total number of such requests.
     places: Vec<(u64, u64)>,
     with_new: usize,
     /// The last line of the first request with new lines.
     new_by: Option<u64>,
-    /// The first line of the last request with known lines.
+    /// The first line number of the last request that contained already counted lines.
     known_from: u64,
     /// Whether a retry may have found lines that an earlier attempt had counted.
     is_unsure: bool,
 }
 
 impl ResentLines {
-    /// Records the result of a request with these lines.
+    /// Records the result of the request that carried lines `first` to `last`.
     pub fn note(&mut self, (first, last): (u64, u64), sent: &Totals) {
         self.is_unsure |= sent.retries > 0 && sent.duplicates > 0;
         if sent.duplicates > 0 {
@@ -46,7 +46,7 @@ impl ResentLines {
         }
     }
 
-    /// First and last line of the first few requests with new lines.
+    /// Returns the first and last line numbers of the first few requests that contained new lines.
     pub fn places(&self) -> &[(u64, u64)] {
         &self.places
     }
@@ -95,7 +95,8 @@ impl ResentLines {
 mod tests {
     use super::*;
 
-    /// The summary for a file of new (`n`) and known lines.
+    /// Returns the summary for a file described by one character per line: `n` for a new line,
+    /// anything else for a duplicate.
     fn summary(lines: &str) -> Option<String> {
         let (mut again, mut totals, mut at) = (ResentLines::default(), Totals::default(), 0);
         while at < lines.len() {

@@ -16,7 +16,8 @@ use crate::evaluate::*;
 use crate::expression::Leaf;
 use crate::grid::duration_ms;
 
-/// Files about supported features. The others are about histograms, `@`, and experimental features.
+/// The test files that cover supported features. The other files cover histograms, `@`, and
+/// experimental features.
 const FILES: [&str; 11] = [
     "aggregators",
     "collision",

@@ -1,5 +1,5 @@
-//! Series in the notation of Prometheus' tests, in place of the shards. A sample is an event with
-//! its value; for counters, it is the number of events so far.
+//! Series written in the notation of Prometheus' tests, which stand in for the shards. Each sample
+//! represents an event with that value; for counters, it is the number of events so far.
 
 use std::collections::BTreeSet;
 
@@ -165,7 +165,7 @@ fn value(
     Some(match &leaf.aggregate {
         _ if leaf.is_presence => 1.0,
         Aggregate::Count if is_counted => {
-            // The increase of the counter, up to each sample in the range.
+            // The counter's increase from the previous sample to the sample at `at`.
             let rise = |at: usize| match at.checked_sub(1).map(|before| samples[before].1) {
                 Some(before) if before <= samples[at].1 => samples[at].1 - before,
                 Some(_) => samples[at].1,

@@ -1,4 +1,4 @@
-//! The addresses that messages may be sent to, and why one was not delivered.
+//! The addresses that messages may be sent to, and the errors of a failed delivery.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

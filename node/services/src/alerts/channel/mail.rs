@@ -27,15 +27,17 @@ const GOODBYE_MAX: Duration = Duration::from_secs(1);
 
 const HOW_TO_TRUST: &str = "for certificates of your own, add their CA to the node's system, or \
                             to the file that SSL_CERT_FILE names in its environment";
+/// Sends an e-mail over SMTP.
+///
 /// # Errors
-/// Why the mail was not delivered, or not to everybody. Contains no secrets.
+/// Why the mail was not delivered, or not to every recipient. The error contains no secrets.
 pub async fn deliver(
     email: &Email,
     may_be_private: bool,
     own_server: &Secret,
 ) -> Result<(), DeliveryError> {
     let server = Server::parse(&email.server.0).map_err(DeliveryError::Permanent)?;
-    // Operators have chosen the cluster's own server, so it may be private.
+    // The cluster's own mail server was chosen by the operators, so it may have a private address.
     let may_be_private = may_be_private || email.server == *own_server;
     let handed_over =
         tokio::time::timeout(CHANNEL_TIMEOUT, hand_over(email, &server, may_be_private)).await;
@@ -175,7 +177,7 @@ fn undelivered(what: &str, error: &Error) -> DeliveryError {
     }
 }
 
-/// The server's reply, or else the error.
+/// Returns the server's reply as text, or the error message if there was no reply.
 fn said(error: &Error) -> String {
     let code = error.status().map(|code| format!("{code} ")).unwrap_or_default();
     let text = error.source().map_or_else(|| error.to_string(), ToString::to_string);

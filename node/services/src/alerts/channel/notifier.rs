@@ -43,6 +43,8 @@ impl Resolve for PublicResolver {
 }
 
 impl Notifier {
+    /// Creates a notifier. `may_be_private` allows it to send to private networks.
+    ///
     /// # Errors
     /// TLS cannot be initialized. The text is for operators.
     pub fn new(may_be_private: bool) -> Result<Self, String> {
@@ -71,8 +73,10 @@ impl Notifier {
         Ok(Self { mail_server: config.mail_server.clone(), ..Self::new(config.private_targets)? })
     }
 
+    /// Delivers a message to its channel.
+    ///
     /// # Errors
-    /// Why the message was not delivered. Contains no secrets.
+    /// Why the message was not delivered. The error contains no secrets.
     pub async fn deliver(&self, outgoing: Outgoing) -> Result<(), DeliveryError> {
         let outgoing = match outgoing {
             Outgoing::Request(request) => request,

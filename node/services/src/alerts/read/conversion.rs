@@ -1,6 +1,6 @@
-//! Reads conversion rates for alert rules: of the people who started in the time range of each
-//! minute, how many completed the last step. All minutes are read in one query, by the quarter hour
-//! in which people started.
+//! Reads conversion rates for alert rules: for each minute, how many of the people who started
+//! within its time range completed the last step. All minutes are read in one query, grouped by the
+//! quarter hour in which people started.
 
 use tallymesh_protocol::alert::{Batch, Followed, Group, QUARTER_MS, Seen, Series};
 use tallymesh_protocol::error::{ErrorCode, Problem};

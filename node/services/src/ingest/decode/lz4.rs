@@ -21,6 +21,8 @@ const BLOCK_BYTES_MAX: u32 = 4 << 20;
 pub struct Decoder(FrameDecoder<Frames>);
 
 impl Decoder {
+    /// Checks that the body consists of complete lz4 frames, and opens a decoder for it.
+    ///
     /// # Errors
     /// The body does not consist of complete frames.
     pub fn open(body: Pieces) -> io::Result<Self> {
@@ -113,7 +115,7 @@ fn walk(mut body: Pieces) -> io::Result<Vec<Segment>> {
     Ok(segments)
 }
 
-/// Measures a frame after its magic number.
+/// Skips over a frame whose magic number has been read, and returns its length.
 fn walk_frame(body: &mut Pieces) -> io::Result<usize> {
     let mut descriptor = [0; 2];
     body.read_exact(&mut descriptor)?;

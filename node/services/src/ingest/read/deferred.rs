@@ -1,6 +1,6 @@
-//! Events of metrics that count by user profile. If a profile is not cached on this node, the event
-//! is deferred until the user's shard has answered, and then parsed again. Requests whose profiles
-//! are all cached, or not needed, bypass this module.
+//! Handles events for metrics that use profile properties. If a profile is not cached on this node,
+//! the event is deferred until the user's shard has answered, and then parsed again. Requests whose
+//! profiles are all cached, or not needed, bypass this module.
 
 use tallymesh_protocol::encode::Known;
 use tallymesh_protocol::error::Problem;
@@ -35,7 +35,7 @@ struct DeferredEvent {
 }
 
 impl DeferredEvents {
-    /// Returns `false` if the memory for deferred events is used up.
+    /// Defers an event. Returns `false` if the memory for deferred events is used up.
     pub fn push(&mut self, index: u32, person: u64, text: &str) -> bool {
         let has_room = self.bytes + text.len() <= WAITING_EVENTS_BYTES_MAX;
         if has_room {

@@ -116,7 +116,7 @@ impl Reservoir {
         }
     }
 
-    /// Returns the number of bytes that this frees.
+    /// Removes a random sample, and returns the number of bytes freed.
     fn remove_one(&mut self, random: u64) -> usize {
         if self.samples.is_empty() {
             return 0;
@@ -137,7 +137,7 @@ impl Reservoir {
     }
 }
 
-/// Scales a random number to the range below `number`.
+/// Maps a random number to the range `0..number`.
 fn random_below(number: u64, random: u64) -> usize {
     ((u128::from(random) * u128::from(number)) >> 64) as usize
 }

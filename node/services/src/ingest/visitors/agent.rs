@@ -19,7 +19,7 @@ const ANDROID: &str = "Android";
 const MOBILE: &str = "mobile";
 const TABLET: &str = "tablet";
 
-/// Names in the library, and the names used here.
+/// Maps browser names from the parsing library to the names used here.
 const BROWSERS: [(&str, &str); 12] = [
     ("Chrome", "Chrome"),
     ("Safari", "Safari"),
@@ -36,7 +36,8 @@ const BROWSERS: [(&str, &str); 12] = [
 ];
 /// Browsers that identify themselves only in client hints.
 const HINTED: [&str; 2] = ["Brave", "DuckDuckGo"];
-/// Prefixes of system names in the library and in client hints, and the names used here.
+/// Maps prefixes of operating system names, from the parsing library and from client hints, to the
+/// names used here.
 const SYSTEMS: [(&str, &str); 12] = [
     ("Windows Phone", "Windows Phone"),
     ("Windows", "Windows"),
@@ -77,7 +78,7 @@ impl Agents {
 
     /// Identifies the sender from the request headers; `None` without a `User-Agent`.
     pub fn of(&self, headers: &HeaderMap) -> Option<Agent> {
-        // Only visible ASCII, so that it can be cut at any byte.
+        // The text is visible ASCII only, so it can be truncated at any byte.
         let text = headers.get(USER_AGENT)?.to_str().ok().filter(|text| !text.is_empty())?;
         Some(with_hints(self.read(&text[..text.len().min(USER_AGENT_BYTES_MAX)]), headers))
     }

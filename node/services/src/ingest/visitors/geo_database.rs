@@ -19,7 +19,7 @@ use tallymesh_protocol::event::visitor::Visitor;
 /// Databases that are older than this cause a warning.
 const AGE_MAX: Duration = Duration::from_secs(60 * 86_400);
 
-/// Paths to a value in databases of different vendors, the best first.
+/// Candidate paths to a value in the databases of different vendors, in order of preference.
 type Paths = [&'static [PathElement<'static>]];
 
 const COUNTRY: &Paths =
@@ -60,7 +60,8 @@ impl GeoDatabase {
     }
 
     pub fn reload(&self) {
-        // Taken before the file is read, so that a change meanwhile causes another read.
+        // Take the fingerprint before reading the file, so that a change during the read triggers
+        // another read.
         let fingerprint = FileFingerprint::of(&self.path);
         let read = Database::open_readfile(&self.path);
         let mut state = self.state.write();

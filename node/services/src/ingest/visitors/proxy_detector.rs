@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A window ends when it has this many requests and this length.
+/// An observation window ends once it has this many requests and has lasted for `WINDOW`.
 const REQUESTS_MIN: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(600);
 /// Percentage of requests that have to match.
@@ -21,7 +21,7 @@ const AGENTS_MIN: usize = 5;
 pub struct BrowserRequest {
     /// The address that is assumed to be the client's.
     pub address: IpAddr,
-    /// Whether a proxy that is not trusted names another client.
+    /// Whether the request came through an untrusted proxy that reports a different client address.
     pub is_proxied: bool,
     /// Hash of `User-Agent`.
     pub agent: u64,
@@ -34,7 +34,7 @@ pub struct ProxyDetector {
     proxied: u64,
     addresses: Vec<(IpAddr, u64)>,
     agents: Vec<u64>,
-    /// Finding of the previous window.
+    /// The warning from the previous observation window, if any.
     previous: Option<String>,
     is_reported: bool,
 }

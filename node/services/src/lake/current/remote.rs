@@ -1,5 +1,5 @@
-//! Reads shards that have no replica on this node. A node that has one lends its files for the
-//! duration of the query.
+//! Reads shards that have no replica on this node. A node with a replica leases its files to this
+//! node for the duration of the query.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ struct Part {
     watermark_ms: Option<i64>,
 }
 
-/// Files that another node is reading.
+/// A lease on files that another node is reading.
 pub struct Loan {
     pub(super) until: Instant,
     found: Arc<TableSnapshot>,
@@ -144,7 +144,7 @@ impl Current {
     /// Answers another node's request for files.
     ///
     /// # Errors
-    /// Why they cannot be lent or read.
+    /// Why the files cannot be leased or read.
     pub async fn answer(&self, asked: &str) -> Result<Bytes, String> {
         match serde_json::from_str(asked).map_err(|error| error.to_string())? {
             PartRequest::Part { tenant, table, shard, time_ms } => {

@@ -1,5 +1,6 @@
-//! The audit layer `tables`: checks that open tables contain what the shards do. The publisher does
-//! this itself, so that files and shard are compared at the same log index.
+//! The audit layer `tables`: checks that the open-format tables contain the same data as the
+//! shards. The publisher does this itself, so that files and shard are compared at the same log
+//! index.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -31,7 +32,7 @@ const ADVICE: &str = "The counts of this cluster are right, but programs that re
                       then. If it still differs, find out who else writes to the place of the \
                       tables, or deletes from it.";
 
-/// A pending audit of a shard's part in all tables.
+/// A pending audit of one shard's data in all tables.
 pub(super) struct Audit {
     shard: ShardId,
     should_stop: Arc<AtomicBool>,
@@ -46,7 +47,7 @@ struct SnapshotSummary {
     id_sum: String,
 }
 
-/// How much was read so far.
+/// How much file data the audit has read so far.
 #[derive(Default)]
 struct FilesRead {
     files: u64,
@@ -56,7 +57,7 @@ struct FilesRead {
 }
 
 impl Tables {
-    /// Whether each node has tables of its own.
+    /// Whether the tables are on this node's disk, so that each node has its own.
     pub fn is_here(&self) -> bool {
         self.place.is_here()
     }
@@ -175,8 +176,8 @@ impl Tables {
         })
     }
 
-    /// Finds out what is wrong with a published file. The outer error means that it could not be
-    /// checked.
+    /// Checks a published file, and returns what is wrong with it, if anything. An error means that
+    /// the file could not be checked.
     async fn check_file(
         &self,
         file: &HistoryFile,

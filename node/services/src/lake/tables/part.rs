@@ -1,5 +1,5 @@
-//! The part of one shard in an open table: its files of history, and copies of what is not in files
-//! yet.
+//! One shard's part of an open-format table: its history files, and copies of the data that is not
+//! in files yet.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) struct ShardFiles {
 }
 
 impl Tables {
-    /// Copies what is not in files yet.
+    /// Collects the shard's files, copying the data that is not in files yet.
     pub(super) async fn gather(
         &self,
         work: &mut PublisherState,
@@ -49,7 +49,7 @@ impl Tables {
         each_tenant(&self.router, |tenant, definitions| held.defined_by(tenant, definitions));
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
-            // Clients would read the replaced windows as well.
+            // Until the files are rewritten, clients would read the replaced windows as well.
             let why = format!(
                 "windows of {name} were recomputed, and its files are being rewritten: ask again \
                  in a moment"

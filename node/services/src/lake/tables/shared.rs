@@ -95,8 +95,8 @@ impl Tables {
             if now_ms.saturating_sub(asked_ms) < ASKED_MS {
                 let mut known = self.known.lock();
                 let known = known.entry(name).or_default();
-                // Requests of other nodes are not announced again, or the nodes would keep each
-                // other busy forever.
+                // Requests from other nodes are not announced again, or the nodes would pass them
+                // back and forth forever.
                 (known.asked_ms, known.told_ms) =
                     (known.asked_ms.max(asked_ms), known.told_ms.max(asked_ms));
             }

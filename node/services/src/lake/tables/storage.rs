@@ -1,8 +1,8 @@
-//! Where files of open tables are stored: in the shared store, or on this node's disk if there is
-//! none.
+//! Where the files of open-format tables are stored: in the shared store, or on this node's disk if
+//! there is no shared store.
 //!
-//! Files of history are in the store already, or are hard-linked, so that a shard may delete a file
-//! while somebody still reads it.
+//! History files are either in the store already or hard-linked, so that a shard may delete a file
+//! while a client is still reading it.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -87,7 +87,8 @@ impl TableStorage {
             return Ok(());
         }
         let content = self.history.whole_content(router, kept).await?;
-        // Damaged files are written from another replica's copy instead.
+        // If the local file is damaged, it is not linked; the content from another replica is
+        // written instead.
         let saved = kept.saved_as().filter(|_| kept.content() == Some(&content));
         let source =
             saved.map(|saved| self.data_dir.join("shards").join(shard.to_string()).join(saved));

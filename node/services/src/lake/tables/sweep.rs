@@ -1,4 +1,4 @@
-//! Deletes files that no open table needs any more.
+//! Deletes files that no open-format table needs any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub struct Sweeper {
 }
 
 impl Sweeper {
-    /// Selects the files to delete.
+    /// Returns the files that have been unneeded for long enough to be deleted.
     fn gone(
         &mut self,
         all: impl IntoIterator<Item = String>,
@@ -67,7 +67,7 @@ impl Tables {
         if self.place.is_here() {
             all.extend(self.place.find("").await?.into_iter().map(|(name, _)| name));
         } else {
-            // Files of history are deleted by the tiering.
+            // History files are not deleted here, but by the task that manages history.
             let told: Vec<String> =
                 self.place.find(FOLDER).await?.into_iter().map(|(name, _)| name).collect();
             let folder_of = |name: &String| {
@@ -116,7 +116,7 @@ mod tests {
         let mut gone = Vec::new();
         for round in 0..30 {
             let now_ms = round * SWEEP_EVERY_MS;
-            // One of them is needed again meanwhile.
+            // File `b` is needed again in round 6.
             gone.extend(
                 sweeper
                     .gone(all(), |name| name == "b" && round == 6, now_ms)

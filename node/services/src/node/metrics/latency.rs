@@ -12,7 +12,7 @@ const GENERATION: Duration = Duration::from_secs(60);
 pub struct Latency {
     current: DDSketch,
     previous: DDSketch,
-    /// Monotonic start of `current`.
+    /// When `current` was started, by the monotonic clock.
     since: Duration,
     sum: Duration,
     count: u64,

@@ -165,7 +165,7 @@ async fn a_range_that_has_closed_meanwhile_gets_another_key() {
     assert_eq!(bench.ask(question("a", true)).await, (2, None));
 }
 
-/// An evaluation that reports its start and ends on command.
+/// An evaluation that signals when it starts, and finishes only when the test lets it.
 async fn held(
     bench: Arc<Bench>,
     begun: Arc<Notify>,

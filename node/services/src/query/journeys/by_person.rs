@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{QueryKind, QueryService, Run, timeout_of};
 use crate::request::caller::Caller;
 
-/// What to read, and what to report about it.
+/// The rows that a journey query reads, and the details needed to report on it.
 struct JourneyRequest {
     question: Arc<dyn Display + Send + Sync>,
     number: MetricQuery,
@@ -26,6 +26,8 @@ struct JourneyRequest {
 }
 
 impl QueryService {
+    /// Runs a sessions query.
+    ///
     /// # Errors
     /// As [`Self::funnel`].
     pub async fn sessions(
@@ -52,6 +54,8 @@ impl QueryService {
         Ok(answer)
     }
 
+    /// Runs a retention query.
+    ///
     /// # Errors
     /// As [`Self::funnel`].
     pub async fn retention(
@@ -83,6 +87,8 @@ impl QueryService {
         Ok(answer)
     }
 
+    /// Runs a paths query.
+    ///
     /// # Errors
     /// As [`Self::funnel`].
     pub async fn paths(

@@ -1,4 +1,5 @@
-//! `agg=people`: counts people from rows by person. Everything else is as in any metric query.
+//! `agg=people`: counts people from per-person rows. Everything else works as in any other metric
+//! query.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -19,7 +19,7 @@ impl EventId {
         hasher.finish()
     }
 
-    /// `None` unless the text has the form that `Display` writes.
+    /// Parses an id. Returns `None` unless the text has the form that `Display` writes.
     pub fn parse(text: &str, versions_max: usize) -> Option<Self> {
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
         let mut parts = text.split('-');

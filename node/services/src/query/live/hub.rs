@@ -75,7 +75,7 @@ pub struct LiveHub {
     pub figures: HubFigures,
 }
 
-/// Marks a topic as being evaluated. If the evaluation is aborted, it may start again.
+/// Marks a topic as being evaluated. If the evaluation is aborted, a new one may start.
 struct Evaluating {
     topic: Arc<Topic>,
     is_over: bool,
@@ -90,7 +90,7 @@ impl Drop for Evaluating {
 }
 
 impl LiveHub {
-    /// `process` must be different for every run of the node.
+    /// Creates a hub. `process` must be different for every run of the node.
     pub fn new(limits: LiveLimits, process: u64, queries: Queries) -> Self {
         Self {
             places: Arc::new(Semaphore::new(limits.watchers_max.min(Semaphore::MAX_PERMITS))),
@@ -111,7 +111,8 @@ impl LiveHub {
         self.process
     }
 
-    /// Tracks WebSocket sessions, which the HTTP server no longer knows. Shutdown waits for them.
+    /// Tracks WebSocket sessions, which the HTTP server stops tracking after the upgrade. Shutdown
+    /// waits for them.
     pub fn sessions(&self) -> &TaskTracker {
         &self.sessions
     }
@@ -188,7 +189,7 @@ impl LiveHub {
                 topic
             }
         };
-        // Under the lock, so that the topic is not removed before it has a watcher.
+        // Do this while holding the lock, so that the topic is not removed before it has a watcher.
         watcher.add(name, self.number(), topic);
         drop(topics);
         self.wake.notify_one();

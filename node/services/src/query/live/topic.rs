@@ -35,7 +35,7 @@ impl InputVersion {
     }
 }
 
-/// Decides when to evaluate a topic. Pure state.
+/// Decides when to evaluate a topic. Does no I/O.
 #[derive(Debug, Default)]
 pub struct Schedule {
     seen: Option<InputVersion>,
@@ -48,9 +48,9 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Whether to start an evaluation at the monotonic time `now`. If so, it counts as running.
-    /// With more watchers the interval is longer, because each change has to be sent to all of
-    /// them.
+    /// Returns whether to start an evaluation at the monotonic time `now`, and if so marks it as
+    /// running. With more watchers the interval is longer, because each change has to be sent to
+    /// all of them.
     pub fn begin(&mut self, moment: InputVersion, now: Duration, watchers: usize) -> bool {
         let spacing = LIVE_SPACING_PER_WATCHER
             .saturating_mul(u32::try_from(watchers).unwrap_or(u32::MAX))
@@ -64,7 +64,8 @@ impl Schedule {
         is_due
     }
 
-    /// `moment` is the input from before the evaluation started.
+    /// Records that an evaluation has ended, and schedules the pause or retry after it. `moment` is
+    /// the input version from before the evaluation started.
     pub fn end(&mut self, moment: InputVersion, may_help_to_retry: bool, now: Duration) {
         self.is_running = false;
         self.rests_until = now
@@ -82,7 +83,7 @@ impl Schedule {
         self.seen.is_none() && self.retry_at.is_none() && !self.is_running
     }
 
-    /// Whether nobody has watched the topic for so long that it can be removed.
+    /// Whether the topic has been without watchers for long enough to be removed.
     fn is_over(&mut self, is_watched: bool, now: Duration) -> bool {
         if is_watched {
             self.unwatched_since = None;
@@ -149,15 +150,15 @@ pub struct Topic {
     state: Mutex<State>,
 }
 
-/// What a watcher has received of a topic.
+/// How far a watcher has read a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// Version of the answer that it has; 0 for none.
+    /// Version of the answer that the watcher has; 0 for none.
     pub version: u64,
-    /// Number of the last failure that it was informed of; 0 for none.
+    /// Number of the last failure that the watcher was informed of; 0 for none.
     pub failure: u64,
-    /// Whether it has received anything on this connection. After a reconnect, a watcher always
-    /// gets the current state.
+    /// Whether the watcher has received anything on this connection. After a reconnect, a watcher
+    /// always gets the current state.
     pub greeted: bool,
 }
 
@@ -241,7 +242,7 @@ impl Topic {
         }
     }
 
-    /// The next message for a watcher at `position`, which is advanced.
+    /// Returns the next message for a watcher at `position`, and advances the position.
     pub fn update_since(&self, position: &mut Position) -> Option<Update> {
         self.state.lock().update_since(position)
     }

@@ -1,5 +1,5 @@
-//! The answer to a live query, as JSON rows with the version in which each last changed. Pure
-//! state; versions only increase.
+//! The answer to a live query, as JSON rows with the version in which each last changed. This
+//! module does no I/O. Versions only increase.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -47,6 +47,8 @@ pub struct VersionedAnswer {
 }
 
 impl VersionedAnswer {
+    /// Creates the first version of an answer.
+    ///
     /// # Errors
     /// The answer cannot be encoded, which would be a bug.
     pub fn new(answer: Answer, version: u64) -> Result<Self, Error> {
@@ -124,7 +126,7 @@ impl VersionedAnswer {
         );
         self.rows = rows;
         while self.removed.len() > LIVE_REMOVED_MAX {
-            // There is no longer a delta from older versions.
+            // Once a removal is forgotten, no delta can be computed from versions before it.
             self.floor = self.removed.pop_front().map_or(version, |(went_in, _)| went_in);
         }
         changed

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use super::{Engine, RowCache, TEXT_BYTES_MAX};
 
-/// Kind of documents that contain saved queries.
+/// The document kind under which saved queries are stored.
 pub const QUERIES: &str = "queries";
 /// Maximum length of a name, in bytes.
 pub const NAME_BYTES_MAX: usize = 80;
@@ -33,7 +33,7 @@ pub struct Saved {
 
 /// Where a query is stored.
 pub enum Origin {
-    /// It cannot be changed through the API, only in the directory.
+    /// The query is a file in the directory, and cannot be changed through the API.
     File,
     Document(Arc<Document>),
 }

@@ -36,8 +36,10 @@ pub struct EncodedRows {
 
 /// Executes SQL.
 pub trait Engine: Send + Sync {
+    /// Executes a statement, and returns its encoded rows.
+    ///
     /// # Errors
-    /// The statement is wrong, or cannot be executed now.
+    /// The statement is invalid, or cannot be executed now.
     fn answer<'a>(
         &'a self,
         caller: &'a Caller,

@@ -12,11 +12,12 @@ use crate::query::Run;
 /// Labels, and the values at the requested times, where there are any.
 type LabeledValues = (BTreeMap<String, String>, Vec<Option<f64>>);
 
-/// Values of an expression at several times, each as `query` would return it, and warnings about
+/// Evaluates an expression at several times, each as `query` would. Also returns warnings about
 /// likely mistakes.
 ///
 /// # Errors
-/// The expression is wrong, or a shard does not answer: alerts are never judged by incomplete data.
+/// The expression is invalid, or a shard does not answer: alerts are never evaluated on incomplete
+/// data.
 pub async fn promql_at(
     run: &Run,
     text: &str,

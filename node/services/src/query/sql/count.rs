@@ -38,7 +38,7 @@ const CELLS_MAX: usize = 200_000;
 /// has its own dimensions.
 const DEFINED_MAX: usize = 32;
 
-/// Data on which an answer from windows is based.
+/// Describes the data that an answer from windows is based on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CountReceipt {
     pub shards: u32,
@@ -281,8 +281,11 @@ fn merge(
 }
 
 impl Sql {
+    /// Has the shards compute the aggregates that the SQL process requested, and returns the
+    /// encoded result.
+    ///
     /// # Errors
-    /// Files have to be read instead, or a shard does not answer.
+    /// Fails if files have to be read instead, or a shard does not answer.
     pub(super) async fn count(&self, lease: &Lease, asked: &Count) -> Result<Bytes, Problem> {
         let name = TableName::new(&lease.tenant, &asked.table);
         let (plan, complete_since_ms) = match name.map(|name| name.of) {
@@ -334,7 +337,8 @@ impl Sql {
         Ok(bytes)
     }
 
-    /// Windows of any width will do, because they all have the same counts of events.
+    /// Plans a count of events over the time ranges in `stretches`. Windows of any size will do,
+    /// because they all give the same event counts.
     fn plan_for_events(
         &self,
         lease: &Lease,
@@ -356,8 +360,8 @@ impl Sql {
         Ok(plan)
     }
 
-    /// The event time since which all counted events are kept, and the time of the oldest event
-    /// that may exist.
+    /// Returns two event times: the one from which every counted event is still stored, and that of
+    /// the oldest event that may exist.
     async fn complete_since_ms(&self, lease: &Lease) -> Result<(i64, i64), Problem> {
         let times = async |shard| match self.router.who_has(shard) {
             None => self.kept_times(&lease.tenant, shard, lease.until).await,
@@ -368,7 +372,7 @@ impl Sql {
             }
         };
         let all = join_all((0..self.router.shards()).map(|shard| times(ShardId(shard)))).await;
-        // Shards learn of a shorter retention with a delay, so the settings count as well.
+        // Shards learn of a shorter retention with a delay, so check the settings as well.
         let kept = self.kept(&lease.tenant);
         let (mut latest_ms, mut oldest_ms) =
             (kept.events.into_values().fold(kept.since_ms, i64::max), i64::MAX);
@@ -377,12 +381,12 @@ impl Sql {
             latest_ms = latest_ms.max(since_ms.unwrap_or(i64::MIN));
             oldest_ms = oldest_ms.min(first_ms.unwrap_or(i64::MAX));
         }
-        // Events may arrive shortly before their own time.
+        // An event may arrive shortly before its own timestamp.
         Ok((latest_ms.saturating_add(ahead_ms(&self.router)), oldest_ms))
     }
 
-    /// For a shard on this node: the time of arrival since which it has all counted events, and the
-    /// time of its oldest event.
+    /// Returns two times for a shard on this node: the arrival time from which it still stores
+    /// every counted event, and the time of its oldest event.
     pub(super) async fn kept_times(
         &self,
         tenant: &Tenant,

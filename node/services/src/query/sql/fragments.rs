@@ -41,7 +41,7 @@ const FETCHED_BYTES: usize = 1 << 20;
 /// Maximum number of frames of an answer that wait to be fetched. Each has at most 16 KiB.
 const FRAMES_MAX: usize = 128;
 
-/// A frame of the answer, `None` after the last one, or why there are no more.
+/// A frame of the answer, `None` after the last frame, or an error message.
 type Frame = Result<Option<Bytes>, String>;
 
 /// The receiving end of a fragment that runs here.
@@ -50,7 +50,7 @@ struct Outbox {
     fetched: Mutex<Instant>,
 }
 
-/// The fragments that this node runs for others.
+/// The fragments (parts of a query plan) that this node runs for other nodes.
 pub struct Fragments {
     /// Fragments have their own slots: otherwise queries on two nodes would wait for each other.
     slots: Semaphore,
@@ -62,10 +62,11 @@ impl Fragments {
         Self { slots: Semaphore::new(concurrency), outboxes: Mutex::default() }
     }
 
-    /// The next bytes of a fragment's answer, followed by whether there are more.
+    /// Returns the next bytes of a fragment's answer, followed by a flag that says whether there
+    /// are more.
     ///
     /// # Errors
-    /// Why the fragment failed.
+    /// Returns the reason if the fragment failed.
     pub async fn fetch(&self, number: u64) -> Result<Bytes, String> {
         const ENDED: &str = "the fragment was cancelled";
         let outbox = self.outboxes.lock().get(&number).cloned().ok_or(ENDED)?;
@@ -90,7 +91,7 @@ impl Fragments {
         self.outboxes.lock().remove(&number);
     }
 
-    /// Returns when a fragment's rows are not wanted any more, and forgets it.
+    /// Waits until a fragment's rows are no longer wanted, then removes the fragment.
     async fn abandoned(&self, number: u64) {
         loop {
             let fetched = self.outboxes.lock().get(&number).map(|outbox| *outbox.fetched.lock());
@@ -139,7 +140,7 @@ impl Sql {
         Ok(delegated.len() - 1)
     }
 
-    /// The next bytes from the node that runs a fragment.
+    /// Fetches the next bytes of a fragment's answer from the node that runs it.
     pub(super) async fn fetch(&self, lease: &Lease, index: usize) -> Result<Bytes, Problem> {
         let delegated = lease.delegated.lock().get(index).copied();
         let (member, number) = delegated.ok_or_else(unknown_fragment)?;
@@ -160,7 +161,8 @@ impl Sql {
         }
     }
 
-    /// Starts a fragment for another node, over files that were lent to it. Returns its number.
+    /// Starts a fragment for another node. `loans` identify the local files that were made
+    /// available to that node. Returns the number of the fragment.
     pub(super) async fn start_fragment(
         self: &Arc<Self>,
         tenant: &Tenant,

@@ -1,4 +1,4 @@
-//! Requests between nodes for SQL. Those for files are passed on to [`crate::lake::current`].
+//! SQL requests between nodes. Requests for files are passed on to [`crate::lake::current`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,13 +23,14 @@ const PEER_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
-    /// Answered as by [`Sql::kept_times`], in JSON.
+    /// The response is the result of [`Sql::kept_times`], in JSON.
     KeptTimes { tenant: String, shard: u16 },
-    /// Starts a fragment over the files of these loans. Answered with its number, in JSON.
+    /// Starts a fragment over the files that were made available to the sender under the numbers in
+    /// `loans`. The response is the number of the fragment, in JSON.
     StartFragment { tenant: String, loans: Vec<u64>, asked: Box<SqlStatement> },
-    /// Answered as [`tallymesh_protocol::sql::Fetch`] is.
+    /// The response is the same as for [`tallymesh_protocol::sql::Fetch`].
     FetchFragment { number: u64 },
-    /// Answered with no bytes.
+    /// The response is empty.
     CancelFragment { number: u64 },
 }
 
@@ -42,7 +43,8 @@ fn json(value: impl Serialize) -> Bytes {
 }
 
 impl Sql {
-    /// Answers requests of other nodes until it is dropped. Peers limit how many they send at once.
+    /// Answers requests from other nodes until the future is dropped. Each peer limits its own
+    /// concurrent requests.
     pub(super) async fn serve_peers(self: &Arc<Self>) {
         let (mut requests, mut running) = (self.router.services().table_requests(), JoinSet::new());
         while let Some(TableRequest { asked, mut reply }) = requests.recv().await {
@@ -89,7 +91,7 @@ impl Sql {
         self.router.ask_for_tables(member, request, wait).await.map_err(unavailable)
     }
 
-    /// As [`Self::ask_peer`], for an answer in JSON.
+    /// Like [`Self::ask_peer`], but parses the response as JSON.
     pub(super) async fn ask_peer_for<T: DeserializeOwned>(
         &self,
         member: u64,

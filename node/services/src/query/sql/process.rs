@@ -1,5 +1,5 @@
-//! Starts the SQL process on demand, watches it, and restarts it after it exits. It never outlives
-//! this node, however that ends, because it exits when its sockets close.
+//! Starts the SQL process on demand, monitors it, and restarts it after it exits. The process exits
+//! when its sockets close, so it never outlives this node, even if the node crashes.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -46,7 +46,7 @@ const LOG_LINE_BYTES_MAX: usize = 1_000;
 /// A query was not answered because the process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessExited {
-    /// No other query was running.
+    /// This query caused the exit: no other query was running.
     BecauseOfThis,
     /// Another query may have been the cause.
     CauseUnknown,
@@ -57,7 +57,7 @@ enum State {
     /// No query has arrived yet, or the process is starting.
     Idle,
     Runs(Arc<Running>),
-    /// The reason, for clients.
+    /// The process cannot run. Contains the reason, which is shown to clients.
     Unavailable(String),
 }
 
@@ -84,7 +84,8 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// The configured program, or the one in the same directory as this one.
+/// Returns the path of the SQL program: the configured one, or else the one next to the current
+/// executable.
 fn program(config: &config::Sql) -> PathBuf {
     if !config.program.is_empty() {
         return PathBuf::from(&config.program);
@@ -202,7 +203,7 @@ impl Process {
         command.process_group(0);
         command.stdin(OwnedFd::from(input)).stdout(OwnedFd::from(output)).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
-        // Closes this node's copies of the sockets that the process has.
+        // Close this node's copies of the child's sockets.
         drop(command);
         if let Some(said) = child.stderr.take() {
             tokio::spawn(log_output(said));
@@ -255,8 +256,10 @@ impl Running {
         Self { sender, open, ended: watch::Sender::new(None), kill: Notify::new(), is_killed }
     }
 
+    /// Sends a request to the SQL process and waits for the response.
+    ///
     /// # Errors
-    /// The process exited before it answered.
+    /// Fails if the process exited before it answered.
     pub async fn ask(
         &self,
         path: &str,
@@ -330,8 +333,10 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
+/// Reads the whole body of a response from the SQL process.
+///
 /// # Errors
-/// The connection broke, or the body is too large.
+/// Fails if the connection broke, or the body is too large.
 pub async fn read_body(response: Response<Incoming>) -> Result<Bytes, Problem> {
     let body = Limited::new(response.into_body(), MESSAGE_BYTES_MAX).collect().await;
     body.map(|body| body.to_bytes()).map_err(|error| {

@@ -151,7 +151,7 @@ fn lease(sql: &Sql, number: u64) -> Result<Arc<Lease>, Problem> {
     lease.ok_or_else(|| Problem::new(ErrorCode::NotFound, "this query has ended"))
 }
 
-/// Name of a file without its tenant. It begins with the table.
+/// Returns the name of a file with the tenant removed, so that it starts with the table name.
 fn public_name(table: &str, name: &str) -> String {
     let within = name.split_once(table).map_or(name, |(_, within)| within);
     format!("{table}/{}", within.trim_start_matches('/').trim_start_matches("data/"))

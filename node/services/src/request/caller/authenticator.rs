@@ -71,7 +71,7 @@ impl Authenticator {
         };
         let key = match self.keyring.grant(&text) {
             Ok(key) => key,
-            // The credentials were probably for a proxy in front of this node.
+            // The credentials were probably meant for a proxy in front of this node.
             Err(_) if !is_certain && self.is_open => {
                 return Ok(Caller {
                     tenant: Tenant::default(),
@@ -140,8 +140,8 @@ impl Authenticator {
         }
     }
 
-    /// Any web page can have its visitors' browsers send requests here. Without a key, such a
-    /// request may at most send events.
+    /// Returns the scopes of a request without a key. Any web page can make its visitors' browsers
+    /// send requests here, so a request from such a page may at most send events.
     fn scopes_without(&self, head: &RequestHead<'_>) -> Scopes {
         let Some(origin) = origin_of(head.headers).filter(|_| !head.method.is_safe()) else {
             return Scopes::ALL;
@@ -163,7 +163,7 @@ fn origin_of(headers: &HeaderMap) -> Option<&str> {
     headers.get(ORIGIN).map(|origin| origin.to_str().unwrap_or("?"))
 }
 
-/// A key as the request contains it.
+/// An API key as presented in a request.
 struct PresentedKey<'r> {
     text: Cow<'r, str>,
     /// Whether this can only be a key of Tallymesh, and not a password for a proxy.
@@ -221,7 +221,7 @@ fn is_proxy_header(name: &HeaderName) -> bool {
 /// Host and port that the request was sent to.
 fn authority_of<'r>(head: &RequestHead<'r>) -> Option<&'r str> {
     let said = head.headers.get(HOST).and_then(|host| host.to_str().ok());
-    // HTTP/2 has them in the URI.
+    // In HTTP/2, the host and port are part of the URI.
     said.or_else(|| head.uri.authority().map(|authority| authority.as_str()))
 }
 
@@ -236,8 +236,8 @@ fn host_of<'r>(head: &RequestHead<'r>) -> Option<&'r str> {
     )
 }
 
-/// Whether this can only be an address or a local name, which no outsider can point at this
-/// machine.
+/// Whether a host is an IP address or a local name. An outsider cannot point either of these at
+/// this machine.
 fn is_local(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let lower = host.to_ascii_lowercase();

@@ -1,5 +1,5 @@
-//! Links to dashboards. Their keys may run the queries of the dashboard's panels over any time
-//! range, and nothing else. So whoever gets the link learns no more than the page shows.
+//! Shared dashboard links. The key in a link may run the queries of the dashboard's panels over any
+//! time range, and nothing else. So the link reveals no more than the page shows.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -44,7 +44,7 @@ struct Variable {
 }
 
 impl DashboardScope {
-    /// `None` if the key is not a link to a dashboard.
+    /// Creates the scope of a key from a shared dashboard link. `None` for any other key.
     pub fn new(router: &ShardRouter, record: &KeyRecord) -> Option<Self> {
         let names =
             record.narrowing.queries.iter().filter_map(|query| query.strip_prefix(DASHBOARD));
@@ -91,7 +91,8 @@ impl DashboardQueries {
             (&query.metric, &query.formula) == (&panel.metric, &panel.formula)
                 && (&query.value, &query.users_of) == (&panel.value, &panel.users_of)
                 && query.aggregates.iter().all(|aggregate| panel.aggregates.contains(aggregate))
-                // Grouping by a variable lists the values to choose from.
+                // Grouping by a dashboard variable is allowed: that is how its possible values are
+                // listed.
                 && (
                     query.group_by == panel.group_by
                         || (query.group_by.len() < 2 && query.group_by.iter().all(is_variable))

@@ -31,8 +31,8 @@ use crate::request::clients::Bucket;
 /// Ids of the configured key and of the node's own key.
 pub const CONFIGURED: &str = "auth.admin_key";
 const OWN: &str = "own";
-/// Resolution of a key's last use, in milliseconds. Anything finer would write to shared memory on
-/// every request.
+/// Resolution of a key's last-used time, in milliseconds. Anything finer would write to shared
+/// memory on every request.
 const USE_STEP_MS: i64 = 60_000;
 const UNKNOWN: &str = "this key is not known, or was revoked";
 /// Maximum interval between checks for expired keys.
@@ -74,8 +74,8 @@ impl Grant {
         }
     }
 
-    /// A copy for evaluating a panel's PromQL expression. Its queries match no panel by themselves,
-    /// so only the key's filters and metrics are checked.
+    /// Returns a copy for evaluating a panel's PromQL expression. The queries that the expression
+    /// generates match no panel, so the copy only checks the key's filters and metrics.
     pub fn of_expression(&self) -> Self {
         Self {
             id: self.id.clone(),
@@ -98,7 +98,7 @@ impl Grant {
         &self.record
     }
 
-    /// The dashboards that the key gives access to, if it is a link to some.
+    /// The dashboards that the key gives access to, if it belongs to a shared dashboard link.
     pub fn shown(&self) -> Option<&DashboardScope> {
         self.shown.as_ref()
     }
@@ -217,7 +217,8 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// `configured` and `own` are keys with all permissions, or empty.
+    /// Creates a keyring. `configured` and `own` are keys with all permissions; either may be
+    /// empty.
     pub fn new(router: ShardRouter, clock: Arc<dyn Clock>, configured: &str, own: &str) -> Self {
         let grant = |id: &str, name: &str, key: &str| {
             let record = KeyRecord {
@@ -302,7 +303,7 @@ impl Keyring {
         })
     }
 
-    /// Verifies a token. All tokens of a key share its rate, and are revoked with it.
+    /// Verifies a signed token. All tokens of a key share its rate limit, and are revoked with it.
     fn of_token(&self, text: &str) -> Result<Arc<Grant>, Problem> {
         let id = signed_token::key_id(text)?;
         let key = self.get(&id).ok_or_else(|| Problem::new(ErrorCode::Unauthorized, UNKNOWN))?;
@@ -343,7 +344,7 @@ impl Keyring {
         let mut before = std::mem::take(&mut ring.grants);
         for (id, record) in newest.iter() {
             let grant = match before.remove(id) {
-                // An unchanged key keeps its open streams and its rate.
+                // An unchanged key keeps its open streams and the state of its rate limit.
                 Some(grant) if grant.record == *record => grant,
                 changed => {
                     if let Some(changed) = changed {

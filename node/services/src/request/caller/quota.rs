@@ -66,7 +66,7 @@ impl Quotas {
     fn of(&self, tenant: &Tenant) -> Arc<Quota> {
         match self.table.get(tenant) {
             Some(quota) => quota.clone(),
-            // The table is limited by the number of tenants.
+            // The table cannot grow beyond the number of tenants.
             None => self.table.entry(tenant.clone()).or_default().clone(),
         }
     }
@@ -90,7 +90,7 @@ impl Quotas {
         })
     }
 
-    /// Charges the events of an admitted request.
+    /// Charges the events of an admitted request to the tenant's quota.
     pub fn charge_events(&self, agreed: &Agreed, tenant: &Tenant, events: u64) {
         let Some(per_s) = agreed.limits_of(tenant).events_per_s else { return };
         self.with_events(tenant, per_s, |bucket, now| bucket.charge(now, events));

@@ -1,6 +1,6 @@
-//! Signed tokens for charts embedded in other products. The product's back end signs one per
-//! visitor. It allows what its key allows or less, for a day at most. The cluster only has the
-//! public key, so nothing in it can sign tokens.
+//! Signed tokens for charts embedded in other products. The product's back end signs one token per
+//! visitor. A token grants at most the permissions of its key, for at most a day. The cluster only
+//! has the public key, so it cannot sign tokens itself.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -35,7 +35,8 @@ struct Claims {
     metrics: Vec<String>,
 }
 
-/// Reads a public key as `openssl pkey -pubout` writes it. Returns it in the form of key records.
+/// Parses a public key as `openssl pkey -pubout` writes it. Returns it in URL-safe Base64, as key
+/// records store it.
 pub fn public_key(pem: &str) -> Option<String> {
     let base64: String =
         pem.lines().map(str::trim).filter(|line| !line.starts_with("-----")).collect();

@@ -1,11 +1,11 @@
 //! A token bucket that can be overdrawn. The cost of a request is only known after it was admitted,
-//! so later ones have to wait for it.
+//! so later requests wait until the debt is paid off.
 
 use std::time::Duration;
 
 use crate::limits::RATE_BURST_S;
 
-/// Starts full.
+/// A token bucket that starts full.
 #[derive(Debug)]
 pub struct Bucket {
     /// Tokens per second; 0 means unlimited.
@@ -18,12 +18,12 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// A bucket with a capacity of [`RATE_BURST_S`] seconds.
+    /// Creates a bucket that holds [`RATE_BURST_S`] seconds' worth of tokens.
     pub fn new(per_s: u64) -> Self {
         Self::lasting(per_s, RATE_BURST_S)
     }
 
-    /// A bucket with a capacity of `burst_s` seconds.
+    /// Creates a bucket that holds `burst_s` seconds' worth of tokens.
     pub fn lasting(per_s: u64, burst_s: f64) -> Self {
         let full = per_s as f64 * burst_s;
         Self { per_s, full, tokens: full, at: Duration::ZERO }

@@ -32,7 +32,7 @@ fn named_by(expr: &Expr) -> Option<&Expr> {
 pub fn replacement(expr: &Expr, to: &DataType) -> Option<Expr> {
     let named = to.to_string().to_lowercase().replace("pg_catalog.", "").replace('"', "");
     if let Some(of) = named.strip_suffix("[]") {
-        // '{a,b}'::text[]
+        // An array literal, such as `'{a,b}'::text[]`.
         let list = values::list(literal(expr)?).ok()?;
         let is_number = types::named(of).is_some_and(|of| of.category == "N");
         return Some(array(
@@ -62,11 +62,11 @@ pub fn replacement(expr: &Expr, to: &DataType) -> Option<Expr> {
         ("regtype", None) => written(&format!("{FORMAT_TYPE}($1)"), &[expr])?,
         ("regnamespace", Some(name)) => number(if name == PUBLIC { 2_200 } else { 11 }),
         ("regnamespace", None) => null_text(),
-        // `'array_in(cstring,oid,integer)'::regprocedure`
+        // A function name, as in `'array_in(cstring,oid,integer)'::regprocedure`.
         ("regproc" | "regprocedure", Some(name)) => {
             text(name.trim_start_matches("pg_catalog.").split('(').next()?)
         }
-        // `'events'::regclass::oid`
+        // The OID of a named table, as in `'events'::regclass::oid`.
         (of, None) if WHOLE.contains(&of) && named_by(expr).is_some() => {
             written(&format!("CAST({TABLE_OID}($1) AS BIGINT)"), &[named_by(expr)?])?
         }

@@ -1,4 +1,4 @@
-//! Functions that DataFusion lacks: replaced by their value, or by one that it has.
+//! Replaces functions that DataFusion lacks with a constant, or with an equivalent function.
 
 use datafusion::sql::sqlparser::ast::{Expr, Function, FunctionArguments};
 use tallymesh_protocol::sql::PgClient;
@@ -12,7 +12,7 @@ use crate::postgres::lookup::{COMMENT, FORMAT_TYPE, QUOTE_IDENT, TABLE_OID};
 use crate::postgres::names::{folded, parts};
 use crate::postgres::{PUBLIC, empty, types};
 
-/// Must match the version of the catalog.
+/// The server version reported to clients. It must match the PostgreSQL version of the catalog.
 const VERSION: &str = concat!("PostgreSQL 15.0 (Tallymesh ", env!("CARGO_PKG_VERSION"), ")");
 
 fn setting(client: &PgClient, name: &str) -> Expr {
@@ -23,7 +23,7 @@ fn setting(client: &PgClient, name: &str) -> Expr {
         .map_or_else(null_text, |(_, value)| text(value))
 }
 
-/// Replaces a function by its value, or by one that DataFusion has.
+/// Returns a replacement for a function call: a constant, or a function that DataFusion has.
 pub fn replacement(function: &Function, client: &PgClient) -> Option<Expr> {
     let name = folded(function.name.0.last()?.as_ident()?);
     let arguments = arguments(function);

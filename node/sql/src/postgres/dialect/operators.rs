@@ -33,7 +33,7 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
         {
             written("$1 <> ''", &[left])
         }
-        // JSON paths become one step per name.
+        // Rewrite a JSON path as a chain of lookups, one per name.
         BinaryOperator::HashArrow | BinaryOperator::HashLongArrow => {
             let mut path = right;
             while let Expr::Nested(inner) | Expr::Cast { expr: inner, .. } = path {

@@ -9,8 +9,7 @@ use crate::postgres::expressions::{literal, written};
 
 pub const SERIES: &str = "generate_series";
 
-/// Reads the step of a series as an interval if it is a text, as in
-/// `generate_series(a, b, '1 day')`.
+/// Converts the step of a series from text to an interval, as in `generate_series(a, b, '1 day')`.
 fn read_step(arguments: &mut [FunctionArg]) {
     if let [_, _, FunctionArg::Unnamed(FunctionArgExpr::Expr(step))] = arguments
         && literal(step).is_some()
@@ -47,7 +46,8 @@ pub fn as_rows(item: &mut SelectItem) {
     }
 }
 
-/// In `FROM`, `generate_series(…) as day` names the column, too.
+/// Adapts `generate_series(…) as day` in a `FROM` clause, where the alias names the column as well
+/// as the table.
 pub fn as_table(arguments: &mut [FunctionArg], alias: Option<&mut TableAlias>) {
     read_step(arguments);
     if let Some(alias) = alias

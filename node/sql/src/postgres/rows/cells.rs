@@ -22,7 +22,7 @@ use crate::postgres::values::{DAY_MICROS, EPOCH_MICROS};
 
 const FORMAT: FormatOptions<'static> = FormatOptions::new();
 
-/// A column in the representation that its type is encoded from.
+/// A column, converted to the Arrow type from which its PostgreSQL type is encoded.
 pub struct Cells {
     oid: u32,
     array: ArrayRef,
@@ -259,7 +259,7 @@ impl Cells {
                 )?;
                 numeric(&wide.as_primitive::<Decimal128Type>().value_as_string(0), out);
             }
-            // The binary format of text is the text.
+            // For text, the binary format is the same as the text format.
             _ => self.text(row, out)?,
         }
         Ok(())
@@ -322,7 +322,7 @@ fn interval(of: IntervalMonthDayNano, out: &mut Vec<u8>) -> std::io::Result<()> 
     if all % 1_000_000 == 0 { Ok(()) } else { write!(out, ".{:06}", all % 1_000_000) }
 }
 
-/// Encodes a numeric, which has groups of four digits.
+/// Encodes a number in PostgreSQL's binary `numeric` format, which uses groups of four digits.
 fn numeric(text: &str, out: &mut Vec<u8>) {
     let (sign, text) = text.strip_prefix('-').map_or((0_u16, text), |rest| (0x4000, rest));
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -8,12 +8,12 @@ use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS};
 
 use super::super::super::harness::TestNode;
 
-/// In `did`, letters are events and numbers are seconds.
+/// A test case. In `did`, letters are events and numbers are their times in seconds.
 struct Case {
     did: &'static str,
     steps: &'static str,
     window_s: i64,
-    /// More parameters.
+    /// Additional query parameters.
     more: &'static str,
     reached: u64,
     /// Result of `windowFunnel`, which only has steps and a window.
@@ -26,9 +26,9 @@ const fn case(did: &'static str, steps: &'static str, reached: u64) -> Case {
 
 const CASES: [Case; 17] = [
     case("A0 B5 C9", "A,B,C", 3),
-    // 11 s after the entry.
+    // C happens 11 s after the entry.
     case("A0 B5 C11", "A,B,C", 2),
-    // The first entry alone would fail.
+    // B is too late for the first A, but not for the second.
     case("A0 A8 B12", "A,B", 2),
     case("A0 A6 B7 C12", "A,B,C", 3),
     case("B0 A1", "A,B", 1),

@@ -10,7 +10,7 @@ use crate::http::harness::TestNode;
 /// fields.
 struct Story {
     node: TestNode,
-    /// Parameters for the first day.
+    /// Query parameters that select the first day.
     day: String,
 }
 

@@ -297,7 +297,7 @@ async fn an_old_day_can_be_looked_into() {
         rate["infos"]
     );
 
-    // A drop-down for half an hour contains the values of that time.
+    // A drop-down for a half-hour range lists the values that occurred in that range.
     let is_early = |e: &&Sent| e.at_ms < to_ms && e.at_ms.rem_euclid(HOUR_MS) < 15 * MINUTE_MS;
     let sent = board.sent.iter().find(is_early).expect("some came in the first minutes of an hour");
     let hour_ms = sent.at_ms.div_euclid(HOUR_MS) * HOUR_MS;

@@ -151,8 +151,8 @@ async fn a_formula_is_by_time_and_group_and_unknown_where_nothing_divides() {
         (0..DAYS).map(|day| of_day(day).filter(|_| day % 3 == 0)).collect();
     assert_eq!(turned.iter().map(|row| number(row, "value")).collect::<Vec<_>>(), expected);
 
-    // The remainder row is computed from the remainder of both metrics, even if a group is among
-    // the largest of only one.
+    // The row for all other groups is computed from the other groups of both metrics, even if a
+    // group is in the top of only one metric.
     let top = rows(
         &node,
         &[

@@ -1,4 +1,4 @@
-//! Columns that queries read again come from memory, and the answers stay those of the files.
+//! Columns that are read repeatedly come from memory, and give the same answers as the files.
 
 use serde_json::json;
 

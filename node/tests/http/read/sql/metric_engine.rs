@@ -262,7 +262,7 @@ async fn events_are_counted_as_files_have_them() {
         same(sql).await;
     }
 
-    // Counts of a deleted user remain, the events do not.
+    // When a user is deleted, the counts remain but the events do not.
     assert!(answer(node.request(Method::DELETE, "/v1/users/ada")).await.is_ok());
     in_time("a deletion", async {
         while node.get("/v1/events/deletions").await.body["data"][0]["state"] == "running" {

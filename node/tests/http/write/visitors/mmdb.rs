@@ -84,7 +84,7 @@ fn head(out: &mut Vec<u8>, kind: u8, size: usize) {
     out.extend(more);
 }
 
-/// Each number in the metadata has its own width.
+/// Writes a metadata number, using the integer type that the format requires for `name`.
 fn put_number(out: &mut Vec<u8>, name: &str, number: u64) {
     let (kind, bytes) = match name {
         "build_epoch" => (UINT64, 8),

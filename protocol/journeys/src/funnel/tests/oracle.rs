@@ -1,5 +1,5 @@
-//! Tries every possible way of a person, one after the other. Only the types of queries and rows
-//! are shared with the engine.
+//! A brute-force reference that tries every possible sequence of a person's events. It shares only
+//! the query and row types with the engine.
 
 use super::{End, Funnel, Order, Row, STEPS_MAX};
 

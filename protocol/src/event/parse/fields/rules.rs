@@ -250,7 +250,7 @@ impl<'a> Reader<'_, 'a> {
         }
     }
 
-    /// `source` and `schema_version` from `_metadata`.
+    /// Returns the tokens of `source` and `schema_version` in `_metadata`.
     #[cold]
     fn metadata(&self) -> Result<[Token; 2], Rejection> {
         let token = self.fields.get(Field::Metadata);
@@ -267,7 +267,7 @@ impl<'a> Reader<'_, 'a> {
     }
 }
 
-/// PHP writes an empty map as an empty array.
+/// Whether the token is an empty array, which is how PHP writes an empty map.
 fn is_empty_array(token: Token, text: &str) -> bool {
     token.of(text)[1..].trim_ascii_start().starts_with(']')
 }

@@ -13,7 +13,7 @@ pub fn each_member<'a>(
 ) -> Option<()> {
     let mut scanner = Scanner::new(object, 0)?;
     scanner.members(JSON_DEPTH_MAX, |key, value| {
-        // Positions of texts do not include their quotes.
+        // The span of a string token does not include its quotes.
         let end = value.start()
             + value.len()
             + usize::from(matches!(value.kind(), Kind::Text | Kind::Escaped));

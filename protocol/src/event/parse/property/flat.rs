@@ -1,5 +1,5 @@
-//! Reads a few properties of many events. Most objects are flat and have no escapes, so searching
-//! for a name takes a fraction of a pass over all members.
+//! Reads a few properties from each of many events. Most objects are flat and have no escapes, so
+//! searching for a name is much faster than scanning all members.
 
 use memchr::memchr2;
 use memchr::memmem::Finder;
@@ -17,7 +17,7 @@ const LOOKED_FOR_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub struct PropertyNames {
     all: Vec<String>,
-    /// The names in quotes. Empty if they cannot be searched for.
+    /// A searcher for each name in quotes. Empty if the names cannot be found by a text search.
     quoted: Vec<Finder<'static>>,
 }
 
@@ -64,7 +64,7 @@ fn is_flat(text: &str) -> bool {
         .is_some_and(|(first, rest)| *first == b'{' && memchr2(b'{', b'\\', rest).is_none())
 }
 
-/// The last member with this name.
+/// Returns the value of the last member with this name.
 fn member(text: &str, name: &Finder<'_>) -> Token {
     let (mut last, mut at) = (Token::default(), 0);
     while let Some(found) = text.as_bytes().get(at..).and_then(|rest| name.find(rest)) {

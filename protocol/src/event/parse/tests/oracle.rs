@@ -189,7 +189,7 @@ thread_local! {
 fn agrees(raw: &str) -> Result<(), TestCaseError> {
     let parsed = parse_event(raw);
     let mut fast = Fields::default();
-    // The key order from earlier texts is only a prediction.
+    // The key order left by earlier inputs is only a prediction, and must not affect the result.
     let mut order = ORDER.get();
     let end = fast_fields(raw, JSON_DEPTH_MAX, &mut fast, &mut order)
         .filter(|&end| is_space(&raw.as_bytes()[end..]));

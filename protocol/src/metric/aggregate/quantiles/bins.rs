@@ -1,4 +1,4 @@
-//! Counts by bin, as a list or an array, whichever suits their number.
+//! Counts per bin, stored as a list or as an array depending on the number of bins.
 
 pub(super) mod weights;
 
@@ -20,10 +20,10 @@ const ARRAY_STEP_BINS: i64 = 64;
 
 #[derive(Clone, Debug)]
 enum Bins {
-    /// Sorted bins. A list longer than [`LISTED_BINS_MAX`] stays as it was received, and accepts no
-    /// new bins.
+    /// Sorted bins with their counts. A list longer than [`LISTED_BINS_MAX`] is kept as it was
+    /// received, and no bins are added to it.
     List(Vec<(i32, u64)>),
-    /// The count of bin `base + i`.
+    /// Element `i` of the array is the count of bin `base + i`.
     Array {
         base: i32,
         counts: Vec<u64>,
@@ -36,12 +36,14 @@ enum Bins {
 pub struct Quantiles {
     /// All bins except bin 0.
     bins: Bins,
-    /// Count of bin 0. It is separate because zeros are common but far away from the smallest
-    /// amounts; with them, arrays would hardly ever be possible.
+    /// Count of bin 0. It is stored separately because zeros are common, but their bin is far from
+    /// those of typical values. Including it would nearly always make the range too wide for an
+    /// array.
     zeros: u64,
     /// Total count.
     count: u64,
-    /// Values with weights, in millionths by bin. They are not included in the other fields.
+    /// Total weight per bin of the weighted values, in millionths. These values are not included in
+    /// the other fields.
     #[expect(
         clippy::box_collection,
         reason = "nearly all have none, and should take a pointer's room for that"
@@ -109,7 +111,7 @@ impl Quantiles {
             .for_each(|(bin, count)| self.add_weight(bin, u128::from(count) * u128::from(weight)));
     }
 
-    /// The values with weights, by bin, ascending.
+    /// Returns the total weight per bin of the weighted values, in ascending order of bins.
     pub fn weights(&self) -> impl Iterator<Item = (i32, u128)> + '_ {
         self.weights.iter().flat_map(|weights| weights.iter().map(|(&bin, &weight)| (bin, weight)))
     }
@@ -222,14 +224,15 @@ impl Quantiles {
             }
     }
 
+    /// Returns the quantile `q`, which must be in 0..=1, or `None` if there are no values.
     /// Interpolates linearly between the closest ranks, like `percentile_cont`, numpy and
-    /// Prometheus. `None` without values. `q` must be in 0..=1.
+    /// Prometheus.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         self.quantile_within(q, f64::NEG_INFINITY, f64::INFINITY, 0)
     }
 
-    /// Like [`Self::quantile`], if the smallest and the largest value are known: the ends are
-    /// exact, and no result lies beyond them. `values` is the number of values; 0 if unknown.
+    /// Like [`Self::quantile`], for when the minimum and maximum are known: quantiles 0 and 1 are
+    /// exact, and no result lies outside them. `values` is the number of values, or 0 if unknown.
     pub(crate) fn quantile_within(
         &self,
         q: f64,
@@ -242,7 +245,8 @@ impl Quantiles {
         }
         let last = self.count.checked_sub(1)?;
         let position = q * last as f64;
-        // There may be more ranks than a double can distinguish, so the last one is rounded up.
+        // With more ranks than a double can represent exactly, `position` may be rounded up beyond
+        // the last rank, so clamp it.
         let (below, share) = ((position.floor() as u64).min(last), position.fract());
         let above = if share > 0.0 { (below + 1).min(last) } else { below };
         let value = |rank: u64, bin: i32| match rank {
@@ -258,7 +262,7 @@ impl Quantiles {
             }
             if seen > above {
                 let (lower, upper) = (lower?, value(above, bin));
-                // lower + (upper - lower) * share could overflow.
+                // The usual form, `lower + (upper - lower) * share`, could overflow.
                 return Some(if share > 0.0 {
                     (lower * (1.0 - share) + upper * share).max(lower).min(upper)
                 } else {

@@ -138,7 +138,8 @@ impl CalendarRange {
         one(unit(rest).filter(|unit| *unit != CalendarUnit::Day)?, false)
     }
 
-    /// The range at a moment. If it includes the current unit, it extends to the end of that unit.
+    /// Resolves the range at `now_ms`. If it includes the current unit, it extends to the end of
+    /// that unit.
     ///
     /// # Errors
     /// 422: the range is outside of the calendar.
@@ -160,8 +161,8 @@ impl CalendarRange {
         range().ok().filter(TimeRange::is_possible).ok_or_else(outside)
     }
 
-    /// The comparison with the previous range: a month is compared with the month before, however
-    /// long that is.
+    /// Returns the comparison with the previous range. A month is compared with the month before,
+    /// even if their lengths differ.
     pub(crate) fn previous(self) -> Compare {
         let count = i64::from(self.count);
         match self.unit {

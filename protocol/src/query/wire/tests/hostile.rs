@@ -35,7 +35,7 @@ fn foreign_bytes_are_recognised() {
     assert!(matches!(decode_query(&long), Err(WireError::TooLarge { what: "bytes", .. })));
 }
 
-/// Uses answers that passed validation in every way: merges, reads and sends them.
+/// Exercises answers that passed validation: merges, reads and re-encodes them.
 fn use_answers(answers: &[(ShardId, ShardResult)]) {
     let mut merger = Merger::new(ANSWER_CELLS_MAX);
     for answer in answers.iter().filter_map(|a| a.1.as_ref().ok()) {

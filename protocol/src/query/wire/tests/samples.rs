@@ -51,7 +51,7 @@ pub(super) fn sample_query() -> ShardQuery {
     }
 }
 
-/// The same query with only two separate groups.
+/// Returns the sample query, changed to report only two groups separately.
 pub(super) fn sample_apart_query() -> ShardQuery {
     let group =
         |name: &str, value: Option<&str>| vec![Some(name.to_owned()), value.map(str::to_owned)];

@@ -36,9 +36,9 @@ pub(crate) fn brought(
 /// The layer that is wrong, and a description.
 type Fault = (Layer, &'static str);
 
-/// Decides which side is wrong, and about what. Identities can get lost but never appear out of
-/// nothing, so the side that lacks some is wrong. For different sums memory is blamed, because
-/// files and log are protected by checksums.
+/// Decides which side is wrong, and describes the fault. Users and sessions can get lost but never
+/// appear out of nothing, so the side that lacks some is wrong. If the sums differ, memory is
+/// blamed, because the files and the log are protected by checksums.
 fn fault(memory: &Content, brought: &Content) -> Option<Fault> {
     if !memory.values.is_near(&brought.values) {
         return Some((
@@ -64,8 +64,8 @@ fn fault(memory: &Content, brought: &Content) -> Option<Fault> {
 }
 
 impl Judge {
-    /// Compares the days that are completely kept and were read. `brought` is `None` if the files
-    /// or the log could not be read.
+    /// Compares the days that are fully retained and could be read. `brought` is the content of the
+    /// files plus the log, or `None` if they could not be read.
     pub(crate) fn compare_contents(
         &mut self,
         here: &[Tally; 3],
@@ -95,7 +95,8 @@ impl Judge {
         self.compare_days(hours, days, hour_ms.max(day_ms)..whole_days, name, &of_hours);
     }
 
-    /// The days that begin within `days`, each once.
+    /// Compares `one` with `other` for each day that begins within `days`, once per class of
+    /// metrics.
     fn compare_days(
         &mut self,
         one: &Contents,

@@ -22,7 +22,7 @@ const RECENT_MAX: usize = 8;
 /// current day.
 const EXPECTED_MS: i64 = 8 * DAY_MS;
 
-/// Shard, tenant, and the properties by which events are told apart.
+/// The cache key: shard, tenant, and the properties that distinguish events.
 type Key = (u16, String, Vec<String>);
 
 /// The cached rows of one shard. They are locked while they are brought up to date.
@@ -81,17 +81,17 @@ impl RowCache {
         self.rows.policy().max_capacity().unwrap_or_default() << 10
     }
 
-    /// Memory of all rows, in bytes.
+    /// Returns the memory used by all cached rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.rows.weighted_size() << 10
     }
 
-    /// Free memory, in bytes.
+    /// Returns the unused capacity of the cache, in bytes.
     pub fn free_bytes(&self) -> u64 {
         self.bytes_max().saturating_sub(self.bytes())
     }
 
-    /// Whether more rows would soon evict others.
+    /// Whether the cache is so full that adding rows would soon evict others.
     pub fn is_crowded(&self) -> bool {
         self.free_bytes() <= self.bytes_max() / 4
     }

@@ -51,7 +51,7 @@ fn replica() -> SimDisk {
     disk
 }
 
-/// Runs the removal, and the log's writer beside it.
+/// Runs the removal while driving the log's writer.
 fn run_removal(disk: &SimDisk, wal: &Wal, writer: &mut WalWriter) -> Result<u64, StorageError> {
     let removal = remove(wal, SHARD, Arc::new(disk.clone()), DIR.into(), Blocking::Inline);
     let runtime =

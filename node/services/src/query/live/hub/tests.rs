@@ -12,7 +12,7 @@ use crate::query::live::{EventId, Kind, Message};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// A node whose only number is set by the test.
+/// A fake node whose query result is a single number that the test sets.
 #[derive(Clone)]
 struct Fake(Arc<Inner>);
 

@@ -1,5 +1,5 @@
-//! A watcher is one stream or socket. It only holds its position in each topic; what it has not
-//! received yet stays in the topics.
+//! A watcher is one stream or socket. It only holds its position in each topic; updates that it has
+//! not received yet stay in the topics.
 
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ impl Watcher {
         self.watched.push(Watched { name, id, topic, position: Position::default() });
     }
 
-    /// Returns whether there was a query of that name.
+    /// Unsubscribes from the query called `name`. Returns whether there was one.
     pub fn remove(&mut self, name: &str) -> bool {
         let before = self.watched.len();
         self.watched.retain(|watched| watched.name != name);

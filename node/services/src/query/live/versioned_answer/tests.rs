@@ -72,7 +72,7 @@ impl Client {
             return;
         }
         for row in body["removed"].as_array().expect("names") {
-            // Rows that were added and removed in between were never here.
+            // The client may not have this row, if it was added and removed between two updates.
             self.0.remove(&name_of(row));
         }
         self.0.extend(
@@ -142,7 +142,7 @@ fn removed_rows_are_remembered_up_to_a_limit() {
 }
 
 proptest! {
-    /// However rarely a client receives updates, it then has the current answer.
+    /// However rarely a client receives updates, it has the current answer after each one.
     #[test]
     fn applying_changes_yields_the_current_answer(
         answers in prop::collection::vec(

@@ -13,7 +13,8 @@ use crate::event::parse::property::{find, whole};
 use crate::event::parse::token::{Kind, Token};
 use crate::event::{Event, RejectCode, Rejection};
 
-/// Positions of the attributes that have another name in our events.
+/// Positions of the CloudEvents attributes that correspond to differently named fields of our
+/// events.
 pub(crate) struct Envelope {
     kind: Token,
     id: Token,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::metric::aggregate::quantiles::Quantiles;
 use crate::weight::WEIGHT_ONE;
 
-/// Converts weights into plain counts: an event that stands for three has three ranks. If events
-/// stand for less than one on average, a rank is as wide as that average, so that equal weights
-/// never change a quantile. `values` is the number of events; 0 if unknown.
+/// Converts weights into plain counts: an event with weight 3 takes up three ranks. If the average
+/// weight is below 1, one rank corresponds to that average instead, so that giving all events such
+/// a weight does not change a quantile. `values` is the number of events, or 0 if unknown.
 pub(crate) fn by_ranks(sketch: &Quantiles, values: u64) -> Quantiles {
     let mut all: BTreeMap<i32, u128> = sketch.weights().collect();
     sketch.bins().for_each(|(bin, count)| {
