@@ -77,6 +77,9 @@ function offer(schema: SqlSchema) {
   return (context: CompletionContext) => {
     const word = context.matchBefore(isOfWord);
     if (!context.explicit && (!word || word.from === word.to)) return null;
+    if (word && word.from > 0 && context.state.sliceDoc(word.from - 1, word.from) === ".") {
+      return null;
+    }
     const text = context.state.doc.toString().toLowerCase();
     const named = schema.tables.filter(({ name }) => text.includes(name.toLowerCase()));
     const columns = (named.length ? named : schema.tables).flatMap((table) => table.columns);
