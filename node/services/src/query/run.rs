@@ -14,9 +14,7 @@ use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{
     Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
 };
-use tallymesh_protocol::query::request::{
-    Aggregate, Fill, MetricQuery, Partial, Period, TimeRange,
-};
+use tallymesh_protocol::query::request::{Aggregate, Fill, MetricQuery, Period, TimeRange};
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_replica::status::ShardAnswer;
 
