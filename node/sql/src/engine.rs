@@ -44,7 +44,7 @@ use crate::functions::sketches::{Quantile, Users};
 use crate::functions::times::Age;
 use crate::functions::{journeys, utc};
 use crate::limits::budget;
-use crate::limits::memory::Pool;
+use crate::limits::memory::{self, Pool, lacks_memory};
 use crate::metric_engine;
 use crate::node::Node;
 use crate::output::answer::{ANSWER_BYTES_MAX, Answer};
@@ -167,6 +167,7 @@ impl Engine {
         let pool = TrackConsumersPool::new(Pool::new(bytes), NonZeroUsize::MIN);
         let disk = DiskManagerBuilder::default()
             .with_mode(DiskManagerMode::Directories(vec![PathBuf::from(&self.setup.spill_dir)]))
+            .with_max_spill_merge_fan_in(memory::MERGED_FILES_MAX)
             .with_max_temp_directory_size(spill_bytes_max);
         let runtime = RuntimeEnvBuilder::from_runtime_env(&self.runtime)
             .with_memory_pool(Arc::new(pool))
@@ -338,14 +339,19 @@ impl Engine {
         let names = planned.names.clone();
         let answered = async {
             let answered = planned.run(&asked).await;
-            if answered.is_ok() || !planned.scans.has_failed_fragment.load(Ordering::Relaxed) {
+            let Err(error) = &answered else { return answered };
+            let lacks_memory = lacks_memory(error);
+            if !lacks_memory && !planned.scans.has_failed_fragment.load(Ordering::Relaxed) {
                 return answered;
             }
-            // Runs again without fragments; the files are still on loan. If the statement itself is
-            // at fault, it fails here, too.
+            // The second attempt reads all files here; those of other nodes are still lent. If the
+            // statement itself is at fault, it fails again.
             let options = planned.state.config_mut().options_mut();
             let settings = Settings::of(options).without_fragments();
             options.extensions.insert(settings);
+            if lacks_memory {
+                memory::save_memory(options)?;
+            }
             planned.scans.restart();
             planned.run(&asked).await
         };

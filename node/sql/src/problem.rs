@@ -7,6 +7,7 @@ use datafusion::common::{DataFusionError, SchemaError, Span};
 use datafusion::sql::sqlparser::parser::ParserError;
 use tallymesh_protocol::error::{ErrorCode, Position, Problem, nearest};
 
+use crate::limits::memory::lacks_disk;
 use crate::types::{IDENTITIES, VALUES};
 
 /// Maximum number of names that an error lists.
@@ -106,6 +107,9 @@ fn of_root(error: &DataFusionError, names: &Names) -> Problem {
             )),
             other => bad(lower_first(&other.to_string())),
         },
+        error if lacks_disk(error) => bad("this query needs more disk space than it may have \
+                                           (`sql.spill_max`): ask for less time, or sort fewer \
+                                           columns"),
         DataFusionError::ResourcesExhausted(_) => bad("this query needs more memory than it may \
                                                        have (`sql.memory`): ask for less time, \
                                                        or group by less"),

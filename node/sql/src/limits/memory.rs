@@ -2,10 +2,34 @@
 
 use std::fmt;
 
-use datafusion::common::Result;
+use datafusion::common::{DataFusionError, Result};
+use datafusion::config::ConfigOptions;
 use datafusion::execution::memory_pool::{
     FairSpillPool, MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation,
 };
+
+/// Maximum number of spilled files that are merged at once. Without a limit, a merge takes all
+/// memory that is free, and the steps after it get none.
+pub const MERGED_FILES_MAX: usize = 4;
+/// Rows in a batch when memory is short. A batch cannot be spilled in parts.
+const SMALL_BATCH_ROWS: usize = 512;
+
+/// Whether a query has spilled more to disk than it may.
+pub fn lacks_disk(error: &DataFusionError) -> bool {
+    // DataFusion has no type for this error.
+    error.find_root().to_string().contains("used disk space")
+}
+
+/// Whether a query failed because a step that cannot spill got no memory.
+pub fn lacks_memory(error: &DataFusionError) -> bool {
+    matches!(error.find_root(), DataFusionError::ResourcesExhausted(_)) && !lacks_disk(error)
+}
+
+/// Makes a query slower, and as small as possible: one thread, and small batches.
+pub fn save_memory(options: &mut ConfigOptions) -> Result<()> {
+    options.set("datafusion.execution.target_partitions", "1")?;
+    options.set("datafusion.execution.batch_size", &SMALL_BATCH_ROWS.to_string())
+}
 
 /// A memory pool that is divided equally among the steps of a plan, but only once half of it is in
 /// use. Most steps need next to nothing. With equal shares from the start, the one step that needs

@@ -116,10 +116,8 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
     assert_eq!(node.take_back("/v1/events/delete", which).await["state"], "done");
     let left = "SELECT (SELECT count(*) FROM tm.default.events), (SELECT sum(events)::BIGINT FROM \
                 tm.default.rollups_1h)";
-    for table in ["events", "rollups_1h"] {
-        let path = format!("/iceberg/v1/namespaces/default/tables/{table}");
-        in_time("files are rewritten", async { while !node.get(&path).await.is_ok() {} }).await;
-    }
+    // Without a restart, the next version of a table would come after a minute.
+    node.restart_with(|_| {}).await;
     assert_eq!(ask(&program, &node, left).await, json!([[12_500, 12_500]]));
 }
 

@@ -134,8 +134,14 @@ fn an_import_in_the_wrong_time_zone_is_mended_in_two_commands() {
     import("Europe/Berlin", "march-2");
     assert_eq!(counts(), [50, 0]);
 
-    seeding.tell(&["replay", "--metric", "seeded", "--from", &morning, "--to", &evening]);
-    assert_eq!(counts(), [50, 0]);
+    let defined = seeding.dir.path().join("metrics.toml");
+    std::fs::write(&defined, "[[metrics]]\nname = \"orders\"\nevent = [\"seeded\"]\n")
+        .expect("writes");
+    seeding.tell(&["metrics", "apply", &defined.display().to_string()]);
+    seeding.tell(&["replay", "--metric", "orders", "--from", &morning, "--to", &evening]);
+    let orders = seeding.tell(&["query", "--metric", "orders", "--range", "7d", "-o", "json"]);
+    let orders: Value = serde_json::from_str(&orders).expect("JSON");
+    assert_eq!(orders["data"][0]["values"]["count"], 50, "{orders}");
     let backups = seeding.dir.path().join("backups").display().to_string();
     assert!(seeding.tell(&["backup", &backups]).contains("is complete: 50 events"));
     assert!(seeding.tell(&["backup", "verify", &backups]).contains("is intact"));

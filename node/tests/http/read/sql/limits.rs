@@ -137,7 +137,7 @@ async fn what_does_not_fit_into_memory_goes_to_the_disk_up_to_a_limit() {
     let refused = ask(&node, sorted).await;
     assert_eq!(refused.status, 422, "{refused:?}");
     assert!(
-        refused.body["detail"].as_str().is_some_and(|why| why.contains("`sql.")),
+        refused.body["detail"].as_str().is_some_and(|why| why.contains("`sql.spill_max`")),
         "{refused:?}"
     );
 }
