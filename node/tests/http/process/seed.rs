@@ -143,6 +143,7 @@ fn an_import_in_the_wrong_time_zone_is_mended_in_two_commands() {
     let orders: Value = serde_json::from_str(&orders).expect("JSON");
     assert_eq!(orders["data"][0]["values"]["count"], 50, "{orders}");
     let backups = seeding.dir.path().join("backups").display().to_string();
-    assert!(seeding.tell(&["backup", &backups]).contains("is complete"));
+    // The count includes the 50 events that were taken back.
+    assert!(seeding.tell(&["backup", &backups]).contains("is complete: 100 events"));
     assert!(seeding.tell(&["backup", "verify", &backups]).contains("is intact"));
 }
