@@ -168,21 +168,28 @@ fn the_prompt_takes_lines_until_the_semicolon_and_outlives_what_is_cancelled() {
     let mut session = Session::start(|command| {
         command.args(["sql", "--url", &node.url]).env("HOME", home.path());
     });
+    // Type only at a prompt. Between prompts the terminal itself handles the keys, and its Ctrl-C
+    // discards all that was typed.
     session.until("\\? for help");
+    session.until("sql> ");
     session.press(b"select event\r");
     session.press(b"from ev\t;\r");
     session.until("2 rows in 4 ms");
     assert_eq!(node.hears()["query"], "select event\nfrom events");
+    session.until("sql> ");
     session.press(b"select slow;\r");
     assert_eq!(node.hears()["query"], SLOW);
     session.press(b"\x03");
     session.until("cancelled");
     assert_eq!(node.hears(), "dropped");
-    session.press(b"select half\x03");
-    session.until("select half");
+    session.until("sql> ");
+    session.press(b"select half");
+    session.until("half");
+    session.press(b"\x03");
     session.until("sql> ");
     session.press(b"\\d events\r");
     session.until("What happened");
+    session.until("sql> ");
     session.press(b"\\q\r");
     assert_eq!(session.exit_code(), Some(0));
     let history = std::fs::read_to_string(home.path().join(".local/state/tallymesh/sql_history"))
