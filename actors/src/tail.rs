@@ -1,5 +1,5 @@
-//! Broadcasts accepted events to watchers (`tail`). While nobody watches, this costs one atomic
-//! read for each request.
+//! Broadcasts accepted events to clients that watch them arrive, as with `tallymesh tail`. While
+//! nobody watches, this costs one atomic read for each request.
 //!
 //! A slow watcher never delays ingest. It loses the oldest events and is told how many. The buffer
 //! is limited by the number of events and the size of each.

@@ -1,10 +1,10 @@
 //! A cluster of real processes on this machine, and the faults that can be injected into it.
 //!
-//! [`Fleet`] starts and stops processes, whose traffic passes through the [`proxy`]. [`campaign`]
-//! is a whole run: writers, readers and probes ([`load`]) while [`nemesis`] injects faults by a
-//! schedule derived from a seed. Then every answer is compared with plain maps ([`verify`]), and a
-//! [`report`] is made. Everything found to be wrong is a finding ([`Findings`]); a run passes if
-//! there is none.
+//! [`Fleet`] starts and stops the processes. By default, the traffic between them passes through
+//! the [`proxy`]. A [`campaign`] is a whole test run: clients write, read and probe ([`load`])
+//! while [`nemesis`] injects faults by a schedule derived from a seed. Then the nodes' answers are
+//! compared with an independent count of the events ([`verify`]), and a [`report`] is made.
+//! Everything found to be wrong is a finding ([`Findings`]); a run passes if there is none.
 
 pub mod campaign;
 pub mod clickhouse;

@@ -1,5 +1,5 @@
-// Guards against wrong answers seen elsewhere: each answer must match the query and be complete, or
-// say that it is not.
+// Tests that the Explore page does not mislead: what it shows must match the query, and be complete
+// or say that it is not. These are mistakes that have been seen elsewhere.
 import { readFileSync } from "node:fs";
 import { expect, TestNode, test } from "./fixtures/node";
 import type { SentEvent } from "./fixtures/seed";

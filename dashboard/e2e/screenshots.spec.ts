@@ -1,6 +1,6 @@
 // Takes the README's screenshots from a running demo: `npm run screenshots`, with the addresses of
-// a demo and of a fleet. If `KILL` holds the process id of the fleet's last node, that node is
-// killed for the last screenshot.
+// the demo in `DEMO` and of a fleet in `FLEET`. If `KILL` holds the process id of the fleet's last
+// node, that node is killed for the last screenshot.
 import { resolve } from "node:path";
 import { expect, test } from "@playwright/test";
 

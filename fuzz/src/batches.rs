@@ -18,7 +18,9 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::files::ShardFiles;
-use tallymesh_storage::shard::{PartCounts, PartError, ShardOptions, ShardState, initial_settings};
+use tallymesh_storage::shard::{
+    AppendOutcome, PartError, ShardOptions, ShardState, initial_settings,
+};
 
 use crate::input::Input;
 use crate::memory::peak_of;
@@ -114,7 +116,7 @@ fn apply(
     index: u64,
     command: &[u8],
     is_moved: bool,
-) -> Option<Vec<Result<PartCounts, PartError>>> {
+) -> Option<Vec<Result<AppendOutcome, PartError>>> {
     let (applied, peak) = peak_of(|| {
         if is_moved {
             let (copy, start) = moved(command);
@@ -137,7 +139,7 @@ fn apply_one(
     index: u64,
     entry: &[u8],
     is_moved: bool,
-) -> Result<PartCounts, PartError> {
+) -> Result<AppendOutcome, PartError> {
     let parts = apply(state, index, entry, is_moved);
     parts.and_then(|mut parts| parts.pop()).unwrap_or_else(|| panic!("a batch has an outcome"))
 }
@@ -230,7 +232,7 @@ fn one_batch(bytes: &AlignedVec<16>, around: &Around) {
     }
     assert_eq!(
         apply_one(&mut state, 3, &entry, is_moved),
-        Ok(PartCounts { counted: 0, duplicates: plain.len() as u32 }),
+        Ok(AppendOutcome { counted: 0, duplicates: plain.len() as u32, index: 3 }),
         "the same events again"
     );
     apply(&mut replica, 3, &entry, false);

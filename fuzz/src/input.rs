@@ -1,4 +1,5 @@
-//! Reads fuzzed bytes as a sequence of small numbers, which are zero after the end of the input.
+//! Reads fuzzed bytes as a sequence of small numbers. After the end of the input, every number is
+//! zero.
 
 pub(crate) struct Input<'a> {
     rest: &'a [u8],

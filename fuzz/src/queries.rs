@@ -1,4 +1,4 @@
-//! Target for queries: their parameters, plans, cursors and pages.
+//! Fuzz target for queries. Checks their parameters, plans, cursors and pages.
 
 mod pages;
 mod plans;
@@ -225,7 +225,7 @@ fn check_parsed(query: &MetricQuery) {
 
 /// Checks that the text which identifies a query parses back to the same query.
 fn check_text(query: &MetricQuery) {
-    let text = query.question();
+    let text = query.query_text();
     let read = QueryParams::from_pairs(form_urlencoded::parse(text.as_bytes()).into_owned())
         .and_then(|params| MetricQuery::parse(&params));
     let asked = MetricQuery {

@@ -5,7 +5,7 @@
 //! - `encode` does the same, and makes a batch for each shard.
 //! - `check` validates a batch, as each replica does before it reads one.
 //! - `apply` counts events in the state of a shard.
-//! - `settle` does the same, and then seals and rolls up all windows.
+//! - `roll_up` does the same, and then seals and rolls up all windows.
 //! - `log` writes and syncs the batches of one request to a real file.
 
 use std::hint::black_box;
@@ -164,7 +164,7 @@ fn stages(c: &mut Criterion) {
                         BatchSize::PerIteration,
                     );
                 });
-                group.bench_function(format!("settle{raw}"), |b| {
+                group.bench_function(format!("roll_up{raw}"), |b| {
                     b.iter_batched_ref(
                         states,
                         |states| {

@@ -20,7 +20,9 @@ use crate::alerts;
 use crate::audit::Auditor;
 use crate::clickhouse::Export;
 use crate::config::{Config, ConfigError, Sources};
-use crate::http::{App, COME_BACK_TIME, ClientTls, Server, keep_live, refuse_while_waiting};
+use crate::http::{
+    App, COME_BACK_TIME, ClientTls, Port, keep_live, refuse_while_waiting, serve_http,
+};
 use crate::ingest::dead_letters;
 use crate::kafka;
 use crate::lake::History;
@@ -91,9 +93,9 @@ pub fn configured(sources: &Sources) -> Result<Config, ConfigError> {
 /// A node that serves requests.
 pub struct RunningNode {
     app: Arc<App>,
-    server: Server,
-    kafka: Option<kafka::Port>,
-    postgres: Option<postgres::Port>,
+    server: Port,
+    kafka: Option<Port>,
+    postgres: Option<Port>,
 }
 
 impl RunningNode {
@@ -103,7 +105,7 @@ impl RunningNode {
     /// See [`BootError`].
     pub async fn start(config: Config, machine: Machine) -> Result<Self, BootError> {
         // Bind the ports first, so that nothing has been changed yet if one is in use.
-        let listener = Server::bind(&config.http.addr)
+        let listener = TcpListener::bind(&config.http.addr)
             .await
             .map_err(|source| BootError::Listen { addr: config.http.addr.clone(), source })?;
         let address = config.http.addr.clone();
@@ -170,21 +172,20 @@ impl RunningNode {
             StartError::Invalid(format!("the operating system provides no random numbers: {e}"))
         })?;
         app.space.measure();
-        let kafka = for_kafka
-            .map(|listener| kafka::Port::start(listener, tls.clone(), app.clone()))
-            .transpose();
+        let kafka =
+            for_kafka.map(|listener| kafka::serve(listener, tls.clone(), app.clone())).transpose();
         let kafka = kafka.map_err(|source| BootError::ListenForKafka {
             addr: app.config.kafka.addr.clone(),
             source,
         })?;
         let postgres = for_postgres
-            .map(|listener| postgres::Port::start(listener, tls.clone(), app.clone()))
+            .map(|listener| postgres::serve(listener, tls.clone(), app.clone()))
             .transpose();
         let postgres = postgres.map_err(|source| BootError::ListenForPostgres {
             addr: app.config.sql.postgres.clone(),
             source,
         })?;
-        let server = Server::start(listener, tls.clone(), app.clone())
+        let server = serve_http(listener, tls.clone(), app.clone())
             .map_err(|source| BootError::Listen { addr: address, source })?;
         let (space, live) = (app.clone(), app.clone());
         let keyring = app.auth.keyring.clone();
@@ -263,12 +264,12 @@ impl RunningNode {
 
     /// A panic has been logged already. The reload is tried again when the file next changes.
     pub fn kafka_address(&self) -> Option<SocketAddr> {
-        self.kafka.as_ref().map(kafka::Port::address)
+        self.kafka.as_ref().map(Port::address)
     }
 
     /// The address of the PostgreSQL port, if there is one.
     pub fn postgres_address(&self) -> Option<SocketAddr> {
-        self.postgres.as_ref().map(postgres::Port::address)
+        self.postgres.as_ref().map(Port::address)
     }
 
     pub fn url(&self) -> String {
@@ -356,7 +357,8 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
                 // A full disk can cut off the last record. Whether the log is intact is known only
                 // after it has been read again.
                 Err(why) => tracing::error!(
-                    "disk space is sufficient again, but the log cannot be written: {why}"
+                    error = %why,
+                    "disk space is sufficient again, but the log cannot be written"
                 ),
             }
         }

@@ -1,5 +1,5 @@
-//! The command line: the list of all commands, and those that run a node or read its files. The
-//! others are in `tallymesh_cli`.
+//! The command line: the list of all commands, and the code of those that run a node or read its
+//! files. The others are in `tallymesh_cli`.
 
 mod backup;
 mod clickhouse;
@@ -58,21 +58,21 @@ enum Command {
     Demo(tallymesh_cli::demo::DemoArgs),
     /// Send generated events, or events from a file.
     Seed(seed::SeedArgs),
-    /// Send the events of Kafka topics to a node.
+    /// Send events from Kafka topics to a node.
     Consume(Box<consume::ConsumeArgs>),
     /// Query metrics.
     Query(Box<query::QueryArgs>),
-    /// Query with SQL, once or at a prompt.
+    /// Run SQL queries, or open an interactive SQL prompt.
     Sql(sql::SqlArgs),
     /// Recompute a metric from raw events.
     Replay(replay::ReplayArgs),
     /// Find the events behind a number.
     Events(Box<events::EventsArgs>),
-    /// Show the latest events of one user.
+    /// Show a user's latest events.
     User(Box<events::UserArgs>),
     /// Show how many people complete a series of steps, and what the others do instead.
     Funnel(Box<funnel::FunnelArgs>),
-    /// Count sessions, their duration and their bounce rate.
+    /// Show session counts, durations and bounce rates.
     Sessions(Box<journeys::SessionsArgs>),
     /// Show how many people come back.
     Retention(Box<journeys::RetentionArgs>),
@@ -86,9 +86,9 @@ enum Command {
     Health(health::HealthArgs),
     /// Monitor and manage the cluster.
     Cluster(cluster::ClusterArgs),
-    /// Show where stored history is: memory, files, bucket.
+    /// Show where history is stored: in memory, on disk or in a bucket.
     Lake(lake::LakeArgs),
-    /// Compare all copies of the data with each other, or with a table of your own.
+    /// Compare all copies of the data with each other, or with your own table.
     Audit(Box<audit::AuditArgs>),
     /// Back up a cluster to a directory or a bucket, and check backups.
     Backup(Box<backup::BackupArgs>),
@@ -101,11 +101,11 @@ enum Command {
     Keys(keys::KeysArgs),
     /// Manage the tenants that share the cluster.
     Tenants(keys::tenants::TenantsArgs),
-    /// Set properties of users, by which metrics can count.
+    /// Manage user properties, which metrics can use as dimensions.
     Profiles(profiles::ProfilesArgs),
     /// Manage metrics and their descriptions.
     Metrics(metrics::MetricsArgs),
-    /// Manage schemas, which say what events must look like.
+    /// Manage schemas, which define what events must look like.
     Schemas(schemas::SchemasArgs),
     /// Manage dashboards as files.
     Dashboards(dashboards::DashboardsArgs),
@@ -117,8 +117,8 @@ enum Command {
     DeadLetters(dead_letters::DeadLettersArgs),
     /// Measure the performance of a node.
     Bench(bench::BenchArgs),
-    /// Inject faults into a cluster on this machine, and check every answer against an independent
-    /// count.
+    /// Inject faults into a cluster on this machine, and check every query result against an
+    /// independent count.
     #[cfg(feature = "chaos")]
     Chaos(chaos::ChaosArgs),
     /// Print shell completions.

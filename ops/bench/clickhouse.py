@@ -185,13 +185,13 @@ def measure_clickhouse(args, events, directory):
         took, acks = send(server, events, args.batch)
         at_last = server.cpu_s() - before
         was_merged = merged(server)
-        settled = server.cpu_s() - before
+        rolled_up = server.cpu_s() - before
         counted = int(server.ask("SELECT countMerge(events) FROM bench.by_day"))
         if counted != args.events:
             sys.exit(f"ClickHouse counted {counted} of {args.events} events")
         figures = {
             "events per CPU-second": args.events / at_last,
-            "events per CPU-second, settled": args.events / settled,
+            "events per CPU-second, rolled up": args.events / rolled_up,
             "events/s": args.events / took,
             "ack p50 ms": percentile(acks, 0.5) * 1e3,
             "ack p99 ms": percentile(acks, 0.99) * 1e3,
@@ -223,16 +223,16 @@ def bench(args, *command):
 
 
 def measure_tallymesh(args):
-    rows = {row["measure"]: row["value"] for row in bench(args, "ingest", "--settle")}
+    rows = {row["measure"]: row["value"] for row in bench(args, "ingest", "--rolled-up")}
     figures = {
         "events per CPU-second": rows["events per server CPU-second"],
-        "events per CPU-second, settled": rows["sealed: events per server CPU-second"],
+        "events per CPU-second, rolled up": rows["sealed: events per server CPU-second"],
         "events/s": rows["throughput"],
         "ack p50 ms": rows["ack p50"],
         "ack p99 ms": rows["ack p99"],
         "resident peak MiB": rows["sealed: server resident, peak"],
     }
-    for row in bench(args, "query", "--settle", "--repeat", str(args.queries)):
+    for row in bench(args, "query", "--rolled-up", "--repeat", str(args.queries)):
         figures[row["query"] + ", p50 ms"] = row["p50_ms"]
         figures[row["query"] + ", p99 ms"] = row["p99_ms"]
     return figures

@@ -1,9 +1,16 @@
-//! Alert rules: what is observed, when it is an incident, and who is notified. This module does no
-//! I/O. A rule lists the time ranges to read ([`Terms::looks`]), evaluates the results at the end
-//! of each minute ([`Terms::judge`]), and turns them into incidents and messages ([`Watch`],
-//! [`Standing`]). The node reads the data, stores the state and sends the messages.
+//! Alert rules: what is observed, when it is an incident, and who is notified. A rule lists the
+//! time ranges to read ([`Terms::looks`]), evaluates the results at the end of each minute
+//! ([`Terms::judge`]), and turns them into incidents and messages ([`Watch`], [`Standing`]). This
+//! module does no I/O: the node reads the data, stores the state and sends the messages.
 //!
-//! `Rule -> Terms -> looks -> Seen -> Finding -> GroupState -> Standing -> Message`
+//! The types, in the order in which they are used:
+//!
+//! - `Rule` is a rule as somebody wrote it, and `Terms` is its parsed form.
+//! - `Look` is a time range to read, and `Seen` is what was read for it.
+//! - `Finding` says whether the condition holds for one group in one minute.
+//! - `GroupState` tracks for how long it has held.
+//! - `Standing` is the stored state of the rule, with its incidents.
+//! - `Message` is a notification about them.
 
 mod cause;
 mod condition;

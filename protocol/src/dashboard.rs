@@ -35,23 +35,23 @@ const SAID_BY_THE_PAGE: [&str; 9] =
 pub struct Dashboard {
     #[schema(example = "Shop")]
     pub title: String,
-    /// What the dashboard is for. Only shown to people.
+    /// What the dashboard is for. For display only.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub description: String,
     /// The panels, at most 30.
     #[schema(max_items = 30)]
     pub panels: Vec<Panel>,
-    /// Choices above the panels. Each filters all panels by a dimension.
+    /// Selectors shown above the panels. Each one filters all panels by a dimension.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub variables: Vec<Variable>,
-    /// Time range that the page shows by default, written as for `range` of `/v1/query`.
+    /// Default time range of the page, in the syntax of the `range` parameter of `/v1/query`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "7d")]
     pub range: Option<String>,
-    /// Whether this version was written by `tallymesh dashboards apply`. The next `apply` only
-    /// replaces such versions, not changes that somebody made on the page.
+    /// Whether this version was written by `tallymesh dashboards apply`. The next `apply` replaces
+    /// only versions written this way, not edits made in the web UI.
     #[serde(default, skip_serializing_if = "is_false")]
     #[schema(required = false)]
     pub applied: bool,
@@ -62,7 +62,7 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// A panel: its place on the grid, and what it shows.
+/// A panel: its position on the grid and its content.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Panel {
@@ -72,12 +72,13 @@ pub struct Panel {
     /// The heading. May be empty.
     #[serde(default)]
     pub title: String,
-    /// What the panel shows. Each kind needs the field of the same name.
+    /// What the panel shows. Each kind requires the field of the same name.
     pub kind: PanelKind,
-    /// Leftmost column on the grid, which has 12, counted from 0.
+    /// The panel's leftmost column on the 12-column grid, starting at 0.
     #[serde(default)]
     pub x: u16,
-    /// Topmost row on the grid, counted from 0. Panels that would overlap others move down.
+    /// The panel's top row on the grid, starting at 0. Panels that would overlap others are moved
+    /// down.
     #[serde(default)]
     pub y: u16,
     /// Width in columns.
@@ -88,8 +89,8 @@ pub struct Panel {
     #[serde(default = "half_of_the_height")]
     #[schema(default = 4)]
     pub h: u16,
-    /// For the kind `query`: the query, written like the body of `POST /v1/query`, but without a
-    /// time range.
+    /// The query, for `query` panels. It has the same format as the body of `POST /v1/query`, but
+    /// without a time range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(
         value_type = Object,
@@ -97,25 +98,26 @@ pub struct Panel {
         example = json!({"metric": "page_view", "group_by": ["page"]})
     )]
     pub query: Option<Value>,
-    /// Another query, written in the same way. The panel shows the result of `query` as a share of
-    /// it: errors of all events, or the users of a feature of all users.
+    /// A second query, in the same format, to use as the denominator. The panel shows the result of
+    /// `query` as a share of it, such as errors out of all events, or a feature's users out of all
+    /// users.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Object, required = false, example = json!({"metric": "*"}))]
     pub of: Option<Value>,
-    /// How the result is drawn. Without it, the page chooses.
+    /// How the result is visualised. If omitted, it is chosen automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub picture: Option<Picture>,
-    /// For the kind `promql`: the expression.
+    /// The expression, for `promql` panels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub promql: Option<String>,
-    /// For the kind `sql`: the statement. `$from` and `$to` stand for the time range of the page.
+    /// The statement, for `sql` panels. `$from` and `$to` are set to the page's time range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub sql: Option<String>,
-    /// For the kind `text`: the text. Lines that begin with `#` are headings, those with `-` items
-    /// of a list.
+    /// The content, for `text` panels. Lines that start with `#` are headings, and lines that start
+    /// with `-` are list items.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub text: Option<String>,
@@ -123,11 +125,11 @@ pub struct Panel {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "EUR")]
     pub unit: Option<String>,
-    /// Value at which a line is drawn. For a share, 0.01 is 1 %.
+    /// Value at which a threshold line is drawn. For a share, 0.01 is 1%.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub threshold: Option<f64>,
-    /// Whether a rise is good or bad, which decides the colour of changes.
+    /// Whether an increase is good or bad. Determines the colour in which changes are shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub good: Option<Good>,
@@ -141,7 +143,8 @@ const fn half_of_the_height() -> u16 {
     4
 }
 
-/// What a panel shows: the result of a query, a PromQL expression or an SQL statement, or a text.
+/// What a panel shows: the result of a query, a PromQL expression or an SQL statement, or static
+/// text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PanelKind {
@@ -151,9 +154,10 @@ pub enum PanelKind {
     Text,
 }
 
-/// How a result is drawn. `number`: a single value. `ranking`: groups, largest first, each with its
-/// share. `ring`: shares as parts of a ring, at most six, the last of which combines all others.
-/// `now`: people in the last five minutes, whatever the time range.
+/// How a result is visualised. `number`: a single value. `ranking`: groups, largest first, each
+/// with its share. `ring`: a doughnut chart with at most six segments, the last of which combines
+/// the remaining groups. `now`: people active in the last five minutes, regardless of the time
+/// range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Picture {
@@ -169,7 +173,7 @@ pub enum Picture {
     Now,
 }
 
-/// Which change is good: a rise (`up`) or a fall (`down`).
+/// Which direction of change is good: an increase (`up`) or a decrease (`down`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Good {
@@ -177,17 +181,17 @@ pub enum Good {
     Down,
 }
 
-/// A variable: a value of a dimension that people choose above the panels.
+/// A dashboard variable: a selector above the panels for choosing a dimension value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Variable {
-    /// Name of the choice on the page.
+    /// Label of the selector.
     #[schema(example = "Country")]
     pub label: String,
-    /// Dimension that is filtered.
+    /// Dimension to filter by.
     #[schema(example = "country_code")]
     pub dimension: String,
-    /// Value that is chosen at first. Without it, all values are shown.
+    /// The initially selected value. If omitted, all values are shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "DE")]
     pub default: Option<String>,
@@ -296,7 +300,7 @@ impl Panel {
                 let asked = self.query.as_ref().ok_or_else(|| missing("query"))?;
                 for (name, asked) in [("query", Some(asked)), ("of", self.of.as_ref())] {
                     if let Some(asked) = asked {
-                        question(asked).map_err(|mut problem| {
+                        panel_query(asked).map_err(|mut problem| {
                             problem.field = Some(problem.field.map_or_else(
                                 || name.to_owned(),
                                 |field| format!("{name}.{field}"),
@@ -335,7 +339,7 @@ fn any_time() -> MetricQuery {
 ///
 /// # Errors
 /// Like `/v1/query`; 422 for parameters that only the page can set.
-pub fn question(asked: &Value) -> Result<MetricQuery, Problem> {
+pub fn panel_query(asked: &Value) -> Result<MetricQuery, Problem> {
     let params = QueryParams::from_json(asked)?;
     if let Some(name) = SAID_BY_THE_PAGE.into_iter().find(|name| params.get(name).is_some()) {
         return Err(bad(name, format!("`{name}` is set by the page, for all of its panels")));

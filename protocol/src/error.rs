@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Identifies the kind of error, for programs. Codes are a stable part of the API.
+/// A machine-readable error code. Codes are a stable part of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
@@ -240,9 +240,10 @@ pub struct Problem {
     pub status: u16,
     /// What is wrong with this request, and what to do about it.
     pub detail: String,
-    /// Identifies the kind of error, for programs.
+    /// A machine-readable error code.
     pub code: ErrorCode,
-    /// Id of the request, as in the `X-Request-Id` header. Absent in one of several results.
+    /// Id of the request, as in the `X-Request-Id` header. Absent if the error is one of several
+    /// results.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub request_id: Option<String>,
@@ -250,11 +251,11 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub field: Option<String>,
-    /// The limit that was exceeded, in the unit that `detail` mentions.
+    /// The limit that was exceeded, in the unit given in `detail`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub limit: Option<u64>,
-    /// Position of the error in a text, such as a formula or a statement.
+    /// Position of the error in the input, such as a formula or a statement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub position: Option<Position>,
@@ -266,8 +267,8 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "1h")]
     pub suggested_step: Option<String>,
-    /// How long to wait before trying again, in milliseconds. The `Retry-After` header has the same
-    /// in whole seconds.
+    /// How long to wait before retrying, in milliseconds. The `Retry-After` header gives the same
+    /// delay in whole seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub retry_after_ms: Option<u64>,

@@ -1,4 +1,5 @@
-//! Events: checked and typed, but still borrowing from the request body.
+//! Defines `Event`, an event that has been parsed and checked but still borrows its texts from the
+//! request body, and `Rejection`, which says why an event was not accepted.
 //!
 //! [`parse`] creates an `Event` from bytes, and [`encode`](crate::encode) turns events into the
 //! batches for the shards ([`batch`]).
@@ -74,11 +75,11 @@ impl RejectCode {
     }
 }
 
-/// Why one event was rejected. The sender is told, and the dead-letter store keeps it with the
-/// event.
+/// Why an event was rejected. The reason is returned to the sender and stored with the event as a
+/// dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Rejection {
-    /// Identifies the reason, for programs.
+    /// A machine-readable reason code.
     pub code: RejectCode,
     /// The field with the error.
     #[serde(default, skip_serializing_if = "Option::is_none")]

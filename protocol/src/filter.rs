@@ -1,11 +1,16 @@
-//! Filters: `dim:value`, `dim:a|b`, `!dim:value`, `dim:` (null), `dim:""` (the empty text), with
-//! the escapes `\|`, `\:`, `\,`, `\"` and `\\`. `dim*=text` matches values that contain a text,
-//! `dim^=text` those that begin and `dim$=text` those that end with it, `dim~=expression` those
-//! that match a regular expression; `(?i)` before the values ignores case.
+//! Parses and evaluates the filters of queries. For a dimension `dim`:
 //!
-//! Null and the empty text are different values everywhere. Only PromQL cannot distinguish them,
-//! because an empty label means no label there; its selector for `""` matches both:
-//! `[None, Some("")]` here.
+//! - `dim:value` matches one value, and `dim:a|b` any of several. `!dim:value` matches all others.
+//! - `dim:` matches null, and `dim:""` the empty text.
+//! - `dim*=text` matches values that contain the text, `dim^=text` those that begin with it, and
+//!   `dim$=text` those that end with it.
+//! - `dim~=expression` matches a regular expression.
+//!
+//! `(?i)` before the values ignores case. The escapes are `\|`, `\:`, `\,`, `\"` and `\\`.
+//!
+//! Null and the empty text are different values everywhere except in PromQL, where an empty label
+//! means no label. Its selector for `""` therefore matches both, and becomes `[None, Some("")]`
+//! here.
 
 mod pattern;
 

@@ -1,4 +1,6 @@
-//! All limits that are not settings, each with its unit at the end of the name.
+//! The fixed limits for events, log entries, queries and answers. A name includes the unit if there
+//! is one, such as `BYTES` or `MS`. A limit that only one module needs may be defined there
+//! instead.
 //!
 //! Settings, which an operator can change, are in the configuration of a node. The limits here are
 //! part of the format, or protect the process whatever the configuration says.

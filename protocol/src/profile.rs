@@ -1,10 +1,11 @@
-//! User profiles: properties that are known about a user beside their events, each with the time at
-//! which it was set. A change has the same format as a profile. For every property the latest value
-//! counts, so changes may arrive late or twice.
+//! A profile holds what is known about a user apart from their events: properties, each with the
+//! time at which it was set. A change to a profile has the same format as a profile. For every
+//! property the latest value counts, so changes may arrive late or twice.
 //!
-//! Little-endian: time of the newest value, `i64`; then the properties by name: the length of the
-//! name `u8` and the name, the kind `u8`, how many milliseconds older the value is, the length of
-//! the value, and the value. The last two numbers have seven bits per byte, lowest first.
+//! Layout, little-endian: the time of the newest value `i64`, then the properties, sorted by name.
+//! Each has the length of its name `u8`, the name, the kind of its value `u8`, how many
+//! milliseconds older it is than the newest value, the length of the value, and the value. The last
+//! two numbers have seven bits per byte, lowest first.
 
 mod changes;
 mod client;

@@ -1,4 +1,5 @@
-// Sends made-up events of the last day, as a service would send its own: npm run seed -- --count 50000 --source web
+// Sends made-up events for the last day, the way a service would send real ones. Usage:
+// `npm run seed -- --count 50000 --source web`
 import { parseArgs } from "node:util";
 import { tallymesh } from "./dist/node.js";
 

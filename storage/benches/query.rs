@@ -1,8 +1,8 @@
 //! The stages of a query over a sparse day (3 million events, 1.8 million one-minute keys) in 16
 //! shards: the scans of all shards, one after the other on one thread, and merging their answers.
 //!
-//! `settled` is the day once every window is rolled up; `fresh` is right after the last event, when
-//! some rows are still open.
+//! `rolled_up` is the day once every window is rolled up; `fresh` is right after the last event,
+//! when some rows are still open.
 
 use std::collections::HashMap;
 use std::hint::black_box;
@@ -263,8 +263,8 @@ fn merge(answers: Vec<PartialAnswer>) -> usize {
 
 fn stages(c: &mut Criterion) {
     let mut shards = day();
-    for state in ["fresh", "settled"] {
-        if state == "settled" {
+    for state in ["fresh", "rolled_up"] {
+        if state == "rolled_up" {
             run_maintenance(&mut shards);
         }
         eprintln!("{state}: {:?}", shards[0].stats().windows);

@@ -1,5 +1,5 @@
-//! The only place that reads the machine's time. Everything else receives a [`Clock`], so that
-//! simulations control the time.
+//! The only place that reads the machine's wall clock. Other code receives a [`Clock`], so that
+//! simulations control the time. (The timers of actors use tokio's clock instead.)
 
 use std::time::Duration;
 

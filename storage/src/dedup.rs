@@ -7,9 +7,9 @@
 //! and their log times, never on what happens to be in memory, so all replicas agree.
 //!
 //! Recent hashes are in one in-memory table with a memory budget. A snapshot writes the new ones to
-//! disk as an immutable sorted run. When the budget is nearly used up, the oldest saved hashes
-//! leave memory bit by bit; from then on their runs are searched on disk, behind a filter that
-//! avoids most reads.
+//! disk as a "run", which is an immutable, sorted file. When the budget is nearly used up, the
+//! oldest saved hashes gradually leave memory. From then on their runs are searched on disk, and a
+//! filter in memory avoids most of these reads.
 
 mod forgotten;
 mod recent;

@@ -1,14 +1,15 @@
-//! The raw events of one shard: the batches that were counted, stored as they came in, for as long
-//! as the settings say. They are only decoded when somebody asks for them.
+//! Stores the raw events of one shard: the batches that were counted, as they came in, for as long
+//! as the settings say. A stored batch is called a part. Parts are only decoded when somebody reads
+//! their events.
 //!
 //! ```text
-//! log entry -- apply --> parts in memory -- snapshot --> snapshot files -- LeaveRaw --> history
-//! files
+//! log entry -- apply --> parts in memory -- snapshot --> snapshot files
+//!                                                          -- LeaveRaw --> history files
 //! ```
 //!
 //! Every stored event has a number, which counts up within the shard, so that all replicas agree on
-//! what "all events below this number" means. Which files have them differs between replicas; the
-//! replicated state is their content. A duplicate is not stored again.
+//! what "all events below this number" means. Replicas have the same events, but may divide them
+//! into files differently. A duplicate is not stored again.
 
 mod file_format;
 mod find;
@@ -101,7 +102,7 @@ pub struct RawStore {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Went {
     /// Files deleted because the disk was full.
-    pub given_up: u64,
+    pub evicted: u64,
     /// Files deleted because their retention was over.
     pub expired: u64,
     /// Files that have current events and others that expired more than `OVERDUE_MS` ago.
@@ -217,12 +218,12 @@ impl RawStore {
 
     /// Deletes events that arrived before a time because the disk is full. Returns whether there
     /// were any.
-    pub fn give_up(&mut self, before_ms: i64) -> bool {
+    pub fn evict(&mut self, before_ms: i64) -> bool {
         if self.next == 0 || self.gone_ms >= Some(before_ms) {
             return false;
         }
         self.gone_ms = Some(before_ms);
-        self.went.given_up += self.drop_gone();
+        self.went.evicted += self.drop_gone();
         true
     }
 

@@ -35,7 +35,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 
 pub use apply::requests;
 pub use apply::running_checksum::Mark;
-pub use apply::{ApplyError, EntryOutcome, PartCounts, PartError};
+pub use apply::{AppendOutcome, ApplyError, EntryOutcome, PartError};
 pub use late::{LateChanges, LateWindows, MetricMark};
 pub use query::{PinnedQuery, QueryFailed};
 pub use snapshot::backup;

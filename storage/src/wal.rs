@@ -1,4 +1,6 @@
-//! The write-ahead log of a node. All groups share it; a group is the replicated log of one shard.
+//! The write-ahead log of a node. It stores the logs of all Raft groups on the node: one for each
+//! shard, and one for the cluster's metadata. Below, a "group" is one of these logs, and an entry
+//! is "live" until it is purged or truncated.
 //!
 //! All groups append to one sequence of segment files. One thread writes everything that is queued,
 //! makes it durable for all groups with a single `fdatasync`, and then notifies the callers in

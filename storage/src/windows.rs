@@ -9,11 +9,11 @@
 //!          -- roll up --> block of days
 //! ```
 //!
-//! Every event is in each grain exactly once. Late rows reopen an hour and become small blocks
-//! beside the older ones. Rolling up only adds blocks that were not rolled up before, and
-//! compaction merges the blocks of one partition by size, so that the cost per event stays
-//! logarithmic. A query at some grain reads the blocks of that grain, the finer blocks that are not
-//! rolled up yet, and the open rows.
+//! A query at some grain reads the blocks of that grain, the finer blocks that are not rolled up
+//! yet, and the open rows. Together they contain every event exactly once. Late rows reopen an hour
+//! and become small blocks beside the older ones. Rolling up only adds blocks that were not rolled
+//! up before. Compaction merges blocks of similar size within a partition (one grain and time
+//! range), so that the cost per event stays logarithmic.
 //!
 //! The state depends only on the sequence of calls, not on a clock or hash order, so that all
 //! replicas agree. Each call of [`WindowStore::tick`] does a bounded amount of work and leaves the
@@ -129,7 +129,7 @@ pub struct WindowStats {
     pub here: HistoryStats,
     pub stored: HistoryStats,
     /// Windows that were deleted before the end of their retention because the disk was full.
-    pub given_up: u64,
+    pub evicted: u64,
     /// Windows that have expired since the state was loaded.
     pub expired: u64,
     /// Start of the oldest stored window, UTC milliseconds.
@@ -418,7 +418,7 @@ impl WindowStore {
     pub fn stats(&self) -> WindowStats {
         let mut stats = WindowStats { open_rows: self.open_rows as u64, ..WindowStats::default() };
         stats.totals_bytes = self.totals_budget.used_bytes() as u64;
-        (stats.here, stats.stored, stats.given_up) = self.history.stats();
+        (stats.here, stats.stored, stats.evicted) = self.history.stats();
         (stats.oldest_ms, stats.expired) = (self.oldest_ms(), self.history.expired);
         let cached = self
             .active_hours

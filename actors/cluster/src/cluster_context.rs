@@ -1,4 +1,5 @@
-//! What the shards of this node need to know about the rest of the cluster.
+//! Implements `ClusterContext` and `OtherCopies` for `Cluster`. Through these traits, the shards of
+//! this node learn about the rest of the cluster and fetch history files from other nodes.
 
 use std::time::Duration;
 

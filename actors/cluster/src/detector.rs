@@ -273,7 +273,7 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
                     tracing::error!(
                         off_ms = -ms,
                         "this node's clock differs from those of the other nodes: it leads no \
-                         shards until they agree"
+                         shards until they agree; check its time synchronization (NTP)"
                     );
                 }
                 Some(false) => {

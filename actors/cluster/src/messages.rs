@@ -288,12 +288,12 @@ pub fn decode_parts(bytes: &Bytes) -> Result<Vec<SentPart>, Refusal> {
     Ok(parts)
 }
 
-/// The JSON form of an append's result. Nodes of other builds read it, so it stays as it is when
-/// [`AppendError`] changes.
+/// The JSON form of `Result<AppendOutcome, AppendError>`. Nodes of other builds read it, so it stays
+/// as it is when [`AppendError`] changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum WireOutcome {
-    Counted { counted: u32, duplicates: u32, index: u64 },
+enum WireResult {
+    Counted(AppendOutcome),
     NotLeader { leader: Option<u64> },
     Overloaded { limit_bytes: u64 },
     LogFull { limit_bytes: u64 },
@@ -309,19 +309,17 @@ enum WireOutcome {
 /// Fails if the outcomes cannot be serialized as JSON.
 pub fn encode_outcomes(outcomes: &[Result<AppendOutcome, AppendError>]) -> Result<Bytes, Refusal> {
     let wire = |outcome: &Result<AppendOutcome, AppendError>| match outcome.clone() {
-        Ok(AppendOutcome { counted, duplicates, index }) => {
-            WireOutcome::Counted { counted, duplicates, index }
-        }
-        Err(AppendError::NotLeader { leader, .. }) => WireOutcome::NotLeader { leader },
+        Ok(outcome) => WireResult::Counted(outcome),
+        Err(AppendError::NotLeader { leader, .. }) => WireResult::NotLeader { leader },
         Err(AppendError::Overloaded { limit_bytes, .. }) => {
-            WireOutcome::Overloaded { limit_bytes: limit_bytes as u64 }
+            WireResult::Overloaded { limit_bytes: limit_bytes as u64 }
         }
-        Err(AppendError::LogFull { limit_bytes }) => WireOutcome::LogFull { limit_bytes },
-        Err(AppendError::Timeout { waited_ms, .. }) => WireOutcome::Timeout { waited_ms },
-        Err(AppendError::Stopped { detail, .. }) => WireOutcome::Stopped { detail },
-        Err(AppendError::Refused { detail, .. }) => WireOutcome::Refused { detail },
-        Err(AppendError::Stale { .. }) => WireOutcome::Stale { shard_version: 0 },
-        Err(AppendError::Unreachable { detail, .. }) => WireOutcome::Stopped { detail },
+        Err(AppendError::LogFull { limit_bytes }) => WireResult::LogFull { limit_bytes },
+        Err(AppendError::Timeout { waited_ms, .. }) => WireResult::Timeout { waited_ms },
+        Err(AppendError::Stopped { detail, .. }) => WireResult::Stopped { detail },
+        Err(AppendError::Refused { detail, .. }) => WireResult::Refused { detail },
+        Err(AppendError::Stale { .. }) => WireResult::Stale { shard_version: 0 },
+        Err(AppendError::Unreachable { detail, .. }) => WireResult::Stopped { detail },
     };
     to_bytes(outcomes.iter().map(wire).collect::<Vec<_>>())
 }
@@ -334,28 +332,26 @@ pub fn decode_outcomes(
     shards: &[ShardId],
     bytes: &[u8],
 ) -> Result<Vec<Result<AppendOutcome, AppendError>>, Refusal> {
-    let read: Vec<WireOutcome> = from_bytes(bytes)?;
+    let read: Vec<WireResult> = from_bytes(bytes)?;
     if read.len() != shards.len() {
         return Err(Refusal::new(
             RefusalCode::Invalid,
             format!("{} outcomes for {} batches", read.len(), shards.len()),
         ));
     }
-    let outcome = |(shard, wire): (&ShardId, WireOutcome)| {
+    let outcome = |(shard, wire): (&ShardId, WireResult)| {
         let shard = *shard;
         match wire {
-            WireOutcome::Counted { counted, duplicates, index } => {
-                Ok(AppendOutcome { counted, duplicates, index })
-            }
-            WireOutcome::NotLeader { leader } => Err(AppendError::NotLeader { shard, leader }),
-            WireOutcome::Overloaded { limit_bytes } => {
+            WireResult::Counted(outcome) => Ok(outcome),
+            WireResult::NotLeader { leader } => Err(AppendError::NotLeader { shard, leader }),
+            WireResult::Overloaded { limit_bytes } => {
                 Err(AppendError::Overloaded { shard, limit_bytes: limit_bytes as usize })
             }
-            WireOutcome::LogFull { limit_bytes } => Err(AppendError::LogFull { limit_bytes }),
-            WireOutcome::Timeout { waited_ms } => Err(AppendError::Timeout { shard, waited_ms }),
-            WireOutcome::Stopped { detail } => Err(AppendError::Stopped { shard, detail }),
-            WireOutcome::Refused { detail } => Err(AppendError::Refused { shard, detail }),
-            WireOutcome::Stale { .. } => Err(AppendError::Stale { shard }),
+            WireResult::LogFull { limit_bytes } => Err(AppendError::LogFull { limit_bytes }),
+            WireResult::Timeout { waited_ms } => Err(AppendError::Timeout { shard, waited_ms }),
+            WireResult::Stopped { detail } => Err(AppendError::Stopped { shard, detail }),
+            WireResult::Refused { detail } => Err(AppendError::Refused { shard, detail }),
+            WireResult::Stale { .. } => Err(AppendError::Stale { shard }),
         }
     };
     Ok(shards.iter().zip(read).map(outcome).collect())
@@ -449,6 +445,10 @@ mod tests {
         let bytes = encode_outcomes(&outcomes).expect("encodes");
         assert_eq!(decode_outcomes(&shards, &bytes).expect("own encoding"), outcomes);
         assert!(decode_outcomes(&shards[..1], &bytes).is_err());
+        let counted = r#"{"counted":{"counted":1,"duplicates":2,"index":3}}"#;
+        let of_older_builds =
+            format!(r#"{{"version":1,"value":[{counted},{{"not_leader":{{"leader":9}}}}]}}"#);
+        assert_eq!(bytes, of_older_builds);
     }
 
     #[test]

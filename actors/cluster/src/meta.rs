@@ -1,8 +1,8 @@
-//! The cluster metadata: members, placement of shards, metric definitions and cluster-wide
-//! settings. One Raft group over the nodes replicates it ([`group::machine`]); every node has a
-//! copy, and a single node is a group of one. To make the cluster remember something new, add a
-//! field to [`MetaState`] and a [`MetaCommand`] that changes it. Pure: the same commands in the
-//! same order give the same state on every node.
+//! The cluster metadata: members, placement of shards, metric definitions, cluster-wide settings,
+//! tenants, API keys, documents and the state of alerts. One Raft group over the nodes replicates
+//! it ([`group::machine`]); every node has a copy, and a single node is a group of one. To make the
+//! cluster remember something new, add a field to [`MetaState`] and a [`MetaCommand`] that changes
+//! it. Pure: the same commands in the same order give the same state on every node.
 
 pub mod alerts;
 pub mod audit;
@@ -484,8 +484,8 @@ impl MetaState {
             MetaCommand::Spread { place, spread } => self.spread(place, spread),
             MetaCommand::Set(change) => self.set(change),
             MetaCommand::EvictWindows { grain, before_ms } => {
-                self.evicted = self.evicted.given_up(grain, before_ms);
-                self.whole_since = self.whole_since.given_up(grain, before_ms);
+                self.evicted = self.evicted.after_eviction(grain, before_ms);
+                self.whole_since = self.whole_since.after_eviction(grain, before_ms);
                 Ok(())
             }
             MetaCommand::EvictRawEvents { before_ms } => {

@@ -1,5 +1,6 @@
-//! Health of this node: whether its disk responds, whether it reaches a majority of the members,
-//! and whether its replicas are up to date.
+//! Checks whether this node is ready: its disk responds, it reaches a majority of the members, and
+//! its replicas are up to date. Also decides which node is responsible for a task that only one of
+//! them should do (`is_on_duty`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -48,7 +49,7 @@ impl Cluster {
         if let Some(told) = told
             && self.inner.removal_notice.set(told.to_owned()).is_ok()
         {
-            tracing::error!(detail = told, "this node was removed from the cluster");
+            tracing::error!(error = told, "this node was removed from the cluster");
         }
     }
 

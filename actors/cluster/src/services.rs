@@ -1,4 +1,6 @@
-//! Services of a node that are used both locally and by other nodes.
+//! `NodeServices` holds the parts of a node that belong to no shard: the supervision tree, running
+//! queries, audits, cached profiles and the tenants' usage. Both local code and requests from other
+//! nodes use them.
 
 pub mod audits;
 pub mod profiles;

@@ -12,11 +12,12 @@ use futures::future::join_all;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_peer::bulk::BulkServer;
+use tallymesh_peer::names::node_names;
 use tallymesh_peer::{BootId, Hello, PeerOptions, Peers, load_or_make};
 use tallymesh_protocol::log_format::FORMAT;
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::raft::peers::PeerNetworks;
-use tallymesh_replica::raft::{Blocking, Peer};
+use tallymesh_replica::raft::{Blocking, Peer, RaftReplica};
 use tallymesh_supervision::Context;
 use tokio::sync::watch as channel;
 
@@ -68,7 +69,11 @@ async fn resolve(address: &str, waiting: &channel::Sender<String>) -> SocketAddr
         let told =
             format!("this node's own address does not resolve yet ({address}: {why}); retrying");
         if !std::mem::replace(&mut has_said, true) {
-            tracing::warn!(address, why, "this node's own address does not resolve yet; retrying");
+            tracing::warn!(
+                address,
+                error = why,
+                "this node's own address does not resolve yet; retrying"
+            );
         }
         waiting.send_replace(told);
         tokio::time::sleep(RESOLVE_INTERVAL).await;
@@ -366,12 +371,25 @@ async fn join(
             Ok(Err(_)) => return Err(invalid("the metadata group stopped")),
             Err(_) => match cluster.meta().and_then(MetaGroup::stopped) {
                 Some(detail) => return Err(StartError::Shard { shard: META, detail }),
-                None => tracing::warn!("still waiting for a majority of the cluster's nodes"),
+                None => log_waiting(cluster),
             },
         }
     }
     define_new(cluster).await;
     Ok(())
+}
+
+/// Logs which nodes this one waits for. A node that joins may not know the voters yet.
+fn log_waiting(cluster: &Cluster) {
+    let connected = cluster.connected();
+    let voters = cluster.meta().map(|meta| RaftReplica::group_of(&meta.raft()).voters);
+    let voters = voters.unwrap_or_default();
+    tracing::warn!(
+        reached = node_names(connected.iter().copied()),
+        not_reached = node_names(voters.difference(&connected).copied()),
+        "still waiting for a majority of the cluster's nodes: check that the others run and that \
+         their peer ports can be reached"
+    );
 }
 
 /// Adds the metrics that exist only in this node's configuration to the cluster. If other nodes add
@@ -394,7 +412,7 @@ async fn define_new(cluster: &Cluster) {
     }
     if let Some(why) = refused {
         tracing::warn!(
-            %why,
+            error = %why,
             "could not add new metrics of [[metrics]] to the cluster; the next start tries again"
         );
     }

@@ -153,7 +153,7 @@ impl Session {
         tracing::error!(
             node = %self.peer.node,
             name = self.peer.name,
-            what,
+            error = what,
             "a peer violated the protocol: closing its session"
         );
         self.actor.stop(Some("violation".to_owned()));

@@ -1,4 +1,5 @@
-//! A clock for timeouts that tolerates a stalled process.
+//! A clock for timeouts that hardly advances while this process is stalled, so that peers are not
+//! taken for dead just because their messages were not read.
 
 use std::time::Duration;
 

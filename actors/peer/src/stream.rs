@@ -1,4 +1,5 @@
-//! A connection to the peer port, with or without TLS.
+//! The `Stream` trait for connections to the peer port, with or without TLS, and a way to close a
+//! refused connection so that the other side can still read the reason.
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 

@@ -300,7 +300,7 @@ impl ConnectionLoop {
             Event::Opened(info) => self.opened(info),
             Event::Ready(info) => self.ready(info),
             Event::Ended(info) => self.ended(&info),
-            Event::Connected(connected) => self.hand_over(connected),
+            Event::Connected(connected) => self.start_session(connected),
             Event::NotAccepted { from, reason } => self.not_accepted(from.to_string(), reason),
             Event::Dialled { address, result } => self.dialled(address, result),
             Event::Targets(targets) => {
@@ -430,7 +430,7 @@ impl ConnectionLoop {
         if self.logged_refusals.len() < LOGGED_MAX
             && !self.logged_refusals.contains_key(&(from.clone(), reason.clone()))
         {
-            tracing::warn!(from, reason, "refused a connection to the peer port");
+            tracing::warn!(from, error = reason, "refused a connection to the peer port");
             self.logged_refusals.insert((from, reason), now);
         }
     }
@@ -450,7 +450,7 @@ impl ConnectionLoop {
                     table.failed.remove(&address);
                     table.at.insert(address.clone(), node);
                 });
-                self.hand_over(connected);
+                self.start_session(connected);
                 Dialled::Reached(node)
             }
             Err(HandshakeError::Refused(Refused::SelfConnection)) => {
@@ -471,7 +471,7 @@ impl ConnectionLoop {
                     self.logged_unreachable.insert(address.clone());
                     match &error {
                         HandshakeError::Refused(_) => {
-                            tracing::error!(address, reason, "cannot connect to a peer")
+                            tracing::error!(address, error = reason, "cannot connect to a peer")
                         }
                         HandshakeError::Io(_) | HandshakeError::TimedOut => {
                             tracing::info!(address, reason, "cannot reach a peer yet")
@@ -496,7 +496,7 @@ impl ConnectionLoop {
     /// Hands a connection to `ractor_cluster`. A peer that dials has no other connection, so an
     /// existing one is stale and is closed first. The exception is that both nodes dialled at the
     /// same time: both then see two connections, and must keep the same one.
-    fn hand_over(&mut self, connected: Connected) {
+    fn start_session(&mut self, connected: Connected) {
         if self.is_outdated(&connected) {
             return;
         }
@@ -563,7 +563,10 @@ impl ConnectionLoop {
         match connection(&info).and_then(|connection| self.open.get_mut(&connection)) {
             Some(open) => open.actor = Some(info.actor),
             None => {
-                tracing::warn!(from = info.peer_addr, "stopping a session without a handshake");
+                tracing::warn!(
+                    from = info.peer_addr,
+                    "closing a connection whose peer is not identified"
+                );
                 info.actor.stop(Some("no handshake".to_owned()));
             }
         }
@@ -573,7 +576,12 @@ impl ConnectionLoop {
         let its = connection(&info).and_then(|number| Some((number, self.open.get_mut(&number)?)));
         let Some((number, open)) = its.filter(|(_, open)| !open.is_over) else { return };
         let Some(endpoint) = endpoint_of(&info, open.peer.node, open.peer.boot) else {
-            tracing::error!(node = %open.peer.node, "a peer has no endpoint");
+            tracing::error!(
+                node = %open.peer.node,
+                name = open.peer.name,
+                "a peer connected but cannot receive requests: closing the connection. If this \
+                 repeats, restart that node"
+            );
             self.end(number, "no endpoint");
             return;
         };

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::ErrorCode;
 use tallymesh_protocol::hash::ShardId;
+pub use tallymesh_storage::shard::AppendOutcome;
+use tallymesh_storage::shard::PartError;
 
 /// Maximum wait for space in a full queue or log. After that the client has to retry.
 pub const OVERLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -18,19 +21,8 @@ pub struct SentPart {
     pub batch: Bytes,
 }
 
-/// Outcome of a batch that is durable and visible to queries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AppendOutcome {
-    /// Newly counted events.
-    pub counted: u32,
-    /// Events that had already been counted.
-    pub duplicates: u32,
-    /// Log index of the entry, for the client's token.
-    pub index: u64,
-}
-
 /// Why an append failed. The batch may not be durable.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AppendError {
     /// The shard's queue is full.
     #[error("the queue of shard {shard} is full: {limit_bytes} bytes are waiting")]
@@ -58,6 +50,16 @@ pub enum AppendError {
 }
 
 impl AppendError {
+    /// The error for a part that the shard's state refused.
+    pub fn of_part(shard: ShardId, error: &PartError) -> Self {
+        match error {
+            PartError::StaleDefinitions { .. } => Self::Stale { shard },
+            PartError::Malformed(_) | PartError::Time { .. } | PartError::TooManyKeys => {
+                Self::Refused { shard, detail: error.to_string() }
+            }
+        }
+    }
+
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::Overloaded { .. } | Self::LogFull { .. } => ErrorCode::Overloaded,

@@ -1,4 +1,5 @@
-//! Pauses between the attempts to reach a shard.
+//! Exponential backoff between the attempts of a request, while its shard has no leader or no
+//! space.
 
 use std::time::Duration;
 

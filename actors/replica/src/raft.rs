@@ -26,7 +26,7 @@ pub use state_machine::{
 };
 pub use stop::StopReason;
 
-use crate::replicator::PartOutcome;
+use crate::replicator::Committed;
 pub use alone::Alone;
 pub use blocking::Blocking;
 pub use log::tombstone::{ClosedReplica, VoteThreshold};
@@ -37,7 +37,7 @@ pub struct ShardRaft;
 
 impl openraft::RaftTypeConfig for ShardRaft {
     type D = Command;
-    type R = CommandOutcome;
+    type R = Committed;
     type NodeId = u64;
     type Node = Peer;
     type Entry = openraft::Entry<Self>;
@@ -65,12 +65,6 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
-}
-
-/// Outcome of one log entry. It has no parts for ticks, settings and Raft's own entries.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommandOutcome {
-    pub parts: Vec<PartOutcome>,
 }
 
 /// Address of a member of a Raft group.

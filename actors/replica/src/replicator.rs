@@ -7,6 +7,8 @@ use tokio::sync::oneshot;
 
 use tallymesh_peer::names::NodeName;
 
+use crate::append::{AppendError, AppendOutcome};
+
 /// Receives the outcome of a command. Must not block.
 pub type Done = Box<dyn FnOnce(Result<Committed, ReplicatorError>) + Send>;
 
@@ -55,27 +57,15 @@ pub trait Replicator: Send + Sync + 'static {
     fn shutdown(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Outcome of a command.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A log entry that was committed and applied. `openraft` requires that it can be serialised.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Committed {
     pub index: u64,
-    /// One outcome for each part (the batch of one request) of the command, in order.
-    pub parts: Vec<PartOutcome>,
-}
-
-/// Outcome of the batch of one request, or of a change to the cluster's metadata. This differs from
-/// the type that the shard's state returns, because metadata has different errors and `openraft`
-/// requires an outcome that can be deserialised.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct PartOutcome {
-    pub counted: u32,
-    pub duplicates: u32,
-    /// Why the whole part was refused. None of its events was counted.
-    pub refused: Option<String>,
-    /// The part was refused because it was encoded with older metric definitions than the shard
-    /// has.
-    #[serde(default)]
-    pub stale: bool,
+    /// One result for each part (the batch of one request) of the command, in order. Ticks,
+    /// settings, metadata and Raft's own entries have no parts.
+    pub parts: Vec<Result<AppendOutcome, AppendError>>,
+    /// Why a change to the cluster's metadata was refused.
+    pub refusal: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

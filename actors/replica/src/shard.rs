@@ -148,7 +148,7 @@ impl Shard {
         let saved = self.parts.snapshots.gauges();
         let Some(applied) = self.parts.state.try_read() else { return false };
         let state = &applied.state;
-        state.makes_room() > saved.given_up
+        state.makes_room() > saved.evicted
             || (state.raw_expired() > saved.raw_expired && state.counters().events == saved.events)
     }
 

@@ -83,7 +83,8 @@ pub struct ShardHistory {
     /// History in the history store.
     pub stored: HistoryStats,
     /// Windows that were deleted before they expired, for lack of disk space.
-    pub given_up: u64,
+    #[serde(rename = "given_up")]
+    pub evicted: u64,
     /// Windows that expired since this node opened the shard.
     #[serde(default)]
     pub expired: u64,
@@ -108,7 +109,7 @@ pub struct ShardHistory {
 
 impl From<&ShardStats> for ShardHistory {
     fn from(stats: &ShardStats) -> Self {
-        let WindowStats { here, stored, given_up, expired, oldest_ms, .. } = stats.windows;
+        let WindowStats { here, stored, evicted, expired, oldest_ms, .. } = stats.windows;
         let (raw_here, raw_stored) = stats.raw_files;
         let RawStats {
             events: raw_events,
@@ -119,7 +120,7 @@ impl From<&ShardStats> for ShardHistory {
         Self {
             here,
             stored,
-            given_up,
+            evicted,
             expired,
             oldest_ms,
             raw_events,

@@ -1,4 +1,5 @@
-//! Actors, services and event counts of this node and the others.
+//! Gives access to this node's services and supervision tree, lists the actors of all nodes, and
+//! counts ingested events for the tenants' rate limits.
 
 use futures::future::join_all;
 use tallymesh_cluster::messages::Ask;

@@ -1,5 +1,6 @@
-//! Gives this node's shards the information that they need about the rest of the cluster. A single
-//! node has no such information.
+//! Implements `ClusterContext` and `OtherCopies` for `ShardRouter`, so that this node's shards can
+//! ask about the rest of the cluster. Questions about other nodes go to `Cluster`; a single node
+//! gives fixed answers.
 
 use bytes::Bytes;
 use futures::FutureExt;

@@ -1,4 +1,5 @@
-//! Access to history, and decisions to delete it when there is no space.
+//! Opens history files (windows that have left memory), and has the cluster delete old windows and
+//! raw events when there is no space. Also tells whether every node supports the formats involved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +60,7 @@ impl ShardRouter {
     ///
     /// # Errors
     /// Fails with a message for operators if the change is refused.
-    pub async fn give_up_raw(&self, before_ms: i64) -> Result<(), String> {
+    pub async fn evict_raw(&self, before_ms: i64) -> Result<(), String> {
         self.decide(MetaCommand::EvictRawEvents { before_ms }).await
     }
 
@@ -68,7 +69,7 @@ impl ShardRouter {
     ///
     /// # Errors
     /// Fails with a message for operators if the change is refused.
-    pub async fn give_up(&self, grain: Grain, before_ms: i64) -> Result<(), String> {
+    pub async fn evict_windows(&self, grain: Grain, before_ms: i64) -> Result<(), String> {
         self.decide(MetaCommand::EvictWindows { grain, before_ms }).await
     }
 

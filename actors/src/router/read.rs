@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use serde::de::DeserializeOwned;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_peer::RpcKind;
@@ -177,13 +178,8 @@ impl ShardRouter {
                 there.entry(leader).or_default().push(*shard);
             }
         }
-        let asked = there.into_iter().map(|(member, shards)| {
-            cluster.ask_for(member, Ask::EventNames { tenant: tenant.clone(), shards })
-        });
-        let (mut names, theirs) = tokio::join!(local.event_names(tenant, &here), join_all(asked));
-        names.extend(
-            theirs.into_iter().flat_map(|names: Option<Vec<String>>| names.unwrap_or_default()),
-        );
+        let ask = |shards| Ask::EventNames { tenant: tenant.clone(), shards };
+        let mut names = gather(cluster, local.event_names(tenant, &here), there, ask).await;
         names.sort_unstable();
         names.dedup();
         names
@@ -195,14 +191,33 @@ impl ShardRouter {
         let here = self.local().shards_here();
         let mut there: BTreeMap<u64, Vec<u16>> = BTreeMap::new();
         for shard in (0..self.shards()).filter(|shard| !here.contains(shard)) {
-            let has = match cluster.route(ShardId(shard)) {
-                Route::There(member) => Some(member),
-                Route::Here | Route::Nowhere => cluster.follower(ShardId(shard), cluster.me()),
-            };
-            if let Some(member) = has {
+            if let Some(member) = other_replica(cluster, ShardId(shard)) {
                 there.entry(member).or_default().push(shard);
             }
         }
         (here, there)
     }
+}
+
+/// Another node with a replica of the shard: its leader, or else a follower.
+fn other_replica(cluster: &Cluster, shard: ShardId) -> Option<u64> {
+    match cluster.route(shard) {
+        Route::There(member) => Some(member),
+        Route::Here | Route::Nowhere => cluster.follower(shard, cluster.me()),
+    }
+}
+
+/// Joins the list of this node with those that other nodes have for their shards. Each node is
+/// asked once; one that does not answer is left out.
+async fn gather<T: DeserializeOwned>(
+    cluster: &Cluster,
+    here: impl Future<Output = Vec<T>>,
+    there: BTreeMap<u64, Vec<u16>>,
+    ask: impl Fn(Vec<u16>) -> Ask,
+) -> Vec<T> {
+    let asked: Vec<_> =
+        there.into_iter().map(|(member, shards)| cluster.ask_for(member, ask(shards))).collect();
+    let (mut all, theirs): (_, Vec<Option<Vec<T>>>) = tokio::join!(here, join_all(asked));
+    all.extend(theirs.into_iter().flatten().flatten());
+    all
 }

@@ -469,7 +469,7 @@ impl Child {
         if why.is::<PermanentFailure>() {
             tracing::error!(
                 actor = self.name,
-                why = text,
+                error = text,
                 "actor failed for good; restart the node to run it again"
             );
             self.mark_finished(ActorState::Failed, Some(text));
@@ -491,7 +491,7 @@ impl Child {
         });
         tracing::error!(
             actor = self.name,
-            why = text,
+            error = text,
             restart_in_ms = pause.map(|pause| pause.as_millis() as u64),
             "actor failed"
         );

@@ -1,5 +1,5 @@
-//! A whole run: a fleet, its clients, scheduled faults, and at the end a comparison of every
-//! answer.
+//! Runs a campaign, which is one whole chaos test: starts a fleet and its clients, injects the
+//! scheduled faults, and finally compares every answer with an independent count.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! A ClickHouse server that runs beside the fleet and is killed repeatedly. At the end it must have
-//! every event exactly once.
+//! Runs a ClickHouse server beside the fleet and kills it repeatedly. At the end, the rows exported
+//! to it must count every event exactly once.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

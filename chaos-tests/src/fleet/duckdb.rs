@@ -1,5 +1,5 @@
-//! Checks the lake: DuckDB reads the tables that the nodes keep in the object store, and must find
-//! every event exactly once.
+//! Reads the Iceberg tables that the nodes keep in the object store with DuckDB, and checks that
+//! they contain every event exactly once.
 
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! All access to the wall clock.
+//! Reads the wall clock and formats times for the fleet tests.
 
 /// UTC, milliseconds since 1970.
 pub fn wall_ms() -> i64 {

@@ -1,5 +1,5 @@
-//! The invariants, one per file. The judge is notified of everything that happens, and keeps what
-//! it needs for its checks.
+//! Checks the invariants of a simulation, each in a submodule. The `Judge` is notified of
+//! everything that happens, and keeps what it needs for these checks.
 
 mod acked;
 mod answers;

@@ -1,5 +1,5 @@
-//! The cluster recovers: within a time limit after the last fault, everything that was sent is
-//! acked and all members have the same state.
+//! Helps to check that the cluster recovers: within a time limit after the last fault, everything
+//! that was sent must be acked, and all members must have applied the same log.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! The operator of the fleet: starts nodes that are down, initializes the groups, and adds and
-//! removes members one step at a time.
+//! Manages the simulated fleet: starts nodes that are down, initializes the Raft groups, and adds
+//! and removes members one step at a time. Also starts elections and sends clock ticks to the
+//! shards, as a real node does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

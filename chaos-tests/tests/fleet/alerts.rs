@@ -1,5 +1,6 @@
-//! Each alert channel gets exactly one notification per incident, even if the node that sends it
-//! dies while the message is in transit.
+//! Tests that an incident is opened only once, even if the node that sends its notifications dies
+//! while they are in transit. Another node sends them again, and each channel must be able to
+//! recognize the repeat.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A short run with all faults. For long ones use `make chaos` or `tallymesh chaos`.
+//! Short campaigns on one, three and five nodes, each with a selection of faults. For long ones use
+//! `make chaos` or `tallymesh chaos`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The promised failover times. These tests take minutes and need an otherwise idle machine: `make
-//! chaos-figures`.
+//! Tests that failovers are as fast as promised. These tests take minutes and need an otherwise
+//! idle machine, so they only run with `make chaos-figures`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! One event name makes up most of the traffic, as page views do: the load is spread over all
-//! shards, and answers stay correct while it is.
+//! Tests traffic that consists mostly of one event name, such as page views. The load must be
+//! spread over all shards, and answers must stay correct during the change.
 
 use std::fmt::Write;
 use std::time::Duration;

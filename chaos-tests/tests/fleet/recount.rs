@@ -1,4 +1,4 @@
-//! Windows are computed again while events arrive and nodes are killed.
+//! Tests replays and deletions, which recompute windows, while events arrive and nodes are killed.
 
 mod deletions;
 mod replays;

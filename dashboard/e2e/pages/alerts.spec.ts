@@ -1,4 +1,5 @@
-// From the first page to the cause of an incident, and from a panel to an alert about it.
+// Tests alerts: following an incident from the overview to its cause, creating an alert from a
+// panel, and adding a notification channel.
 import AxeBuilder from "@axe-core/playwright";
 import { complaints, expect, TestNode, test } from "../fixtures/node";
 

@@ -1,4 +1,4 @@
-// Alert rules, their incidents, and notification channels.
+// API calls for alert rules, their incidents, silences and notification channels.
 import { z } from "zod";
 import { request } from "./client/request";
 

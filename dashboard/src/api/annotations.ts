@@ -1,4 +1,4 @@
-// Notes on charts, as the node keeps them.
+// Fetches, adds and removes annotations (notes on charts).
 import { z } from "zod";
 import { request } from "./client/request";
 

@@ -1,4 +1,4 @@
-// Dashboards, as the node keeps them.
+// Fetches, saves and removes dashboards, and restores their earlier versions.
 import { z } from "zod";
 import { request } from "./client/request";
 

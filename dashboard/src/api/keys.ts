@@ -1,4 +1,4 @@
-// API keys, and the permissions of the current key.
+// Lists, creates, rotates and revokes API keys, and fetches the permissions of the current key.
 import { z } from "zod";
 import { request } from "./client/request";
 import { goOnWith } from "./client/session";

@@ -1,4 +1,4 @@
-// SQL and named queries.
+// Runs SQL statements, fetches the schema of the tables, and lists and saves named queries.
 import { Problem, problemOf } from "@tallymesh/react";
 import { z } from "zod";
 import { request } from "./client/request";

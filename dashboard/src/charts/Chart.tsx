@@ -1,5 +1,5 @@
-// The component for all charts: recharts for panels, uPlot where there are many points; both load
-// when first needed. Each chart can also be shown as a table.
+// The component for all charts. It draws with recharts, or with uPlot if there are many points;
+// each library is loaded when first needed. Each chart can also be shown as a table.
 import { ChartSpline, Flag, Table2 } from "lucide-react";
 import { lazy, Suspense, useId, useState } from "react";
 import { isShown } from "../api/client/session";

@@ -1,4 +1,5 @@
-// Alert incidents: every chart shows the incidents of its metrics, over their duration.
+// Finds the alert incidents to mark on a chart: those that concern its metrics and overlap its time
+// range.
 import type { MetricQuery } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { createContext, useContext } from "react";

@@ -1,4 +1,5 @@
-// Notes from people and scripts, such as "release 4.2". Every chart shows the notes in its range.
+// Finds and labels the notes (annotations) in a chart's time range. People and scripts write them,
+// for example "release 4.2".
 import { useQuery } from "@tanstack/react-query";
 import { annotations } from "../api/annotations";
 import { isGuest } from "../api/client/session";

@@ -1,4 +1,4 @@
-// Measures that adjacent colours are distinguishable, including with red-green colour blindness.
+// Checks that adjacent colours are distinguishable, including with red-green colour blindness.
 import { readFileSync } from "node:fs";
 import { describe, expect, it } from "vitest";
 import { SERIES_COLORS } from "./model";

@@ -1,4 +1,4 @@
-// A button that opens a list to search in: metrics, dimensions.
+// A button that opens a searchable list, for picking metrics, dimensions and the like.
 import { Command } from "cmdk";
 import { Check, ChevronDown } from "lucide-react";
 import { Popover } from "radix-ui";

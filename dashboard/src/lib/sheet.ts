@@ -1,4 +1,4 @@
-// Tables that a person opens in a spreadsheet.
+// Exports tables as CSV files for spreadsheets, escaping text that would be run as a formula.
 import { wallClock } from "./zone";
 
 /** So that spreadsheets take it for UTF-8. */

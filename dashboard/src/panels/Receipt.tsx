@@ -1,4 +1,5 @@
-// The line under a panel that says how far its numbers can be trusted, and on a click why.
+// The receipt line under a panel, which says how complete, exact and fresh its numbers are. A click
+// opens the details.
 import { queryString } from "@tallymesh/react";
 import { AlertTriangle, CircleCheck, Clock3 } from "lucide-react";
 import { Popover } from "radix-ui";

@@ -1,5 +1,5 @@
-// What a panel shows when it has no picture: loading, nothing yet, nothing that matches, an error.
-// Never an empty frame, never a nought.
+// The placeholders that a panel shows instead of a chart: loading, no events yet, no matches, or an
+// error. A panel without data never shows an empty frame or a zero.
 import { type Answer, dimensionOf, Problem, Unreachable } from "@tallymesh/react";
 import { CalendarX2, Check, Copy, FilterX, PlugZap, SearchX, Unplug } from "lucide-react";
 import { type ReactNode, useState } from "react";

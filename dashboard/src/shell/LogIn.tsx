@@ -1,4 +1,4 @@
-// Replaces every page while the node requires a key.
+// The login form, which replaces every page while the node requires a key.
 import { KeyRound } from "lucide-react";
 import { useState } from "react";
 import { authorization, key, logIn } from "../api/client/session";

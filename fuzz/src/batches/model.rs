@@ -10,7 +10,7 @@ use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::time::{DAY_MS, Grain};
-use tallymesh_storage::shard::{PartCounts, ShardState};
+use tallymesh_storage::shard::{AppendOutcome, ShardState};
 
 /// A batch is refused if the time of an event is further than this from 1970, in milliseconds.
 const TIME_MS_MAX: i64 = 4_000_000 * DAY_MS;
@@ -92,7 +92,7 @@ pub(super) fn count(batch: &ShardBatch) -> Option<Expected> {
     Some(expected)
 }
 
-pub(super) fn check(expected: &Expected, applied: PartCounts, state: &ShardState) {
+pub(super) fn check(expected: &Expected, applied: AppendOutcome, state: &ShardState) {
     let counters = state.counters();
     assert_eq!(
         (u64::from(applied.counted), u64::from(applied.duplicates)),

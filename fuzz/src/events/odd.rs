@@ -1,5 +1,6 @@
-//! Reference implementations of the rules for invalid values. The rules define which values leave
-//! other events unaffected, and which do not even invalidate their own event.
+//! Reference implementations of the parser's rules for invalid values, which `oracle` uses. They
+//! decide when only the invalid item of a list is rejected, and when a value is repaired so that
+//! its event is still accepted.
 
 use serde_json::Value;
 use serde_json::value::RawValue;

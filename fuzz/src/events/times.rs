@@ -1,4 +1,5 @@
-//! Parses event times with the calendar of `jiff` and exact decimals.
+//! The reference parser for event times, which `oracle` uses. It is built on the calendar of `jiff`
+//! and on exact decimals.
 
 use jiff::civil::{Date, date};
 

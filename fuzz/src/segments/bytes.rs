@@ -1,5 +1,5 @@
-//! Recovers logs from arbitrary files. The input can request correct checksums, so that recovery
-//! also sees garbage with a valid checksum.
+//! Recovers a write-ahead log from files with arbitrary content. The input can ask to have the
+//! checksums corrected first, so that recovery also sees garbage with a valid checksum.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! A workload of log requests, determined by the input, and the expected content of each group
-//! after every request.
+//! Turns the fuzzed input into requests to the write-ahead log, and records what each Raft group's
+//! log must contain after every request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Which permission each route needs. A test compares the table with the OpenAPI document. A route
-//! that is missing here needs an administrator of the cluster.
+//! The table that says which permission each route needs. A test compares it with the OpenAPI
+//! document. Only an administrator of the cluster may use a route that is missing here.
 
 use axum::http::Method;
 use tallymesh_protocol::error::{ErrorCode, Problem};

@@ -1,4 +1,4 @@
-//! Alerts: rules, silences, incidents and channels.
+//! Handlers for alerts: rules, silences, incidents and channels.
 
 mod cause;
 mod channels;

@@ -25,11 +25,10 @@ use axum::http::Uri;
 use tallymesh_actors::admission::{Admission, AdmissionLimits};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::limits::{ACCEPT_PAUSE, KAFKA_LOG_INTERVAL, KAFKA_RETRY_TIME_MAX};
+use crate::port::{ConnectionTasks, Port};
 use crate::{AppState, ClientTls, Wire};
 use connection::Connection;
 pub use messages::Broker;
@@ -37,54 +36,18 @@ pub use messages::Broker;
 /// The first byte of a TLS connection (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// The listener and its connections.
-pub struct Port {
-    address: SocketAddr,
-    stop: CancellationToken,
-    abort: CancellationToken,
-    accepting: JoinHandle<()>,
-    connections: TaskTracker,
-}
-
-impl Port {
-    /// Starts accepting Kafka connections on `listener`.
-    ///
-    /// # Errors
-    /// The listener's address cannot be read.
-    pub fn start(
-        listener: TcpListener,
-        tls: Option<Arc<ClientTls>>,
-        app: AppState,
-    ) -> std::io::Result<Self> {
-        let address = listener.local_addr()?;
-        let (stop, abort, connections) =
-            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let acceptor = Acceptor {
-            shared: Arc::new(Shared::new(app)),
-            tls,
-            stop: stop.clone(),
-            abort: abort.clone(),
-            connections: connections.clone(),
-        };
-        let accepting = tokio::spawn(acceptor.accept(listener));
-        Ok(Self { address, stop, abort, accepting, connections })
-    }
-
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Waits up to `drain_timeout` for running requests. Clients send later ones to another node.
-    pub async fn shutdown(self, drain_timeout: Duration) {
-        self.stop.cancel();
-        // The task only fails by a panic, which was already printed.
-        let _ = self.accepting.await;
-        self.connections.close();
-        if tokio::time::timeout(drain_timeout, self.connections.wait()).await.is_err() {
-            self.abort.cancel();
-            self.connections.wait().await;
-        }
-    }
+/// Starts accepting Kafka connections on `listener`.
+///
+/// # Errors
+/// The listener's address cannot be read.
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
+    app: AppState,
+) -> std::io::Result<Port> {
+    Port::start("Kafka", listener, |listener, connections, close| {
+        Acceptor { shared: Arc::new(Shared::new(app)), tls, connections }.accept(listener, close)
+    })
 }
 
 /// State shared by all connections.
@@ -183,13 +146,11 @@ impl LogLimiter {
 struct Acceptor {
     shared: Arc<Shared>,
     tls: Option<Arc<ClientTls>>,
-    stop: CancellationToken,
-    abort: CancellationToken,
-    connections: TaskTracker,
+    connections: ConnectionTasks,
 }
 
 impl Acceptor {
-    async fn accept(self, listener: TcpListener) {
+    async fn accept(self, listener: TcpListener, close: CancellationToken) {
         let permits = Arc::new(Semaphore::new(self.shared.app.config.kafka.connections_max));
         loop {
             // Acquires the permit first: beyond the limit, connections wait in the kernel's bounded
@@ -200,7 +161,7 @@ impl Acceptor {
             };
             let accepted = tokio::select! {
                 biased;
-                () = self.stop.cancelled() => return,
+                () = close.cancelled() => return,
                 accepted = next => accepted,
             };
             match accepted {
@@ -225,19 +186,14 @@ impl Acceptor {
             );
             return;
         };
-        let (shared, tls, stop, abort) =
-            (self.shared.clone(), self.tls.clone(), self.stop.clone(), self.abort.clone());
+        let (shared, tls, stop) =
+            (self.shared.clone(), self.tls.clone(), self.connections.stop.clone());
         self.connections.spawn(async move {
             let _permits = (permit, client_permit);
             // Responses are written whole, so Nagle's algorithm would only add latency.
             let _ = stream.set_nodelay(true);
-            tokio::select! {
-                () = async {
-                    if let Some(connection) = open(shared, stream, tls, peer).await {
-                        connection.run(stop).await;
-                    }
-                } => {}
-                () = abort.cancelled() => {}
+            if let Some(connection) = open(shared, stream, tls, peer).await {
+                connection.run(stop).await;
             }
         });
     }

@@ -1,5 +1,5 @@
-//! The OpenAPI document. Handlers refer to its building blocks: parameters, bodies and errors.
-//! `pages::openapi` assembles it.
+//! Building blocks of the OpenAPI document, to which handlers refer: parameters, bodies and errors.
+//! `pages::openapi` assembles the document.
 
 pub mod bodies;
 mod parameters;

@@ -3,7 +3,7 @@
 //!
 //! Sessions live in the node, so settings, prepared statements and cursors survive a restart of the
 //! SQL process. That process writes rows in wire format; the node only forwards them. The password
-//! is an API key.
+//! is an API key; while there are no keys, none is asked for.
 
 mod connection;
 mod input;
@@ -26,12 +26,11 @@ use pgwire::messages::Message;
 use tallymesh_protocol::error::Problem;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::caller::{Caller, authenticator};
 use crate::limits::ACCEPT_PAUSE;
+use crate::port::{ConnectionTasks, Port};
 use crate::{AppState, ClientTls, access};
 
 /// Maximum number of concurrent connections. Each client program keeps a pool of a few.
@@ -50,50 +49,20 @@ fn send(message: &impl Message, out: &mut BytesMut) {
     let _ = message.encode(out);
 }
 
-/// The listener and its connections.
-pub struct Port {
-    address: SocketAddr,
-    stop: CancellationToken,
-    accepting: JoinHandle<()>,
-    connections: TaskTracker,
-}
-
-impl Port {
-    /// Starts accepting PostgreSQL connections on `listener`.
-    ///
-    /// # Errors
-    /// The listener's address cannot be read.
-    pub fn start(
-        listener: TcpListener,
-        tls: Option<Arc<ClientTls>>,
-        app: AppState,
-    ) -> std::io::Result<Self> {
-        let address = listener.local_addr()?;
-        let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
-        let shared = Arc::new(Shared {
-            app,
-            tls,
-            uri: Uri::from_static(PATH),
-            running: Mutex::default(),
-            stop: stop.clone(),
-        });
-        let accepting = tokio::spawn(accept(shared, listener, connections.clone()));
-        Ok(Self { address, stop, accepting, connections })
-    }
-
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Stops accepting, and waits up to `drain_timeout` for running statements.
-    pub async fn shutdown(self, drain_timeout: Duration) {
-        self.stop.cancel();
-        // The task only fails by a panic, which was already printed.
-        let _ = self.accepting.await;
-        self.connections.close();
-        // Remaining connections are dropped with the runtime; they cannot have written anything.
-        let _ = tokio::time::timeout(drain_timeout, self.connections.wait()).await;
-    }
+/// Starts accepting PostgreSQL connections on `listener`.
+///
+/// # Errors
+/// The listener's address cannot be read.
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
+    app: AppState,
+) -> std::io::Result<Port> {
+    Port::start("PostgreSQL", listener, |listener, connections, close| {
+        let (uri, stop) = (Uri::from_static(PATH), connections.stop.clone());
+        let shared = Arc::new(Shared { app, tls, uri, running: Mutex::default(), stop });
+        accept(shared, listener, connections, close)
+    })
 }
 
 /// State shared by all connections.
@@ -131,7 +100,12 @@ impl Shared {
     }
 }
 
-async fn accept(shared: Arc<Shared>, listener: TcpListener, connections: TaskTracker) {
+async fn accept(
+    shared: Arc<Shared>,
+    listener: TcpListener,
+    connections: ConnectionTasks,
+    close: CancellationToken,
+) {
     let (permits, refused) =
         (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Semaphore::new(REFUSED_AT_ONCE)));
     loop {
@@ -141,14 +115,14 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, connections: TaskTra
         };
         let accepted = tokio::select! {
             biased;
-            () = shared.stop.cancelled() => return,
+            () = close.cancelled() => return,
             accepted = next => accepted,
         };
         match accepted {
             (Ok((stream, peer)), Ok(refusal_permit)) => {
                 let permit = permits.clone().try_acquire_owned();
                 let is_full = permit.is_err();
-                serve(
+                serve_connection(
                     shared.clone(),
                     stream,
                     peer,
@@ -166,12 +140,12 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, connections: TaskTra
     }
 }
 
-fn serve(
+fn serve_connection(
     shared: Arc<Shared>,
     stream: TcpStream,
     peer: SocketAddr,
     (permit, is_full): (OwnedSemaphorePermit, bool),
-    connections: &TaskTracker,
+    connections: &ConnectionTasks,
 ) {
     let Some(client_permit) = shared.app.clients.connect(peer.ip()) else {
         tracing::debug!(%peer, "connection refused: the client has too many");

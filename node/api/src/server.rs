@@ -2,7 +2,7 @@
 //! so are the memory and the idle time of each.
 
 pub(super) mod context;
-mod cors;
+pub(super) mod cors;
 mod refusal;
 mod stream;
 pub(super) mod tls;
@@ -25,9 +25,7 @@ use hyper_util::server::conn::auto::Builder;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::{AppState, answer, router};
 use crate::config::open_files::connections_that_fit;
@@ -35,6 +33,7 @@ use crate::limits::{
     ACCEPT_PAUSE, CONNECTION_BUFFER_BYTES_MAX, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT,
     HTTP2_STREAMS_MAX, RETRY_AFTER_MS,
 };
+use crate::port::{ConnectionTasks, Port};
 use context::Peer;
 use stream::{ClientStream, LastRead};
 use tls::{ClientTls, Wire};
@@ -46,68 +45,18 @@ const IDLE_TIME_MIN: Duration = Duration::from_millis(500);
 /// Time to finish TCP handshakes that the kernel has begun when the listener closes.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(20);
 
-pub struct Server {
+/// Starts accepting HTTP connections on `listener`.
+///
+/// # Errors
+/// The listener's address cannot be read.
+pub fn serve_http(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
     app: AppState,
-    address: SocketAddr,
-    /// Stops accepting connections.
-    close: CancellationToken,
-    /// Ends open connections after their current requests.
-    stop: CancellationToken,
-    /// Ends all remaining connections at once.
-    abort: CancellationToken,
-    accepting: JoinHandle<()>,
-    connections: TaskTracker,
-}
-
-impl Server {
-    /// Binds a listener to `addr`.
-    ///
-    /// # Errors
-    /// Returns the error of the operating system.
-    pub async fn bind(addr: &str) -> std::io::Result<TcpListener> {
-        TcpListener::bind(addr).await
-    }
-
-    /// Starts accepting HTTP connections on `listener`.
-    ///
-    /// # Errors
-    /// The listener's address cannot be read.
-    pub fn start(
-        listener: TcpListener,
-        tls: Option<Arc<ClientTls>>,
-        app: AppState,
-    ) -> std::io::Result<Self> {
-        let address = listener.local_addr()?;
-        let (stop, abort, connections) =
-            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let close = CancellationToken::new();
-        let shared =
-            Connections::new(app.clone(), tls, stop.clone(), abort.clone(), connections.clone());
-        let accepting = tokio::spawn(accept(listener, shared, close.clone()));
-        Ok(Self { app, address, close, stop, abort, accepting, connections })
-    }
-
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Closes the listener, then waits up to `drain_timeout` for open requests.
-    pub async fn shutdown(self, drain_timeout: Duration) {
-        self.close.cancel();
-        // The task only fails by a panic, which was already printed.
-        let _ = self.accepting.await;
-        self.connections.close();
-        self.stop.cancel();
-        if tokio::time::timeout(drain_timeout, self.connections.wait()).await.is_err() {
-            let open = self.app.metrics.connections.load(Ordering::Relaxed);
-            tracing::warn!(
-                open,
-                "connections did not finish within the drain timeout and are closed"
-            );
-            self.abort.cancel();
-            self.connections.wait().await;
-        }
-    }
+) -> std::io::Result<Port> {
+    Port::start("HTTP", listener, |listener, tasks, close| {
+        accept(listener, Connections::new(app, tls, tasks), close)
+    })
 }
 
 /// State shared by all connections.
@@ -118,19 +67,11 @@ struct Connections {
     router: Router,
     builder: Builder<TokioExecutor>,
     permits: Arc<Semaphore>,
-    stop: CancellationToken,
-    abort: CancellationToken,
-    tasks: TaskTracker,
+    tasks: ConnectionTasks,
 }
 
 impl Connections {
-    fn new(
-        app: AppState,
-        tls: Option<Arc<ClientTls>>,
-        stop: CancellationToken,
-        abort: CancellationToken,
-        tasks: TaskTracker,
-    ) -> Self {
+    fn new(app: AppState, tls: Option<Arc<ClientTls>>, tasks: ConnectionTasks) -> Self {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -145,7 +86,7 @@ impl Connections {
             .keep_alive_timeout(HTTP2_PING_TIMEOUT);
         let permits =
             Arc::new(Semaphore::new(connections_that_fit(app.config.http.connections_max)));
-        Self { router: router(app.clone()), app, tls, builder, permits, stop, abort, tasks }
+        Self { router: router(app.clone()), app, tls, builder, permits, tasks }
     }
 
     fn serve(&self, stream: TcpStream, peer: SocketAddr, permit: OwnedSemaphorePermit) {
@@ -154,22 +95,15 @@ impl Connections {
             return;
         };
         let (builder, router, app) = (self.builder.clone(), self.router.clone(), self.app.clone());
-        let (stop, abort, tls) = (self.stop.clone(), self.abort.clone(), self.tls.clone());
+        let (stop, tls) = (self.tasks.stop.clone(), self.tls.clone());
         self.tasks.spawn(async move {
             let _permits = (permit, client_permit);
             app.metrics.connections.fetch_add(1, Ordering::Relaxed);
             // Responses are written whole, so Nagle's algorithm would only add latency.
             let _ = stream.set_nodelay(true);
-            tokio::select! {
-                () = async {
-                    let timeout = app.config.http.header_timeout.duration();
-                    if let Some(wire) = Wire::open(
-                        stream, tls.as_deref(), timeout, &app.ids
-                    ).await {
-                        connection(builder, router, (wire, peer), stop, &app).await;
-                    }
-                } => {}
-                () = abort.cancelled() => {}
+            let timeout = app.config.http.header_timeout.duration();
+            if let Some(wire) = Wire::open(stream, tls.as_deref(), timeout, &app.ids).await {
+                connection(builder, router, (wire, peer), stop, &app).await;
             }
             app.metrics.connections.fetch_sub(1, Ordering::Relaxed);
         });
@@ -230,7 +164,6 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
                 }
                 return;
             }
-            () = connections.stop.cancelled() => return,
             (accepted, permit) = next => match (accepted, permit) {
                 (Ok((stream, peer)), Ok(permit)) => connections.serve(stream, peer, permit),
                 (Err(error), _) => {

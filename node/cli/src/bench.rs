@@ -26,24 +26,26 @@ use crate::traffic::bench::stream::{Body, Shape, Stream};
 
 /// How long sealing may take after the last write, in addition to the lateness.
 const SEALED_WITHIN: Duration = Duration::from_secs(120);
-/// The lateness used with `--settle`; with the default, the benchmark would only wait longer.
-const SETTLE_LATENESS: &str = "windows.lateness=2s";
+/// The lateness used with `--rolled-up`; with the default, the benchmark would only wait longer.
+const SHORT_LATENESS: &str = "windows.lateness=2s";
 
 /// Measure the performance of a node.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Without --url, this starts a node in a separate process, with a new data \
-                        directory in the current one, and deletes it afterwards.
-Build with --release, and do not use the machine for anything else meanwhile.
+#[command(
+    after_help = "Without --url, this starts a node in a separate process, using a temporary \
+                        data directory under the current directory that is deleted afterwards.
+Build with --release, and keep the machine otherwise idle during the run.
 
 Examples:
-  Cost of an event, until all windows are sealed and rolled up:
-    tallymesh bench ingest --stream sparse --events 3000000 --settle
+  Cost per event, including sealing and rolling up all windows:
+    tallymesh bench ingest --stream sparse --events 3000000 --rolled-up
 
-  Latency of acks at half of the maximum load:
+  Ack latency at half the maximum load:
     tallymesh bench ingest --events 3000000 --offer 400000
 
   Latency of four queries over a day of events:
-    tallymesh bench query --events 3000000 --settle")]
+    tallymesh bench query --events 3000000 --rolled-up"
+)]
 pub struct BenchArgs {
     #[command(subcommand)]
     what: What,
@@ -51,21 +53,21 @@ pub struct BenchArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Throughput, latency of acks, CPU and memory of the server
+    /// Throughput, ack latency, and server CPU and memory usage
     Ingest(IngestArgs),
     /// Latency of four typical queries over a day of events
     Query(QueryArgs),
-    /// Time from an ack to the first answer that includes the event
+    /// Time from an ack to the first query result that includes the event
     Freshness(freshness::FreshnessArgs),
     /// Dashboard queries at a steady rate, while events arrive at a steady rate
     Dashboard(dashboard::DashboardArgs),
-    /// Memory and CPU of many live subscribers, and the delay of the slowest one
+    /// Memory and CPU usage with many live subscribers, and the latency of the slowest one
     Live(live::LiveArgs),
-    /// Memory over time, while the same windows receive new events
+    /// Memory usage over time, while the same windows receive new events
     Memory(memory::MemoryArgs),
     /// Time from kill -9 until the node accepts writes again
     Restart(restart::RestartArgs),
-    /// Cost of the export to ClickHouse, and its delay
+    /// Cost and lag of the ClickHouse export
     #[command(name = "clickhouse")]
     ClickHouse(clickhouse::ClickHouseArgs),
     /// Print the generated events as NDJSON
@@ -88,7 +90,7 @@ struct StreamOutArgs {
     /// Spread the events over a day, or over an hour
     #[arg(long, value_enum, default_value = "sparse")]
     stream: Shape,
-    /// Seed of the random generator
+    /// Random seed
     #[arg(long, default_value_t = 42)]
     seed: u64,
 }
@@ -106,7 +108,7 @@ struct StreamArgs {
     /// Spread the events over a day, or over an hour
     #[arg(long, value_enum, default_value = "sparse")]
     stream: Shape,
-    /// Seed of the random generator
+    /// Random seed
     #[arg(long, default_value_t = 42)]
     seed: u64,
     /// Events per request
@@ -128,10 +130,10 @@ struct StreamArgs {
     /// Use a running node; its CPU and memory cannot be measured
     #[arg(long, value_name = "URL", conflicts_with = "data_dir")]
     url: Option<String>,
-    /// Data directory of the started node; kept afterwards
+    /// Data directory for the node under test; kept afterwards
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Override a setting of the started node; repeatable
+    /// Override a setting on the node under test; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE", conflicts_with = "url")]
     set: Vec<String>,
 }
@@ -141,12 +143,12 @@ struct IngestArgs {
     #[command(flatten)]
     stream: StreamArgs,
     /// Include the CPU time until all windows are sealed and rolled up
-    #[arg(long, conflicts_with = "url")]
-    settle: bool,
-    /// Offer this many events per second, instead of as many as the node accepts
+    #[arg(long, alias = "settle", conflicts_with = "url")]
+    rolled_up: bool,
+    /// Send this many events per second, instead of as many as the node accepts
     #[arg(long, value_name = "EVENTS_PER_S")]
     offer: Option<f64>,
-    /// Then offer this multiple of the measured rate, without retrying refused requests
+    /// Afterwards, send at this multiple of the measured rate, without retrying rejected requests
     #[arg(long, value_name = "TIMES", conflicts_with = "offer")]
     overload: Option<f64>,
     #[command(flatten)]
@@ -158,9 +160,9 @@ struct QueryArgs {
     #[command(flatten)]
     stream: StreamArgs,
     /// Query after all windows are sealed and rolled up, instead of right after the last ack
-    #[arg(long, conflicts_with = "url")]
-    settle: bool,
-    /// Repetitions of each query
+    #[arg(long, alias = "settle", conflicts_with = "url")]
+    rolled_up: bool,
+    /// Number of times to run each query
     #[arg(
         long,
         value_name = "N",
@@ -267,7 +269,7 @@ impl StreamArgs {
 async fn ingest(args: IngestArgs) -> Result<(), CliError> {
     let end_ms = args.stream.end_ms();
     let bodies = args.stream.bodies(args.stream.seed, args.stream.events, end_ms).await?;
-    let settings = if args.settle { vec![SETTLE_LATENESS.to_owned()] } else { Vec::new() };
+    let settings = if args.rolled_up { vec![SHORT_LATENESS.to_owned()] } else { Vec::new() };
     let target = Target::open(&args.stream, settings).await?;
     let mut table = Table::new(["measure", "value", "unit"]);
 
@@ -276,7 +278,7 @@ async fn ingest(args: IngestArgs) -> Result<(), CliError> {
     let plan = Plan { events_per_second: args.offer, ..args.stream.plan() };
     let outcome = run_load(&target.address, bodies, plan).await?;
     let per_cpu_second = measured(&mut table, &target, before, &outcome, "");
-    if args.settle
+    if args.rolled_up
         && let Some(server) = &target.server
     {
         eprintln!("Waiting until every window is sealed ...");
@@ -364,14 +366,14 @@ fn measured_cost(
 
 async fn query(args: QueryArgs) -> Result<(), CliError> {
     let end_ms = args.stream.end_ms();
-    let settings = if args.settle { vec![SETTLE_LATENESS.to_owned()] } else { Vec::new() };
+    let settings = if args.rolled_up { vec![SHORT_LATENESS.to_owned()] } else { Vec::new() };
     let target = Target::open(&args.stream, settings).await?;
     if target.server.is_some() {
         let bodies = args.stream.bodies(args.stream.seed, args.stream.events, end_ms).await?;
         eprintln!("Sending events ...");
         run_load(&target.address, bodies, args.stream.plan()).await?;
     }
-    if let (true, Some(server)) = (args.settle, &target.server) {
+    if let (true, Some(server)) = (args.rolled_up, &target.server) {
         eprintln!("Waiting until every window is sealed ...");
         server.wait_until_sealed(SEALED_WITHIN).await?;
     }

@@ -33,35 +33,41 @@ Examples:
   Kill only leaders, and print the report as JSON:
     tallymesh chaos --minutes 10 --faults kill-leader -o json
 
-  Load the machine fully without faults, to see that no node is taken for dead:
+  Saturate the machine without faults, to check that no node is wrongly declared dead:
     tallymesh chaos --minutes 30 --no-faults --writers 12 --rate 200 --batch 100
 
   With mutual TLS between the nodes:
     tallymesh chaos --minutes 5 --tls
 
-  With an export to ClickHouse, which is killed, too, and must have every event once at the end (`ops/setup.sh --clickhouse` installs it):
+  Export to ClickHouse, which is also killed and must end up with every event exactly once \
+                        (`ops/setup.sh --clickhouse` installs it):
     tallymesh chaos --minutes 5 --clickhouse
 
-  With history on an S3 server that fails in many ways, read back with DuckDB (`ops/setup.sh --s3` and `--duckdb` install them):
+  With history on an S3 server that fails in many ways, read back with DuckDB (`ops/setup.sh --s3` \
+                        and `--duckdb` install them):
     tallymesh chaos --minutes 5 --store
 
-  With an S3 server of your own, and only storage faults:
-    tallymesh chaos --minutes 5 --store 's3://bucket/chaos?endpoint=http://10.0.0.9:9000' --faults store-away,store-denied,damage
+  With your own S3 server, and only storage faults:
+    tallymesh chaos --minutes 5 --store 's3://bucket/chaos?endpoint=http://10.0.0.9:9000' --faults \
+                        store-away,store-denied,damage
 
-  Start with one node with data, and grow the cluster while a fault occurs; every fourth seed does this anyway:
+  Start with a single node that holds data, and grow the cluster during a fault; every fourth seed \
+                        does this by default:
     tallymesh chaos --minutes 2 --grow
 
-Exit code 0: no event was lost or counted twice, and every answer was either right or marked as incomplete. 1: see the report; the nodes' logs and data are kept.";
+Exits with 0 if no event was lost or counted twice and every query result was either correct or \
+                        marked as incomplete. Otherwise exits with 1 and keeps the nodes' logs and \
+                        data; see the report for details.";
 
-/// Inject faults into a cluster on this machine, and check every answer against an independent
-/// count.
+/// Inject faults into a cluster on this machine, and check every query result against an
+/// independent count.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ChaosArgs {
-    /// Duration in minutes, after which no more faults begin
+    /// Duration in minutes, after which no new faults are injected
     #[arg(long, value_name = "M", default_value_t = 5.0)]
     minutes: f64,
-    /// Seed of the schedule and the events [default: random, and printed]
+    /// Seed for the fault schedule and the events [default: random; printed at startup]
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
     /// Number of nodes
@@ -74,44 +80,44 @@ pub struct ChaosArgs {
     nodes: u8,
     /// Kinds of faults, comma-separated: kill-leader, kill, kill-all, kill-majority, pause,
     /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, set-back and
-    /// set-back-all (roll disks back by some seconds), kill-minority and isolate-minority (with
+    /// set-back-all (roll disks back by a few seconds), kill-minority and isolate-minority (with
     /// five nodes or more), move (with more nodes than replicas); with --store also store-errors
     /// (500, 503, 409, 412), store-slow, store-lost-answers, store-denied (credentials),
     /// store-away, damage (flipped bits in files) [default: all that the cluster is large enough
     /// for]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     faults: Vec<Kind>,
-    /// Inject no faults: whatever happens then, happens by itself
+    /// Do not inject faults, so that any failure is spontaneous
     #[arg(long, conflicts_with = "faults")]
     no_faults: bool,
-    /// Replicas of each shard
+    /// Number of replicas per shard
     #[arg(long, value_name = "N", default_value = "auto")]
     replication: String,
     /// Use mutual TLS between the nodes, with a new CA
     #[arg(long)]
     tls: bool,
-    /// Export to a ClickHouse, which has faults of its own
+    /// Export to a ClickHouse server and inject faults into it too
     #[arg(long)]
     clickhouse: bool,
-    /// Store history on an S3 server, through a proxy that injects faults [default: a new server];
-    /// or s3://bucket/prefix?endpoint=http://host:port with keys in AWS_ACCESS_KEY_ID and
-    /// AWS_SECRET_ACCESS_KEY
+    /// Store history on an S3 server, through a proxy that injects faults. Starts a new server
+    /// unless you pass s3://bucket/prefix?endpoint=http://host:port, with credentials in
+    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "URL", num_args = 0..=1, conflicts_with = "grow")]
     store: Option<Option<String>>,
-    /// Start with one node and grow [default: if the seed is a multiple of 4, with three nodes or
-    /// more, --replication auto and no --store]
+    /// Start with one node and grow the cluster [default: on if the seed is a multiple of 4, with
+    /// three nodes or more, --replication auto and no --store]
     #[arg(long)]
     grow: bool,
-    /// Start with all nodes, whatever the seed
+    /// Start with all nodes, regardless of the seed
     #[arg(long, conflicts_with = "grow")]
     no_grow: bool,
-    /// Batches per second of each writer
+    /// Batches per second, per writer
     #[arg(long, value_name = "N", default_value_t = 5.0)]
     rate: f64,
     /// Number of writers [default: two per node]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     writers: Option<u16>,
-    /// Events in the largest batches
+    /// Maximum number of events per batch
     #[arg(
         long,
         value_name = "N",
@@ -122,7 +128,8 @@ pub struct ChaosArgs {
     /// Maximum duration of a fault, in seconds
     #[arg(long, value_name = "S", default_value_t = 60.0)]
     longest: f64,
-    /// How often each shard is probed through each node, in milliseconds; shorter gaps are not seen
+    /// How often each shard is probed through each node, in milliseconds; shorter outages go
+    /// undetected
     #[arg(
         long,
         value_name = "MS",
@@ -136,7 +143,7 @@ pub struct ChaosArgs {
     /// Directory for logs and data [default: a temporary one, kept only after a failure]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Override a setting of all nodes; repeatable
+    /// Override a setting on all nodes; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
     #[command(flatten)]

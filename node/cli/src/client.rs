@@ -40,10 +40,11 @@ pub struct ServerArgs {
 /// The API key that a command sends.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct KeyArgs {
-    /// API key; better use the environment, as every user of this machine can see command lines
+    /// API key; prefer the environment variable, since command lines are visible to all users on
+    /// this machine
     #[arg(long, env = "TALLYMESH_KEY", value_name = "KEY", hide_env_values = true)]
     key: Option<Secret>,
-    /// File with the API key, unless --key is set
+    /// File with the API key; ignored if --key is set
     #[arg(long, env = "TALLYMESH_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
 }

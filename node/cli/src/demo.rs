@@ -1,6 +1,7 @@
 //! `tallymesh demo`: runs nodes on this machine with sample traffic, first for the last day and
-//! then live. Several nodes are separate processes ([`run_fleet`]). A single node runs in this
-//! process, which only the crate `node` can do (`node/src/cli/demo.rs`).
+//! then live. With several nodes, each is a separate process ([`run_fleet`]). A single node runs in
+//! this process; the code for that is in `node/src/cli/demo.rs`, because only that crate can run a
+//! node.
 
 mod failover;
 mod fleet;
@@ -34,7 +35,7 @@ Examples:
   Run one node with sample traffic, at http://127.0.0.1:7070:
     tallymesh demo
 
-  With more traffic, at another address, with new data:
+  With more traffic, a different address and a fresh data directory:
     tallymesh demo --rate 200 --http 127.0.0.1:8080 --data-dir /tmp/demo
 
   Run a cluster of three nodes; press k to kill one, and r to restart it:
@@ -44,7 +45,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
-    /// Number of nodes; several are separate processes
+    /// Number of nodes; with more than one, each runs as a separate process
     #[arg(
         long,
         value_name = "N",
@@ -52,20 +53,20 @@ pub struct DemoArgs {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
     )]
     pub nodes: u16,
-    /// Average events per second; there are more by day than by night
+    /// Average events per second; traffic is higher during the day than at night
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 10.0)]
     pub rate: f64,
-    /// Address of the first node; others use the next ports [default: 127.0.0.1:7070]
+    /// Address of the first node; the others use the following ports [default: 127.0.0.1:7070]
     #[arg(long, value_name = "ADDR")]
     pub http: Option<String>,
-    /// Give everybody all permissions, without a key; needed for addresses that other machines can
-    /// reach
+    /// Allow full access without an API key; required to listen on an address that other machines
+    /// can reach
     #[arg(long)]
     pub open: bool,
     /// Data directory [default: ./tallymesh-data/demo, or ./tallymesh-data/demo-N for N nodes]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Restart killed nodes automatically; only with several nodes
+    /// Restart killed nodes automatically; only applies with multiple nodes
     #[arg(long)]
     pub restart: bool,
     #[command(flatten)]

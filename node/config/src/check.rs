@@ -154,14 +154,17 @@ impl Config {
         }
         if let OrAuto::Set(copies) = self.cluster.replication {
             // A node that joins a cluster uses that cluster's replication factor, so the factor is
-            // compared with the number of nodes only on founding nodes.
-            let founds = self.cluster.bootstrap_expect > 0
+            // compared with the number of nodes only on initial members.
+            let is_initial_member = self.cluster.bootstrap_expect > 0
                 || initial_members.is_empty()
                 || initial_members
                     .iter()
                     .any(|initial_member| initial_member == self.peer.advertised());
-            let nodes = self.founding_nodes();
-            if copies == 0 || copies > REPLICATION_MAX || (founds && usize::from(copies) > nodes) {
+            let nodes = self.initial_member_count();
+            if copies == 0
+                || copies > REPLICATION_MAX
+                || (is_initial_member && usize::from(copies) > nodes)
+            {
                 let most = nodes.min(usize::from(REPLICATION_MAX));
                 return invalid(
                     "cluster.replication",

@@ -1,5 +1,6 @@
-//! Merges all layers as TOML tables before any value is parsed, so that an unknown key is reported
-//! by its name.
+//! Merges the layers of the configuration: defaults, file, environment and command line. They are
+//! merged as TOML tables before any value is parsed, so that an unknown key is reported by its
+//! name.
 
 mod nodes;
 mod path;

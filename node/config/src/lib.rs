@@ -70,17 +70,17 @@ impl Config {
     }
 
     /// Returns the number of replicas of each shard. `auto` is resolved here: three if the cluster
-    /// has at least three founding nodes, otherwise one.
+    /// has at least three initial members, otherwise one.
     pub fn replication(&self) -> u8 {
         match self.cluster.replication {
             units::OrAuto::Set(n) => n,
-            units::OrAuto::Auto if self.founding_nodes() >= 3 => 3,
+            units::OrAuto::Auto if self.initial_member_count() >= 3 => 3,
             units::OrAuto::Auto => 1,
         }
     }
 
-    /// Returns the number of founding nodes of the cluster.
-    fn founding_nodes(&self) -> usize {
+    /// Returns the number of initial members of the cluster.
+    fn initial_member_count(&self) -> usize {
         if self.cluster.bootstrap_expect > 0 {
             usize::from(self.cluster.bootstrap_expect)
         } else {

@@ -1,4 +1,5 @@
-//! The limit of open files. Each connection takes one.
+//! Raises the process's limit of open files, and works out how many connections fit within it. Each
+//! connection counts as an open file.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -129,10 +129,10 @@ pub struct Cluster {
     /// A power of two, fixed when the data directory is created.
     pub shards: u16,
     pub replication: OrAuto<u8>,
-    /// Peer addresses: either of all founding nodes, or of any members of an existing cluster.
+    /// Peer addresses: either of all initial members, or of any members of an existing cluster.
     pub join: Vec<String>,
-    /// Number of founding nodes, for when one name in `join` stands for several; 0 means as many as
-    /// `join` lists.
+    /// Number of initial members, for when one name in `join` stands for several; 0 means as many
+    /// as `join` lists.
     pub bootstrap_expect: u16,
     /// The shards of a node that has been silent for this long are copied to other nodes.
     pub lost_after: Period,

@@ -1,4 +1,5 @@
-//! The tables that a node offers to other programs in an open format, and their names.
+//! Names of the open tables (Apache Iceberg) that a node offers to other programs, such as
+//! `default.rollups_1h`.
 
 use std::str::FromStr;
 

@@ -1,6 +1,6 @@
-//! Plans an expression: converts its text to a tree of operations on leaves, each of which is one
-//! query to the shards. Unsupported features are refused here, with their name and the part of the
-//! expression that contains them.
+//! Plans a PromQL expression: converts its text to a tree of operations. Each leaf of that tree is
+//! one query to the shards. Unsupported features are refused here, with their name and the part of
+//! the expression that contains them.
 
 mod durations;
 mod functions;

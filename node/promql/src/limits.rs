@@ -51,7 +51,7 @@ pub const PROMQL_PRESENCE_DAYS: i64 = 7;
 pub const PROMQL_LOOKUP_MS: i64 = 24 * 60 * 60 * 1_000;
 /// Maximum number of selectors per lookup, and of the shard queries that they may need.
 pub const PROMQL_LOOKUPS_MAX: usize = 16;
-pub const PROMQL_LOOKUP_QUESTIONS_MAX: usize = 1_024;
+pub const PROMQL_LOOKUP_QUERIES_MAX: usize = 1_024;
 /// Maximum number of concurrent queries of a lookup. Each counts towards the limit of running
 /// queries.
 pub const PROMQL_LOOKUPS_AT_ONCE: usize = 4;

@@ -1,4 +1,4 @@
-//! Converts a leaf to a query for the shards, and their results to series.
+//! Converts a leaf of a planned expression to a query for the shards, and their results to series.
 
 mod resolve;
 mod windows;

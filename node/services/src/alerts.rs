@@ -1,7 +1,7 @@
-//! Alerts. Every minute, rules are evaluated against the metrics, and channels are notified. The
-//! meaning of a rule is defined in `protocol/src/alert`, without I/O. Here, metrics are read
-//! ([`read`]), each rule is evaluated by one node ([`judge`]), and the leader of the metadata group
-//! sends the messages ([`outbox`]).
+//! Evaluates alert rules against the metrics, by default every minute (`alerts.every`), and
+//! notifies channels. The meaning of a rule is defined in `protocol/src/alert`, without I/O. Here,
+//! metrics are read ([`read`]), each rule is evaluated by one node ([`judge`]), and the leader of
+//! the metadata group sends the messages ([`outbox`]).
 //!
 //! Rules, silences and channels are documents in the metadata. The state of each rule and the
 //! unsent messages are stored beside them (`actors/cluster/src/meta/alerts.rs`), so that any node
@@ -29,7 +29,7 @@ use tallymesh_protocol::alert::{Rule, Terms};
 pub use crate::documents::alerts::{RULES, SILENCES, channels, rule, silences, standing};
 
 /// Describes a rule's query for the list of running queries.
-fn question(terms: &Terms) -> (QueryKind, Arc<dyn Display + Send + Sync>) {
+fn describe_query(terms: &Terms) -> (QueryKind, Arc<dyn Display + Send + Sync>) {
     match (&terms.expression, &terms.followed) {
         (Some(expression), _) => (QueryKind::PromQl, Arc::new(expression.clone())),
         (None, Some(followed)) => (QueryKind::Metric, Arc::new(followed.called())),

@@ -1,5 +1,5 @@
-//! Audits compare all layers that store this node's shards, one shard at a time, on request or on
-//! schedule. Every node sees the results through
+//! Runs audits, on request or on schedule. An audit compares all layers that store this node's
+//! shards (log, memory, files and so on), one shard at a time. Every node sees the results through
 //! [`tallymesh_cluster::services::audits::AuditQueue`]. They are also saved to a file, so that they
 //! survive a restart.
 

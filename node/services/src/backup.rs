@@ -190,7 +190,7 @@ impl Backups {
                 Err("its node stopped before the backup was complete"),
             );
             if let Some(Err(why)) = context.wait(told).await {
-                tracing::warn!(why, "cannot record that a backup was interrupted");
+                tracing::warn!(error = why, "cannot record that a backup was interrupted");
             }
         }
         loop {
@@ -241,7 +241,7 @@ impl Backups {
                             "backup complete"
                         )
                     }
-                    Err(why) => tracing::error!(why, "backup failed"),
+                    Err(why) => tracing::error!(error = why, "backup failed"),
                 }
                 let told = record::end(
                     &self.router,

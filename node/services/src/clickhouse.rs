@@ -150,7 +150,7 @@ impl Export {
         loop {
             let next = async {
                 tokio::select! {
-                    _ = ticks.tick() => Some(Input::Leads(self.led())),
+                    _ = ticks.tick() => Some(Input::LedShards(self.led())),
                     Some(done) = begun.join_next() => done.ok(),
                 }
             };
@@ -169,7 +169,7 @@ impl Export {
             if status != failure {
                 match &status {
                     Some(failure) => {
-                        tracing::warn!("cannot export rollups to ClickHouse: {failure}")
+                        tracing::warn!(error = %failure, "cannot export rollups to ClickHouse")
                     }
                     None => tracing::info!("rollups are exported to ClickHouse again"),
                 }
@@ -242,8 +242,9 @@ impl Export {
         let replicas = Arc::new(Replicas::new(&self.target, &hosts));
         if let Some(refused) = replicas.of(0).migrate_to_write().await? {
             tracing::warn!(
+                error = %refused,
                 "ClickHouse lacks views of this version; create them as an administrator with \
-                 `tallymesh clickhouse migrate`: {refused}"
+                 `tallymesh clickhouse migrate`"
             );
         }
         replicas.of(0).claim(self.router.cluster_id()).await?;

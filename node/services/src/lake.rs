@@ -1,6 +1,6 @@
 //! Stores history in files. For the shards that this node leads, windows and raw events move from
-//! memory to Parquet files, which may be uploaded to a store. [`Tiering`] decides what to do next;
-//! this module does it, and opens files for queries.
+//! memory to Parquet files, which may be uploaded to a store (a shared directory or a bucket).
+//! [`Tiering`] decides what to do next; this module does it, and opens files for queries.
 
 mod audit;
 pub mod columns;
@@ -145,7 +145,7 @@ impl History {
         let clock = router.clock();
         let mut failure = None;
         while context.pause(TICK).await {
-            let mut input = Input::Leads(led(router));
+            let mut input = Input::LedShards(led(router));
             loop {
                 // Enforce the disk budget in the inner loop, because that loop may never run out of
                 // work.
@@ -159,8 +159,8 @@ impl History {
                 if now != failure {
                     match &now {
                         Some(failure) => tracing::warn!(
-                            "cannot upload history files to the store; they stay on this disk: \
-                             {failure}"
+                            error = %failure,
+                            "cannot upload history files to the store; they stay on this disk"
                         ),
                         None => tracing::info!("history files are uploaded to the store again"),
                     }
@@ -199,8 +199,8 @@ impl History {
         if !router.knows_history() || !router.local().has_room_for(0) {
             return false;
         }
-        let given_up = router.agreed().state().evicted;
-        if let Some(Some(entry)) = look(router, shard, move |state| state.given_up(&given_up)).await
+        let evicted = router.agreed().state().evicted;
+        if let Some(Some(entry)) = look(router, shard, move |state| state.evicting(&evicted)).await
         {
             return apply(router, shard, &entry, &[]).await;
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::dashboard::{DASHBOARDS, question};
+use tallymesh_protocol::dashboard::{DASHBOARDS, panel_query};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::prepared::metric_for;
@@ -209,21 +209,22 @@ fn saved(app: &App, state: &MetaState) -> Vec<(Tenant, MetricQuery)> {
     let mine =
         all.filter(|(tenant, name, _)| app.router.is_on_duty(&format!("kept/{tenant}/{name}")));
     let asked = mine.flat_map(|(tenant, _, document)| {
-        questions(&document.newest.body).into_iter().map(|query| (tenant.clone(), query))
+        queries(&document.newest.body).into_iter().map(|query| (tenant.clone(), query))
     });
     asked.collect()
 }
 
 /// Queries of a dashboard, each also grouped by the dashboard's variables, so that one metric
 /// serves all their values.
-fn questions(dashboard: &str) -> Vec<MetricQuery> {
+fn queries(dashboard: &str) -> Vec<MetricQuery> {
     let dashboard: Value = serde_json::from_str(dashboard).unwrap_or_default();
     let list = |name: &str| dashboard[name].as_array().cloned().unwrap_or_default();
     let chosen: Vec<String> = list("variables")
         .iter()
         .filter_map(|variable| variable["dimension"].as_str().map(str::to_owned))
         .collect();
-    let plain = list("panels").into_iter().filter_map(|panel| question(panel.get("query")?).ok());
+    let plain =
+        list("panels").into_iter().filter_map(|panel| panel_query(panel.get("query")?).ok());
     let both = plain.flat_map(|plain| {
         let mut by_choice = plain.clone();
         by_choice

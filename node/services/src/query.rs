@@ -381,7 +381,7 @@ impl QueryService {
         now_ms: i64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
-        let question = CacheKey::new(caller.tenant.clone(), kind, prepared, agreed, now_ms);
+        let cache_key = CacheKey::new(caller.tenant.clone(), kind, prepared, agreed, now_ms);
         // A composite answer covers more metrics than `prepared` names.
         let metrics = match kind {
             SINGLE if prepared.parts().is_empty() => marks_of(prepared),
@@ -389,7 +389,7 @@ impl QueryService {
             _ => vec![MetricMark::every(caller.tenant.as_str())],
         };
         let answer = self.shared.cache.answer(
-            question,
+            cache_key,
             |ranges| self.shared.router.late_changes(ranges, &metrics),
             evaluate,
         );

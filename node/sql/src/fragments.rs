@@ -1,5 +1,5 @@
-//! Partial aggregation where the data is. If other nodes have files below an aggregate, each of
-//! them aggregates its own, and sends only the states of the aggregates.
+//! Lets other nodes aggregate their own files, so that they send only the partial states of the
+//! aggregates instead of the files. The part of a plan that runs on another node is a *fragment*.
 //!
 //! ```text
 //! Final <- Partial <- Filter <- all files

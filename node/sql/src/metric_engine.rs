@@ -1,13 +1,15 @@
-//! Uses the metric engine where possible. If a query only sums up windows, the node lets its shards
-//! do that, as for any other query, and the plan reads the few resulting rows instead of files.
+//! Lets the shards compute aggregates over rollups or events, instead of scanning files. The shards
+//! add up their windows as for a metric query (hence "metric engine"), and the plan reads the few
+//! resulting rows. `need` works out the grouping; `rows` returns the sums; `events` does the same
+//! for the table of events.
 //!
 //! ```text
-//! Aggregate <- Filter <- rollups_1h    need: which windows the query cannot distinguish
-//! Aggregate <- Filter <- Counted       rows: these windows, summed up
+//! Aggregate <- Filter <- rollups_1h    before: scans the files
+//! Aggregate <- Filter <- Counted       after: reads the sums from the shards
 //! ```
 //!
-//! The rest of the plan stays the same. So names, types, nulls and empty groups are those of a
-//! scan, and whatever is not recognised is read from files.
+//! The rest of the plan stays the same. So names, types, nulls and empty groups are the same as
+//! with files. Queries that are not recognised, or that the shards cannot answer, read files.
 
 mod events;
 mod need;

@@ -1,4 +1,5 @@
-//! Serves the node's requests. If the node drops one, all work for it is cancelled.
+//! Serves the requests that the node sends to this process. If the node abandons a request, all
+//! work for it is cancelled.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Types of columns that Arrow does not have: JSON, and the sketches of windows.
+//! Recognises and names the column types that Arrow does not have: JSON, and the sketches of
+//! windows. Also copies rows into buffers that are no larger than necessary.
 
 use std::sync::Arc;
 

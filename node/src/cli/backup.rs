@@ -20,16 +20,16 @@ use crate::config::backup::{as_path, check_url};
 
 const EXAMPLES: &str = "\
 Examples:
-  To a directory on the node's machine, or to a bucket, with credentials from the node's \
+  Back up to a directory on the node's machine, or to a bucket using credentials from the node's \
                         environment:
     tallymesh backup /backups/tallymesh
     tallymesh backup s3://backups/tallymesh
 
-  How much would be copied:
+  Show how much would be copied:
     tallymesh backup s3://backups/tallymesh --dry-run
 
-  List the backups, and verify the newest one byte by byte; these commands need credentials of \
-                        their own:
+  List the backups, and verify the newest one byte by byte; these commands need their own \
+                        credentials:
     tallymesh backup list s3://backups/tallymesh
     tallymesh backup verify s3://backups/tallymesh
 
@@ -55,10 +55,10 @@ struct MakeArgs {
     /// node's `backup.url`]
     #[arg(value_name = "URL")]
     to: Option<String>,
-    /// Delete the oldest backups of this cluster there, so that this many remain
+    /// Keep only this many of the cluster's backups at the destination, deleting the oldest
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Only say how much would be copied
+    /// Only show how much would be copied
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -76,7 +76,7 @@ enum Action {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Read a backup completely and compare all checksums.
+    /// Read an entire backup and verify all its checksums.
     Verify {
         /// A directory, or s3://bucket/prefix
         url: String,
@@ -93,8 +93,8 @@ enum Action {
 /// The key of encrypted backups.
 #[derive(Debug, clap::Args)]
 pub struct KeyArgs {
-    /// File with the key of encrypted backups; the same as `backup.key_file` of the nodes that made
-    /// them
+    /// File with the encryption key for encrypted backups; must match `backup.key_file` on the
+    /// nodes that created them
     #[arg(long, value_name = "FILE", env = "TALLYMESH_BACKUP__KEY_FILE")]
     key_file: Option<String>,
 }
@@ -112,10 +112,10 @@ impl KeyArgs {
 /// Selects one of several backups.
 #[derive(Debug, clap::Args)]
 pub struct WhichArgs {
-    /// Id of the backup, as `tallymesh backup list` shows it [default: the newest]
+    /// Id of the backup, from `tallymesh backup list` [default: the newest]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// Id of the cluster that was backed up, if there are backups of several
+    /// Id of the cluster that was backed up, if the location holds backups of several clusters
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
 }

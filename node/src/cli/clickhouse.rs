@@ -1,5 +1,6 @@
-//! `tallymesh clickhouse`: creates the tables, for installations where nodes are not allowed to
-//! create them.
+//! `tallymesh clickhouse migrate` creates the tables, for installations where nodes are not allowed
+//! to create them. `take-over` replaces everything in ClickHouse with this cluster's counts, after
+//! the cluster was restored from an older copy of its data.
 
 use std::path::PathBuf;
 
@@ -13,7 +14,7 @@ use crate::config::{ClickHouse, Config, Sources};
 
 const TAKE_OVER_EXAMPLES: &str = "\
 Examples:
-  The data directory was restored from a copy, and /health says that ClickHouse is newer:
+  After restoring the data directory from a copy, when /health reports that ClickHouse is newer:
     tallymesh clickhouse take-over --config cluster.toml";
 
 const EXAMPLES: &str = "\
@@ -35,7 +36,7 @@ pub struct ClickHouseArgs {
 enum Action {
     /// Create the tables and views that this version writes to, if they do not exist.
     Migrate(MigrateArgs),
-    /// Replace everything in ClickHouse with this cluster's counts, after a restore from a backup.
+    /// Replace everything in ClickHouse with this cluster's counts, after restoring an older copy.
     #[command(after_help = TAKE_OVER_EXAMPLES)]
     TakeOver(SourceArgs),
 }
@@ -43,7 +44,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 struct MigrateArgs {
-    /// Only print the statements; with a server, only those that it still needs
+    /// Only print the statements; if a server is configured, print only the ones it still needs
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -33,40 +33,45 @@ const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two messages about temporary errors.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
-/// Send the events of Kafka topics to a node.
+/// Send events from Kafka topics to a node.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   tallymesh consume --brokers kafka1:9092,kafka2:9092 --topic orders
-  tallymesh consume --brokers kafka:9092 --topic '^shop[.].*' --group tallymesh-shop --url http://10.0.0.7:7070
-  tallymesh consume --brokers kafka:9093 --topic orders --properties kafka.properties      # with TLS and a password
+  tallymesh consume --brokers kafka:9092 --topic '^shop[.].*' --group tallymesh-shop --url \
+                        http://10.0.0.7:7070
+  tallymesh consume --brokers kafka:9093 --topic orders --properties kafka.properties      # with \
+                        TLS and a password
 
-It runs until Ctrl-C or SIGTERM, and continues there the next time. Several processes with the same --group share the partitions.
+Runs until Ctrl-C or SIGTERM, and resumes where it left off the next time. Several processes with \
+                        the same --group share the partitions.
 
-What an event lacks is taken from Kafka: its name from the topic, its time from the record, and its id from topic, partition, offset and time. So events that are read again within `dedup.horizon` \
-(24 hours by default) are not counted twice. Records without a value are skipped.")]
+Missing event fields are filled in from Kafka: the name from the topic, the time from the record, \
+                        and the id from the topic, partition, offset and time. As a result, events \
+                        that are read again within `dedup.horizon` (24 hours by default) are not \
+                        counted twice. Records without a value are skipped.")]
 pub struct ConsumeArgs {
     #[command(flatten)]
     server: ServerArgs,
-    /// Addresses of some Kafka brokers
+    /// Addresses of the Kafka bootstrap brokers
     #[arg(long, value_name = "HOST:PORT,...", env = "TALLYMESH_KAFKA_BROKERS")]
     brokers: String,
-    /// Topic to read; repeatable. If it begins with ^, it is a regular expression
+    /// Topic to read; repeatable. A name starting with ^ is treated as a regular expression
     #[arg(long, value_name = "NAME", required = true)]
     topic: Vec<String>,
-    /// Consumer group, which remembers how far it has read
+    /// Consumer group, which stores the committed offsets
     #[arg(long, value_name = "NAME", default_value = "tallymesh")]
     group: String,
-    /// Where a new group begins: with the oldest events, or only with new ones
+    /// Where a new consumer group starts: at the oldest events, or with new events only
     #[arg(long, value_enum, default_value = "oldest")]
     from: Begin,
     /// Exit at the end of the topic
     #[arg(long)]
     until_end: bool,
-    /// Setting of librdkafka, as for `kcat -X`, for example security.protocol=SASL_SSL; repeatable
+    /// A librdkafka setting, as with `kcat -X`, for example security.protocol=SASL_SSL; repeatable
     #[arg(short = 'X', value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// File with such settings, one per line. Put passwords here: every user of this machine can
-    /// see command lines
+    /// File with librdkafka settings, one per line. Use it for passwords, since command lines are
+    /// visible to all users on this machine
     #[arg(long, value_name = "FILE")]
     properties: Option<PathBuf>,
     /// Events per request

@@ -24,27 +24,27 @@ Examples:
     tallymesh restore /backups/tallymesh
     tallymesh serve
 
-  For a cluster of any size, restore on the first node, with its usual configuration; the others \
-                        start with empty directories and join it:
+  For a cluster of any size, restore on the first node, with its usual configuration; the other \
+                        nodes start with empty directories and join it:
     tallymesh restore s3://backups/tallymesh --config cluster.toml --node n1
 
   Restore a copy for experiments, next to the running cluster:
     tallymesh restore s3://backups/tallymesh --data-dir ./copy
     tallymesh serve --data-dir ./copy --http 127.0.0.1:7170
 
-If a restore was interrupted, run the same command again to continue it.";
+If a restore was interrupted, run the same command again to resume it.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct RestoreArgs {
-    /// Where the backups are: a directory, or s3://bucket/prefix[?endpoint=http://host:port], with
+    /// Backup location: a directory, or s3://bucket/prefix[?endpoint=http://host:port], with
     /// credentials from this command's environment
     from: String,
     #[command(flatten)]
     which: WhichArgs,
     #[command(flatten)]
     key: KeyArgs,
-    /// Configuration file of the node that will start with the data
+    /// Configuration file of the node that will use the restored data
     #[arg(long, value_name = "FILE", env = "TALLYMESH_CONFIG")]
     config: Option<PathBuf>,
     /// Name of that node [node.name]
@@ -56,11 +56,11 @@ pub struct RestoreArgs {
     /// Override a setting; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
-    /// Send alert messages from the start. Without this, they are silenced, because the old cluster
-    /// may still send them
+    /// Enable alert notifications right away. By default they are silenced, because the old cluster
+    /// may still be sending them
     #[arg(long)]
     with_alerts: bool,
-    /// Only say what would be restored
+    /// Only show what would be restored
     #[arg(long)]
     dry_run: bool,
 }

@@ -10,32 +10,31 @@ use crate::config::Sources;
 
 const EXAMPLES: &str = "\
 Examples:
-  One node with all defaults: data in ./tallymesh-data, dashboard \
-                        at http://127.0.0.1:7070
+  Run one node with default settings: data in ./tallymesh-data, dashboard at http://127.0.0.1:7070
     tallymesh serve
 
   With a configuration file, and one setting overridden:
     tallymesh serve --config cluster.toml --set retention.minute=30d
 
-  Open to other machines, with an admin key, configured by the environment:
+  Accept connections from other machines and set an admin key, using environment variables:
     TALLYMESH_HTTP__ADDR=0.0.0.0:7070 TALLYMESH_AUTH__ADMIN_KEY=$(openssl rand -hex 32) tallymesh \
                         serve
 
-  One of three nodes that found a cluster (with the same --join on all three, and a different \
-                        --node, --data-dir, --http and --peer on each):
+  Bootstrap a three-node cluster (use the same --join on all three nodes, and a different --node, \
+                        --data-dir, --http and --peer on each):
     tallymesh serve --node n1 --data-dir ./n1 --http 127.0.0.1:7070 --peer 127.0.0.1:7071 \\
       --join 127.0.0.1:7071,127.0.0.1:7072,127.0.0.1:7073 --set peer.cookie_file=./cookie
 
-  The same if one DNS name stands for all three, such as that of a Kubernetes service:
+  The same, with one DNS name that resolves to all three nodes, such as a Kubernetes service:
     tallymesh serve --node n1 --peer 10.0.0.1:7071 --join tallymesh-peers:7071 --expect 3 --set \
                         peer.cookie_file=./cookie
 
-On SIGTERM or Ctrl-C, the node finishes running requests and exits with code 0.";
+On SIGTERM or Ctrl-C, the node finishes in-flight requests and exits with code 0.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ServeArgs {
-    /// Configuration file [default: all settings have their defaults]
+    /// Configuration file [default: none; built-in defaults are used]
     #[arg(long, value_name = "FILE", env = "TALLYMESH_CONFIG")]
     config: Option<PathBuf>,
     /// Name of this node [node.name]
@@ -50,25 +49,24 @@ pub struct ServeArgs {
     /// Address for other nodes: TCP, and UDP for gossip [peer.addr]
     #[arg(long, value_name = "ADDR")]
     peer: Option<String>,
-    /// Address that other nodes connect to, if it is not --peer [peer.advertise]
+    /// Address that other nodes connect to, if different from --peer [peer.advertise]
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
-    /// Peer addresses: of all nodes that found the cluster, this one included, or of any members of
-    /// an existing one [cluster.join]
+    /// Peer addresses of all nodes that bootstrap a new cluster (including this one), or of any
+    /// members of an existing cluster [cluster.join]
     #[arg(long, value_name = "ADDR,...", value_delimiter = ',')]
     join: Vec<String>,
-    /// Give everybody all permissions, without a key: only for networks that you trust as a whole
-    /// [auth.open]
+    /// Allow full access without an API key; use only on fully trusted networks [auth.open]
     #[arg(long)]
     open: bool,
-    /// How many nodes found the cluster, if one DNS name in --join stands for all of them
-    /// [cluster.bootstrap_expect]
+    /// Number of nodes that bootstrap the cluster, if one DNS name in --join resolves to all of
+    /// them [cluster.bootstrap_expect]
     #[arg(long, value_name = "N")]
     expect: Option<u16>,
-    /// Override a setting; repeatable. A value that is not valid TOML is taken as text
+    /// Override a setting; repeatable. A value that is not valid TOML is treated as a string
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
-    /// Exit together with this parent process, as on SIGTERM
+    /// Shut down as if on SIGTERM when this parent process exits
     #[arg(long, value_name = "PID", hide = true)]
     ends_with: Option<u32>,
 }

@@ -2,7 +2,7 @@
 
 use tallymesh_cli::CliError;
 
-/// Send the events of Kafka topics to a node (not in this build).
+/// Send events from Kafka topics to a node (not available in this build).
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub struct ConsumeArgs {

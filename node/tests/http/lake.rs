@@ -236,7 +236,7 @@ async fn where_there_is_no_room_the_oldest_minutes_go_and_events_are_counted_on(
     let mut node = TestNode::start_with(roomy).await;
     send(&node, 0, 10_000).await;
     node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
-    node.until("tallymesh_shard_given_up_windows_total", |windows| windows > 0.0).await;
+    node.until("tallymesh_shard_evicted_windows_total", |windows| windows > 0.0).await;
     send(&node, 10_000, 10_010).await;
     let days =
         node.get("/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&agg=events").await;

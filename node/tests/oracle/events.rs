@@ -1,5 +1,5 @@
-//! Events in all the odd forms that clients send. Each is created together with its meaning, so no
-//! JSON is parsed here.
+//! Generates events in all the odd forms that clients send. Each is created together with what the
+//! node should read from it, so no JSON is parsed here.
 
 use std::collections::BTreeMap;
 

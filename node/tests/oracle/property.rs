@@ -1,4 +1,5 @@
-//! Property test with random worlds; their number can be set in the environment.
+//! Property test: the answers of a node equal a plain count, in random scenarios (see `world.rs`).
+//! The number of scenarios can be set in the environment.
 
 use super::world::World;
 

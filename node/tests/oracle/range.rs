@@ -1,5 +1,5 @@
-//! Determines which stored windows a query covers: its own range and the one it is compared with,
-//! by step.
+//! Determines which stored windows each step of a query covers, both in the query's own time range
+//! and in the range that it is compared with.
 
 use super::ask::Width;
 use super::calendar::{DAY, HOUR, MINUTE, Zone};

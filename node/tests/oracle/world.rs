@@ -1,5 +1,5 @@
-//! One node with random definitions and history: batches, duplicates, time and restarts in random
-//! order, with queries in between.
+//! A random test scenario, called a world: one node with random definitions. Batches, duplicates,
+//! the passing of time and restarts happen in random order, with queries in between.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! A cache of merged runs: the rows of one day from all shards, sorted by person. A query reads a
-//! block from start to end and finds all rows of a person side by side.
+//! Merges the runs of one day from all shards into a larger run, a `Block`, and caches it. Like
+//! every run, a block is sorted by person, so a query reads it from start to end and finds all rows
+//! of a person side by side.
 //!
 //! A block replaces exactly the runs that it was merged from. Late events arrive in runs of their
 //! own. If a query lacks one of the runs, for example because its events expired, were deleted, or
@@ -24,7 +25,7 @@ const ROWS_MIN: usize = crate::people::LARGE_ROWS;
 const ROWS_MAX: usize = 1 << 22;
 
 /// A block that was not used by this many queries in a row may be evicted for a new one.
-const QUESTIONS_KEPT: u64 = 100;
+const QUERIES_KEPT: u64 = 100;
 
 struct Block {
     members: Vec<Weak<Run>>,
@@ -40,7 +41,7 @@ struct Block {
 #[derive(Default)]
 pub struct Blocks {
     all: Mutex<Vec<Arc<Block>>>,
-    questions: AtomicU64,
+    queries: AtomicU64,
     /// Held while blocks are merged.
     making: Mutex<()>,
 }
@@ -73,7 +74,7 @@ impl Blocks {
         from_ms: i64,
         to_ms: i64,
     ) -> (Vec<Source>, ToJoin) {
-        let question = self.questions.fetch_add(1, Ordering::Relaxed) + 1;
+        let query = self.queries.fetch_add(1, Ordering::Relaxed) + 1;
         let blocks = self.lock().clone();
         let places: HashMap<*const Run, usize> =
             sources.iter().enumerate().map(|(at, source)| (Arc::as_ptr(&source.run), at)).collect();
@@ -88,7 +89,7 @@ impl Blocks {
                 continue;
             };
             members.iter().for_each(|at| is_in_block[*at] = true);
-            block.used.store(question, Ordering::Relaxed);
+            block.used.store(query, Ordering::Relaxed);
             let meaning = |(member, kind): &(u32, u32)| -> Meaning {
                 let source = &sources[*members.get(*member as usize)?];
                 source.meanings.get(*kind as usize).copied().flatten()
@@ -133,13 +134,13 @@ impl Blocks {
         };
         for group in groups {
             let expected: usize = group.iter().map(|source| source.run.bytes()).sum();
-            let question = self.questions.load(Ordering::Relaxed);
+            let query = self.queries.load(Ordering::Relaxed);
             // Keep recently used blocks. Otherwise frequent queries would keep evicting each
             // other's blocks.
             let is_needed =
-                |block: &Block| block.used.load(Ordering::Relaxed) + QUESTIONS_KEPT >= question;
+                |block: &Block| block.used.load(Ordering::Relaxed) + QUERIES_KEPT >= query;
             if self.drop_until(expected, bytes_max, &is_needed) {
-                let block = Arc::new(Block::of(&group, question));
+                let block = Arc::new(Block::of(&group, query));
                 let mut all = self.lock();
                 // Drops the smaller blocks that contain any of the same runs.
                 all.retain(|old| {
@@ -215,7 +216,7 @@ impl Block {
         self.run.bytes() + size_of_val(&self.kinds[..]) + size_of_val(&self.members[..])
     }
 
-    fn of(group: &[Source], question: u64) -> Self {
+    fn of(group: &[Source], query: u64) -> Self {
         let (mut run, mut kinds, mut numbers) = (
             RunBuilder::with_room(group.iter().map(|source| source.run.rows()).sum()),
             Vec::new(),
@@ -233,6 +234,6 @@ impl Block {
             run.take_in(&source.run, 0, u64::MAX, &mut number);
         }
         let members = group.iter().map(|source| Arc::downgrade(&source.run)).collect();
-        Self { members, kinds, run: Arc::new(run.build()), used: AtomicU64::new(question) }
+        Self { members, kinds, run: Arc::new(run.build()), used: AtomicU64::new(query) }
     }
 }

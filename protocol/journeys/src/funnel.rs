@@ -1,9 +1,12 @@
-//! Funnels: how far people got, step by step.
+//! Finds out how far a person got through the steps of a funnel.
 //!
-//! A "way" is a sequence of a person's events that matches the steps. A person counts once, with
-//! the way that got furthest. Of two that got equally far, the one with the later entry counts:
-//! anything that can follow the earlier entry can also follow the later one, so one pass over a
-//! person's rows is exact. The tests compare the result with all possible ways.
+//! A "way" is a sequence of a person's events that matches the steps, and its first event is the
+//! "entry". By default a person counts once, with the way that got furthest; `Count` can ask to
+//! count every entry or every visit instead.
+//!
+//! If two ways got equally far, the one with the later entry counts. Anything that can follow the
+//! earlier entry can also follow the later one, so one pass over a person's rows is exact. The
+//! tests compare the result with all possible ways.
 
 mod any;
 mod entries;

@@ -1,9 +1,11 @@
-//! Follows people from event to event: funnels, sessions, retention and paths, as pure functions of
-//! [`Row`]s.
+//! Computes funnels, sessions, retention and paths by following people from event to event.
+//! Everything here is a pure function of [`Row`]s. A row is one event, reduced to what a query
+//! needs.
 //!
-//! Most rows are stored in [`Run`]s, in a few bytes each, which are built once and read by many
-//! queries. [`People`] brings the rows of one person together, including those from before a login
-//! ([`Link`]), and passes one person after the other to a [`Tally`], on all cores.
+//! Most rows are stored in [`Run`]s, where they are sorted by person and take a few bytes each. A
+//! run is built once and read by many queries. [`People`] brings the rows of one person together,
+//! including those from before a login ([`Link`]). It passes one person after the other to a
+//! [`Tally`], which counts them. This happens on all cores.
 
 mod blocks;
 pub mod distinct;

@@ -1,4 +1,4 @@
-//! Paths: what people do next, and after that.
+//! Counts people by their path: the sequence of things that they did from a start event on.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! Retention: who comes back in the periods after the first one.
+//! Counts how many people come back in the periods after their first one. People who started in the
+//! same period form a cohort.
 
 use crate::{People, Row, Stop, Tally};
 

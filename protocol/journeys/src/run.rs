@@ -1,7 +1,8 @@
-//! Rows as they are stored and sent: sorted by person, in about seven bytes each.
+//! A `Run` is the compact form in which rows are stored and sent. Its rows are sorted by person and
+//! take about seven bytes each.
 //!
-//! People are divided into parts by the highest bits of their numbers, in the same way in all runs.
-//! So different cores can work on different parts.
+//! Each person has a number, taken from the hash of their id. Its highest bits divide people into
+//! parts, in the same way in all runs, so that different cores can work on different parts.
 
 mod build;
 mod cursor;

@@ -1,4 +1,5 @@
-//! Visits: events of one person without a long pause between them.
+//! Splits the events of each person into visits (sessions), and counts them. A visit is a series of
+//! events without a long pause between them.
 //!
 //! Only a pause ends a visit, neither midnight nor a login. A late event may join two visits.
 

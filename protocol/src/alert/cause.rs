@@ -1,9 +1,10 @@
-//! Finds the cause of an incident: a property value whose share of the events changed at one
-//! moment, while the others continued as before.
+//! Looks for the cause of an incident: a property value whose share of the events suddenly changed,
+//! while the other values continued as before.
 //!
 //! The time of an alert only says when the problem was noticed. A new rule, or one with a long time
-//! window, notices it late, and the events right before may already be affected. So the moment of
-//! the change is searched too, by comparing each value's share before and after every step.
+//! window, notices it late, and the events just before the alert may already be affected. So this
+//! module also looks for the moment of the change, by comparing each value's share before and after
+//! every time step.
 
 use std::ops::Range;
 

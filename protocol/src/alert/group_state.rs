@@ -1,5 +1,5 @@
-//! The state of a group over consecutive minutes: for how long the condition has held, or has not
-//! held any more.
+//! Decides when an incident begins and ends for one group of a rule (such as one country). It
+//! tracks, minute by minute, for how long the condition has held or has stopped holding.
 
 use super::Terms;
 use super::condition::Verdict;

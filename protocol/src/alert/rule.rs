@@ -1,4 +1,4 @@
-//! A rule as written by people, and its parsed form.
+//! An alert rule as people write it (`Rule`), and how it is checked and parsed into `Terms`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -27,7 +27,7 @@ const WARM_UP_MORE_MINUTES_MAX: u32 = 240;
 /// Maximum number of channels of a rule.
 const CHANNELS_MAX: usize = 10;
 
-/// How serious an incident is. Channels pass it on.
+/// Severity of the rule's incidents. It is passed on to the channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -49,9 +49,9 @@ impl Severity {
     }
 }
 
-/// What happens if the numbers of a rule are unknown, for example because a shard does not answer.
-/// `keep`: the state stays as it was. `alert`: an incident begins once they have been unknown for
-/// as long as `for` says, and for at least five minutes.
+/// What to do when a rule's value cannot be determined, for example because a shard does not
+/// respond. `keep`: keep the current state. `alert`: open an incident once the value has been
+/// unknown for the `for` duration, and for at least five minutes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = AlertUnknown)]
@@ -64,68 +64,68 @@ pub enum Unknown {
     Alert,
 }
 
-/// An alert rule: what it observes, when that is an incident, and which channels are notified.
+/// An alert rule: what it monitors, when it fires, and which channels it notifies.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = AlertRule)]
 pub struct Rule {
-    /// What the rule observes. Left out if the rule has `fleet`.
+    /// What the rule monitors. Omitted if the rule has `fleet`.
     #[serde(default)]
     #[schema(required = false)]
     pub query: Watched,
-    /// The condition for an incident: `> 100`, `< 2%`, `dropped > 20% hour` (also `rose` and
-    /// `changed`, and `day` and `week`), `unusual` or `absent`. Not needed with `promql`: then
-    /// every series that the expression returns is an incident.
+    /// The condition that triggers an incident: `> 100`, `< 2%`, `dropped > 20% hour` (also with
+    /// `rose` or `changed`, and `day` or `week`), `unusual` or `absent`. Optional with `promql`, in
+    /// which case the rule fires for every series that the expression returns.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false, example = "dropped > 20% hour")]
     pub when: String,
-    /// A condition about the cluster itself, instead of `query` and `when`. Only for keys that may
-    /// administer the cluster: `disk_free < 10%`, `shards_without_majority > 0`, `nodes_down > 0`,
-    /// `lag > 1000`, `certificate < 14d`, `clock_off > 1s`.
+    /// A condition on the cluster itself, used instead of `query` and `when`: `disk_free < 10%`,
+    /// `shards_without_majority > 0`, `nodes_down > 0`, `lag > 1000`, `certificate < 14d` or
+    /// `clock_off > 1s`. Requires a key that can administer the cluster.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub fleet: String,
-    /// How long the condition has to hold, in every minute, before an incident begins; at most
-    /// `1d`.
+    /// How long the condition must hold continuously before an incident is opened. At most `1d`.
     #[serde(default, rename = "for", skip_serializing_if = "Span::is_zero")]
     #[schema(value_type = String, required = false, default = "0s")]
     pub lasts: Span,
-    /// Value at which an incident ends, such as `1%`. By default it is the limit in `when`.
+    /// Threshold at which an incident is resolved, such as `1%`. Defaults to the threshold in
+    /// `when`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub clear: String,
-    /// How long the value has to be normal before the incident ends; at most `1d`.
+    /// How long the value must be back to normal before the incident is resolved. At most `1d`.
     #[serde(default = "five_minutes")]
     #[schema(value_type = String, default = "5m")]
     pub keep: Span,
-    /// Minimum number of events for a judgement; those of `per`, if the rule has it. With fewer,
-    /// the state stays as it was.
+    /// Minimum number of events required to evaluate the rule. If the rule has `per`, this applies
+    /// to the events of that metric. With fewer events, the state does not change.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[schema(required = false)]
     pub min_events: u64,
-    /// What happens if the numbers are unknown: the state stays as it was (`keep`), or an incident
-    /// begins (`alert`).
+    /// What to do when the value cannot be determined: keep the current state (`keep`) or open an
+    /// incident (`alert`).
     #[serde(default, skip_serializing_if = "is_kept")]
     #[schema(required = false)]
     pub unknown: Unknown,
-    /// How serious an incident is. Channels pass it on.
+    /// Severity of the rule's incidents. It is passed on to the channels.
     #[serde(default)]
     #[schema(required = false)]
     pub severity: Severity,
-    /// Names of the channels that are notified, at most 10.
+    /// Names of the channels to notify, at most 10.
     #[serde(default, deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub to: Vec<String>,
-    /// How often channels are notified again while the incident lasts; at least `5m`. Without it,
-    /// they are notified once.
+    /// Interval between repeat notifications while the incident is open. At least `5m`. If omitted,
+    /// channels are notified once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = String, required = false, nullable = false, example = "4h")]
     pub repeat: Option<Span>,
-    /// Text for messages, such as what the incident means.
+    /// Text to include in notifications, such as what the incident means.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub description: String,
-    /// Web address of instructions, for messages.
+    /// URL of a runbook to include in notifications.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub runbook: String,

@@ -42,7 +42,7 @@ pub struct Silence {
     pub why: String,
 }
 
-/// Hours of the week in some time zone.
+/// A recurring weekly time window in a given time zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = WeeklySilence)]

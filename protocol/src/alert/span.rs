@@ -1,4 +1,4 @@
-//! Durations in rules.
+//! Parses and prints the durations in alert rules, such as `5m` or `1h30m`.
 
 use std::fmt;
 use std::str::FromStr;

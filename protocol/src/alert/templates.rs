@@ -1,5 +1,5 @@
-//! Alert rules for typical kinds of products. The files can also be applied with
-//! `tallymesh alerts apply`.
+//! Ready-made alert rules for typical kinds of products. Each template is a file of rules, which
+//! can also be applied with `tallymesh alerts apply`.
 
 use std::sync::LazyLock;
 
@@ -15,19 +15,19 @@ const FILES: [(&str, &str); 4] = [
     ("api", include_str!("templates/api.toml")),
 ];
 
-/// A set of alert rules for a kind of product.
+/// A set of alert rules for one type of product.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = AlertTemplate)]
 pub struct Template {
     /// Identifier of the template.
     pub name: &'static str,
-    /// Name of the template for people.
+    /// Display name of the template.
     pub title: String,
-    /// The rules. They name no channels yet.
+    /// The rules, with no channels set.
     pub rules: Vec<NamedRule>,
 }
 
-/// A rule with the name under which it can be saved.
+/// A rule and a name to save it under.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct NamedRule {
     pub name: String,

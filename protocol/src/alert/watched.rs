@@ -1,4 +1,5 @@
-//! What a rule observes: a metric, a formula of several metrics, or a PromQL expression.
+//! What an alert rule observes: a metric, a formula of several metrics, a PromQL expression, or the
+//! conversion rate of a funnel.
 
 pub(super) mod funnel;
 
@@ -16,7 +17,7 @@ use funnel::Followed;
 /// Maximum length of a rule's expression, in bytes. Messages contain the expression.
 const EXPRESSION_BYTES_MAX: usize = 4 << 10;
 
-/// What an alert rule observes. Fields have the same meaning as in a query.
+/// What an alert rule monitors. Fields have the same meaning as in a query.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = AlertQuery)]
@@ -29,53 +30,53 @@ pub struct Watched {
     #[serde(default = "count")]
     #[schema(default = "count")]
     pub agg: String,
-    /// A formula of several metrics, instead of `metric`, `agg` and `per`, such as
-    /// `(refund + chargeback) / purchase`.
+    /// A formula over several metrics, such as `(refund + chargeback) / purchase`. Use instead of
+    /// `metric`, `agg` and `per`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub formula: String,
-    /// A PromQL expression, instead of all other fields. It is evaluated at the end of each minute,
-    /// and its labels identify the groups. Without `when`, every series that it returns is an
-    /// incident, as in Prometheus.
+    /// A PromQL expression, used instead of all other fields. It is evaluated at the end of each
+    /// minute, and its labels identify the groups. Without `when`, the rule fires for every series
+    /// that the expression returns, as in Prometheus.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub promql: String,
-    /// The steps of a funnel, instead of `metric`, `agg`, `per`, `formula` and `promql`, written as
-    /// for `/v1/funnel`: `signup_started,signup_completed`. The value is the share of people who
-    /// reached the last step, of those who began within `over` (a day by default).
+    /// Funnel steps in the syntax of `/v1/funnel`, such as `signup_started,signup_completed`. Use
+    /// instead of `metric`, `agg`, `per`, `formula` and `promql`. The value is the conversion rate
+    /// of the people who entered the funnel within `over` (one day by default).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub funnel: String,
-    /// How much time people have for the `funnel`; an hour by default. They are only judged when it
-    /// has passed.
+    /// How long people have to complete the `funnel`. Defaults to one hour. A person is evaluated
+    /// only after this time has passed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = String, required = false, nullable = false, example = "1h")]
     pub window: Option<Span>,
-    /// Name of the value in messages. By default it is the metric or the formula.
+    /// Name of the value in notifications. Defaults to the metric or the formula.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub name: String,
-    /// The time before each minute from which the value is computed; `1m` to `1d`. Conditions such
-    /// as `dropped > 20% hour` have a time of their own.
+    /// The lookback window over which the value is computed each minute, from `1m` to `1d`.
+    /// Conditions such as `dropped > 20% hour` define their own window.
     #[serde(default = "five_minutes")]
     #[schema(value_type = String, default = "5m")]
     pub over: Span,
-    /// The denominator, if the value is a share: with `page_view` here, `error_occurred` is
-    /// observed as errors per page view.
+    /// The denominator, if the value is a ratio. For example, `error_occurred` with `per` set to
+    /// `page_view` monitors errors per page view.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "page_view")]
     pub per: Option<String>,
-    /// Dimensions to group by. Each group is judged on its own.
+    /// Dimensions to group by. Each group is evaluated separately.
     #[serde(default, deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub group_by: Vec<String>,
-    /// Filters, written as in a query: `country_code:DE`. They also apply to the metrics of `per`
+    /// Filters in query syntax, such as `country_code:DE`. They also apply to the metrics in `per`
     /// and `formula`.
     #[serde(default, deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub filter: Vec<String>,
-    /// IANA time zone for the condition `unusual`, which compares with the same time of the week;
-    /// UTC by default.
+    /// IANA time zone for the `unusual` condition, which compares against the same time of the
+    /// week. Defaults to UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "Europe/Berlin")]
     pub tz: Option<String>,

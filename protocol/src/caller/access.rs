@@ -12,9 +12,10 @@ use crate::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX};
 /// Maximum number of names in one list of a [`Narrowing`].
 pub const NARROWING_NAMES_MAX: usize = 100;
 
-/// What an API key is allowed to do. `ingest`: send events; such a key reads nothing, so it may be
-/// public, as in a web page. `query`: run queries. `sql`: run SQL statements, which can read all
-/// data of the tenant. `admin`: everything, including keys and metric definitions.
+/// What an API key is allowed to do. `ingest`: send events. Such a key cannot read anything, so it
+/// can be public, for example in a web page. `query`: run queries. `sql`: run SQL statements, which
+/// can read all of the tenant's data. `admin`: everything, including managing keys and metric
+/// definitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
@@ -85,7 +86,7 @@ impl From<Scopes> for Vec<Scope> {
     }
 }
 
-/// Restrictions of an API key. An empty list restricts nothing.
+/// Restrictions on an API key. An empty list means no restriction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Narrowing {
@@ -93,27 +94,28 @@ pub struct Narrowing {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub events: Vec<String>,
-    /// Names of the metrics that it may query. `*`, which counts all events, has to be listed like
-    /// any other.
+    /// Names of the metrics that the key may query. `*`, which counts all events, must be listed
+    /// explicitly like any other metric.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub metrics: Vec<String>,
-    /// Named queries that it may run (`/v1/named`), or `dashboard:NAME` for what a dashboard shows.
-    /// It can then run nothing else.
+    /// Named queries that the key may run (`/v1/named`), or `dashboard:NAME` for the queries on a
+    /// dashboard. If set, the key cannot run any other queries.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub queries: Vec<String>,
-    /// Filters that are added to each query of the key, written as for `filter` of `/v1/query`.
+    /// Filters added to every query made with the key, in the syntax of the `filter` parameter of
+    /// `/v1/query`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub filter: Vec<String>,
     /// Origins of the web pages that may use the key: `https://shop.example`, or
-    /// `https://*.shop.example` for all subdomains. Anybody can copy such a key, so its events
-    /// may not have a `weight`.
+    /// `https://*.shop.example` for all subdomains. Because anyone can copy such a key, events sent
+    /// with it cannot have a `weight`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub origins: Vec<String>,
-    /// Maximum number of requests per second, at each node.
+    /// Maximum number of requests per second, per node.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub rate: Option<u32>,

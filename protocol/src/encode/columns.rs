@@ -1,4 +1,4 @@
-//! The columns of one shard while a request is encoded.
+//! Collects the columns of one shard's batch while the events of a request are encoded.
 
 use std::cell::RefCell;
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,5 @@
-//! Profiles of the users whose events are encoded, if some metric uses them.
+//! Looks up the profiles of users while their events are encoded. This is only needed if a metric
+//! uses properties of profiles.
 
 use std::sync::Arc;
 

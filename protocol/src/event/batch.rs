@@ -1,5 +1,6 @@
-//! The columnar batch in the log of a shard. Keys are stored once, columns have a fixed width, and
-//! everything is read in place when the entry is applied.
+//! `ShardBatch` holds the events that a request has for one shard, as columns. It is the form in
+//! which events are written to the shard's log. Each key is stored once, columns have a fixed
+//! width, and everything is read in place when the log entry is applied.
 
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Parses JSON text into an [`Event`]. Everything about an event is checked here, once.
 //!
 //! There are two parsers with the same result. `scan` makes a single pass over the text and handles
-//! nearly all events. What it does not accept goes to `slow`, which uses serde_json, and either
+//! nearly all events. What it does not accept goes to `fallback`, which uses serde_json, and either
 //! accepts it after all (escaped keys) or explains the error. Both only locate the fields; `fields`
 //! then builds the event according to `rules`.
 

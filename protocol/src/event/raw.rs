@@ -1,15 +1,26 @@
-//! The raw content of events beyond what is counted: their ids as they were sent, and their
-//! properties. It follows the columns of a batch, so that an event is either both counted and
-//! stored, or neither. It is only decoded when somebody asks for single events.
+//! Encodes the parts of events that are stored but not counted: their ids as they were sent, their
+//! schema version and their properties. This section follows the columns of a batch, so that an
+//! event is either both counted and stored, or neither. It is only decoded when somebody reads raw
+//! events.
 //!
-//! Little-endian: length of the fields, of the compressed texts and of the texts, `u32` each, and
-//! four zeroes; the fields; the texts, as an LZ4 block if the last two lengths differ.
+//! The section has two areas: the "fields", with a row for each event, and the "texts", with the
+//! properties of all events. Layout, little-endian:
 //!
-//! The fields have a row for each event: five texts, in the order of [`RawRow`], and the length of
-//! its properties among the texts. A text begins with a byte: 0 means none, 1 a UUID in its usual
-//! spelling as 16 bytes, 255 a length of two bytes and the text, and any other value the length
-//! plus 2. For properties 0 means none, 1 that they were too long, and any other value the length
-//! plus 2.
+//! - Three `u32`: the lengths of the fields, of the compressed texts and of the uncompressed texts.
+//!   Then four zero bytes.
+//! - The fields.
+//! - The texts. They are an LZ4 block if the last two lengths differ.
+//!
+//! A row of the fields has five strings, in the order of [`RawRow`], and then a number for the
+//! event's properties. The first byte of a string says what follows:
+//!
+//! - 0: nothing, the string is absent.
+//! - 1: the 16 bytes of a UUID that was sent in its usual spelling.
+//! - 255: a length of two bytes, and the string.
+//! - Any other value: the string, whose length is that value minus 2.
+//!
+//! The number for the properties is LEB128. It is 0 if there are none, 1 if they were left out
+//! because they were too long, and otherwise their length in the texts plus 2.
 
 mod text;
 

@@ -1,6 +1,7 @@
-//! Hashes of users and sessions for distinct counts. They are stored in files, backups and exports,
-//! so they are keyed with a secret of the tenant: without it nobody can test whether a person is
-//! included. SipHash-2-4 (Aumasson, Bernstein: "SipHash: a fast short-input PRF", 2012).
+//! Hashes the ids of users and sessions for distinct counts. The hashes are stored in files,
+//! backups and exports, so they are keyed with a secret of the tenant: without it nobody can test
+//! whether a person is included. The function is SipHash-2-4 (Aumasson, Bernstein: "SipHash: a fast
+//! short-input PRF", 2012).
 
 /// Length of a tenant's secret in bytes.
 pub const SECRET_BYTES: usize = 16;

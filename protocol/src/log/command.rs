@@ -1,18 +1,22 @@
-//! The commands in the log of a shard. They are versioned, and read in place.
+//! Encodes and parses commands. A command is the content of an entry in the log of a shard, and
+//! tells every replica what to do next. Commands are versioned, and batches are read in place.
 //!
-//! A command contains everything that the state of a shard depends on, including the time:
-//! `log_time` is the log time, from the leader's clock.
+//! The state of a shard depends on nothing but its commands. A replica must not read its own clock,
+//! so the leader writes the time into each command (`log_time_ms`).
 //!
-//! Layout, little-endian: magic `TMCM`, version `u16`, kind `u16`, log time `i64` (16 bytes). Then,
-//! depending on the kind:
+//! Layout, little-endian: magic `TMCM`, version `u16`, kind `u16`, log time `i64` (16 bytes). What
+//! follows depends on the kind:
 //!
-//! - `Batches`: a `u32` count and 12 zero bytes; for each part a `u32` length, 4 zero bytes, the
-//!   `u64` number of the request, the encoded batch, and zeroes to the next multiple of 16.
-//! - `Configure`: the JSON of [`ShardSettings`].
-//! - `History`: a `u32` length, 12 zero bytes, the JSON of [`HistoryEntry`], and the contents of
-//!   its files.
-//! - `Replay`: a `u32` length, 12 zero bytes, the JSON of [`ReplayEntry`], zeroes to the next
-//!   multiple of 16, and a batch if the entry has one.
+//! - `Batches` (1) has a part for each request in it. A part is an encoded batch of events, or
+//!   changes of profiles. First come the number of parts `u32` and 12 zero bytes. Then, for each
+//!   part: a `u32` length, 4 zero bytes, the `u64` number of the request, the content, and zeroes
+//!   to the next multiple of 16.
+//! - `Tick` (2) only advances the log time. Nothing follows.
+//! - `Configure` (3): the JSON of [`ShardSettings`].
+//! - `History` (4): a `u32` length, 12 zero bytes, the JSON of [`HistoryEntry`], and the contents
+//!   of its files.
+//! - `Replay` (5): a `u32` length, 12 zero bytes, the JSON of [`ReplayEntry`], zeroes to the next
+//!   multiple of 16, and the entry's data if it has any: a batch, or a list of deleted events.
 
 use bytes::Bytes;
 use rkyv::util::AlignedVec;

@@ -82,7 +82,8 @@ pub enum Move {
         class: Option<String>,
     },
     /// Deletes windows of a grain before the end of their retention, because the disk is full.
-    GiveUp { grain: Grain, before_ms: i64 },
+    #[serde(rename = "give_up")]
+    EvictWindows { grain: Grain, before_ms: i64 },
     /// Removes unused keys, so that their ids can be reused. From this entry on, the shard records
     /// which keys are used, in preparation for the next removal.
     Forget { keys: Vec<u32> },
@@ -90,7 +91,8 @@ pub enum Move {
     /// deleted or have expired are left out.
     LeaveRaw { below: u64, files: Vec<HistoryFile> },
     /// Deletes raw events that arrived before this time, because the disk is full.
-    GiveUpRaw { before_ms: i64 },
+    #[serde(rename = "give_up_raw")]
+    EvictRaw { before_ms: i64 },
     /// Deletes windows of metrics whose retention override has expired. Affects the windows of
     /// `grain` in partitions that end by `before_ms`.
     Expire { grain: Grain, before_ms: i64, metrics: Vec<OfMetric> },
@@ -126,9 +128,9 @@ impl Move {
             Self::Merge { file, .. } => std::slice::from_ref(file),
             Self::Rewrite { file, .. } => file.as_slice(),
             Self::Store { .. }
-            | Self::GiveUp { .. }
+            | Self::EvictWindows { .. }
             | Self::Forget { .. }
-            | Self::GiveUpRaw { .. }
+            | Self::EvictRaw { .. }
             | Self::Expire { .. }
             | Self::KeepRaw { .. }
             | Self::LoseRaw { .. } => &[],
@@ -138,7 +140,7 @@ impl Move {
     /// The first log format that supports this entry.
     pub fn format(&self) -> u16 {
         match self {
-            Self::LeaveRaw { .. } | Self::GiveUpRaw { .. } => FORMAT_RAW,
+            Self::LeaveRaw { .. } | Self::EvictRaw { .. } => FORMAT_RAW,
             Self::Expire { .. } | Self::KeepRaw { .. } | Self::Rewrite { .. } => {
                 FORMAT_OWN_RETENTION
             }

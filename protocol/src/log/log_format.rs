@@ -1,5 +1,5 @@
-//! The formats of log entries, each named after what it introduced. A cluster uses one only when
-//! all its nodes can read it.
+//! The version numbers of the format of log entries, each named after the feature that it
+//! introduced. A cluster uses a version only when all its nodes can read it.
 
 /// 3: parts have request numbers, by which a shard recognises a retried request. Used for entries
 /// that contain such a number. The sender must make sure that all replicas can read this format.

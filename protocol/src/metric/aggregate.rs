@@ -1,5 +1,6 @@
-//! Mergeable aggregates for one cell (group x step) of an answer. Stored windows have a more
-//! compact form in `storage`, and are read into this one.
+//! `Accumulator` collects the aggregates for one cell of an answer, that is, for one group in one
+//! time step. Accumulators can be merged. Stored windows have a more compact form in `storage`, and
+//! are added to an accumulator when they are read.
 
 mod distinct;
 mod quantiles;

@@ -1,4 +1,4 @@
-//! Cardinality budgets: how many metric keys are stored separately, and what represents the rest.
+//! Cardinality budgets limit how many metric keys are counted separately.
 //!
 //! Beyond the budget, a new key of a metric is counted under the metric's **`__other__` key**, in
 //! which every dimension is [`OTHER`]. An event name beyond the budget of names is counted under

@@ -1,6 +1,6 @@
-//! Metric keys as bytes: `kind, tenant, metric, dimension values`. Every text is preceded by its
-//! length, so that different keys never have the same encoding. The home key of an event is the key
-//! of its default metric.
+//! Encodes metric keys as bytes: `kind, tenant, metric, dimension values`. Every text is preceded
+//! by its length, so that different keys never have the same encoding. The home key of an event is
+//! its key in the default metric, which counts all events of its name.
 
 use serde::{Deserialize, Serialize};
 

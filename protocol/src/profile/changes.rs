@@ -1,6 +1,6 @@
-//! Changes of profiles in the log of a shard. Like batches of events they are parts of an entry;
-//! the user determines the shard ([`crate::hash::shard_of_person`]). Nodes use the same format to
-//! send each other profiles.
+//! Encodes changes of profiles for the log of a shard. Like a batch of events, they are one part of
+//! a `Batches` command. The user determines the shard ([`crate::hash::shard_of_person`]). Nodes use
+//! the same format to send each other profiles.
 //!
 //! Little-endian: magic `TMPF`, version `u32`, size limit for all profiles of the shard in bytes
 //! `u64`, number of changes `u32`, length of the tenant's name `u32` and the name; for each change

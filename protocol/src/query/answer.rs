@@ -130,12 +130,12 @@ impl OtherEvents {
     }
 }
 
-/// How many shards took part in an answer.
+/// How many shards contributed to a result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-/// Shards that were queried.
 pub struct ShardsAnswered {
-    /// Shards that answered.
+    /// Number of shards that were queried.
     pub asked: u32,
+    /// Number of shards that responded.
     pub answered: u32,
 }
 
@@ -159,39 +159,39 @@ impl Covered {
 /// Closed windows that late events have reopened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LateOpen {
-    /// Number of such windows, of one minute each.
+    /// Number of reopened one-minute windows.
     pub windows: u64,
-    /// Start of the oldest one.
+    /// Start of the oldest reopened window.
     #[schema(format = DateTime)]
     pub oldest: String,
 }
 
-/// What an answer covers, and how fresh and how exact it is.
+/// What a result covers, and how fresh and accurate it is.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(description = "What an answer covers, and how fresh and how exact it is.")]
+#[schema(description = "What a result covers, and how fresh and accurate it is.")]
 pub struct Receipt {
-    /// Whether every queried shard answered, with every acknowledged write of the range.
+    /// Whether every queried shard responded and included every acknowledged write in the range.
     pub complete: bool,
     /// Start of the time range that was read.
     #[schema(format = DateTime)]
     pub from: String,
-    /// End of that range, exclusive.
+    /// End of the time range, exclusive.
     #[schema(format = DateTime)]
     pub to: String,
-    /// Whether the range that was read differs from the requested one. Without a stored window edge
-    /// at the requested time, the nearest one is used; in an answer by day, days may then begin at
-    /// another hour. Each row says in `covers` what time it is for: show that together with the
-    /// value.
+    /// Whether the range that was read differs from the requested range. If no stored window
+    /// boundary falls on the requested time, the nearest one is used, so days in a daily result may
+    /// start at a different hour. Each row's `covers` field gives the time range it actually
+    /// covers; display it alongside the value.
     #[serde(default)]
     pub rounded: bool,
-    /// The earlier range of a comparison (`compare`), as long as the requested range has been so
-    /// far. Absent without a comparison.
+    /// The earlier range used for the comparison (`compare`). It has the same length as the elapsed
+    /// part of the requested range. Absent without `compare`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub compared: Option<Covered>,
     pub shards: ShardsAnswered,
-    /// Event time up to which all events that arrived in time are counted. It never goes back. Null
-    /// if there has never been an event.
+    /// Event time up to which all on-time events have been counted. It never moves backwards. Null
+    /// if no event has ever arrived.
     #[schema(required, format = DateTime)]
     pub watermark: Option<String>,
     /// Windows before the watermark that late events have reopened, as far as this node knows. Null
@@ -201,26 +201,28 @@ pub struct Receipt {
     pub late_open: Option<LateOpen>,
     /// Age of the oldest shard state that was read, in milliseconds.
     pub freshness_ms: u64,
-    /// Relative error by value name, such as 0.01 for 1 %; 0 means exact.
+    /// Relative error by value name, such as 0.01 for 1%. 0 means exact.
     pub error: BTreeMap<String, f64>,
-    /// Share of the events that sampling has kept (`sampling`), if it concerns this query; 1 means
-    /// all. Counts and sums are scaled up to all events: from n stored events (`agg=events`) they
-    /// are known to about 2 / √n. `users` and `sessions` only count the stored events.
+    /// Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
+    /// events were kept. Counts and sums are scaled up to all events: with n stored events
+    /// (`agg=events`), their relative error is about 2 / √n. `users` and `sessions` count only the
+    /// stored events.
     pub sampled: f64,
-    /// Share of the events in this answer, or possibly missing in it, that exceed the cardinality
-    /// budget, so that their dimension values or names were not stored. In a grouped answer they
-    /// form the group `__other__`. Filters leave them out, because nobody knows whether they match;
-    /// only a filter for `__other__` itself selects them. If a filtered answer counts c events, the
-    /// true count is between c and c / (1 - share). 0 if the answer needs nothing that was not
-    /// stored: the total of a metric is exact whatever the budget, as long as its name was always
-    /// stored. For a comparison, the larger share of the two ranges.
+    /// Share of the events in this result, or possibly missing from it, whose dimension values or
+    /// names were not stored because they exceeded the cardinality budget. In a grouped result,
+    /// they form the `__other__` group. Filters exclude them because it is unknown whether they
+    /// match; only a filter on `__other__` itself selects them. If a filtered result counts c
+    /// events, the true count is between c and c / (1 - share). The share is 0 if the result does
+    /// not depend on anything that was not stored: a metric's total is exact regardless of the
+    /// budget, as long as its name was always stored. For a comparison, this is the larger share of
+    /// the two ranges.
     pub other_share: f64,
-    /// Where the data was read from: `hot` for counted windows, `raw` for the events themselves.
+    /// Where the data was read from: `hot` for aggregated windows, `raw` for raw events.
     pub sources: Vec<String>,
     /// Width of the widest windows that were read.
     #[schema(value_type = crate::time::Grain)]
     pub grain: String,
-    /// Age of the cached answer, in milliseconds. Null if the answer did not come from the cache.
+    /// Age of the cached result, in milliseconds. Null if the result did not come from the cache.
     #[schema(required)]
     pub cache_age_ms: Option<u64>,
     /// Duration of the query, in milliseconds.
@@ -263,26 +265,28 @@ impl Receipt {
     }
 }
 
-/// One row of an answer.
+/// One row of a query result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Row {
     /// Start of the step. Absent without `step`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, format = DateTime)]
     pub time: Option<String>,
-    /// Value of each `group_by` dimension; null if events have none. Absent without `group_by`.
+    /// Value of each `group_by` dimension, or null for events without that dimension. Absent
+    /// without `group_by`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub group: Option<BTreeMap<String, Option<String>>>,
-    /// Whether this row combines all groups beyond `top`. Its group is called `Other`, or
-    /// differently if there is a real group of that name. Absent if false.
+    /// Whether this row combines all groups beyond `top`. Its group is named `Other`, or another
+    /// name if a real group has that one. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub rest: bool,
     /// Value of each requested aggregate; null if there is none.
     #[serde(serialize_with = "whole_as_integer")]
     pub values: BTreeMap<String, Option<f64>>,
-    /// The time range that the values cover, if it is not the requested one (`receipt.rounded`).
+    /// The time range that the values cover, if it differs from the requested range
+    /// (`receipt.rounded`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covers: Option<Box<Covered>>,
@@ -302,7 +306,8 @@ pub struct Compared {
     /// Value of each requested aggregate; null if there is none.
     #[serde(serialize_with = "whole_as_integer")]
     pub values: BTreeMap<String, Option<f64>>,
-    /// The time range that the values cover, if it is not the expected one (`receipt.rounded`).
+    /// The time range that the values cover, if it differs from the expected range
+    /// (`receipt.rounded`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covers: Option<Box<Covered>>,
@@ -434,12 +439,12 @@ pub fn csv_field(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The answer to a query.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Answer {
     #[schema(value_type = Vec<Row>)]
     pub data: Rows,
-    /// Cursor for the next page. Null on the last one.
+    /// Cursor for the next page. Null on the last page.
     #[schema(required)]
     pub cursor: Option<String>,
     pub receipt: Receipt,

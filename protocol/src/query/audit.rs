@@ -1,5 +1,5 @@
-//! The result of an audit, which checks that the data is consistent across all layers that an event
-//! passes through, from the log to external copies.
+//! The report of an audit. An audit checks that all places in which an event is stored or counted
+//! (the "layers") agree, from the log to external copies.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,12 +9,12 @@ use crate::time::Grain;
 /// Maximum number of differences that a node lists for one run. Further ones are only counted.
 pub const DIFFERENCES_MAX: usize = 200;
 
-/// The places where data is stored, in the order in which an event reaches them. Look for an error
-/// at the first one that differs. `log`: the write-ahead log since the last snapshot, read from
-/// disk and counted again. `memory`: what queries read. `snapshot`: the files that a restart begins
-/// with. `replicas`: copies of a shard on other nodes. `warm`: local history files. `cold`: history
-/// files in the store of `lake.url`. `tables`: open tables that are kept up to date. `clickhouse`:
-/// the export to ClickHouse.
+/// A layer in which data is stored. Layers are listed in the order that events reach them, so start
+/// troubleshooting at the first one that differs. `log`: the write-ahead log since the last
+/// snapshot, read from disk and recounted. `memory`: the data that queries read. `snapshot`: the
+/// files loaded on restart. `replicas`: copies of a shard on other nodes. `warm`: local history
+/// files. `cold`: history files in the store at `lake.url`. `tables`: open tables that are kept up
+/// to date. `clickhouse`: the ClickHouse export.
 // A new layer needs a place in this order, and its comparison in `node/services/src/audit.rs`.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema,
@@ -65,32 +65,35 @@ impl Layer {
     }
 }
 
-/// Result for one layer, over all audited replicas.
+/// Result for one layer, across all audited replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = AuditedLayer)]
 pub struct LayerAudit {
     pub layer: Layer,
     /// Number of replicas for which this layer was compared.
     pub compared: u64,
-    /// Number of replicas for which it could not be compared. That does not mean that they agree.
+    /// Number of replicas for which this layer could not be compared. They may or may not be
+    /// consistent.
     pub unknown: u64,
-    /// Why not, for one of these replicas. Null if there are none.
+    /// Why the layer could not be compared on one of the `unknown` replicas. Null if there are
+    /// none.
     #[schema(required)]
     pub why_unknown: Option<String>,
     /// Number of items that were read: log entries, hourly counts, files, or replicas on other
     /// nodes.
     pub items: u64,
-    /// Their size on disk, in bytes.
+    /// Size on disk of the items that were read, in bytes.
     pub bytes: u64,
-    /// Events in this layer, each counted once, however many replicas have it. Null if they were
-    /// not counted, or not everywhere.
+    /// Number of events in this layer, each counted once regardless of replication. Null if the
+    /// count is unavailable or incomplete.
     #[schema(required)]
     pub events: Option<u64>,
-    /// Events that it should have according to the other layers. Null if unknown.
+    /// Number of events that the layer should contain according to the other layers. Null if
+    /// unknown.
     #[schema(required)]
     pub expected: Option<u64>,
-    /// Event time since when everything was compared, if older windows are in files that the node
-    /// does not have. Null if the whole requested range was compared.
+    /// Event time from which all data was compared, if older windows are in files that the node
+    /// does not have. Null if the entire requested range was compared.
     #[schema(required, format = DateTime)]
     pub from: Option<String>,
 }
@@ -161,29 +164,29 @@ pub struct Difference {
     pub layer: Layer,
     /// Name of the node with the wrong data.
     pub node: String,
-    /// Number of the shard.
+    /// Shard number.
     pub shard: u16,
-    /// Name of the metric. Null if the difference does not concern a single metric.
+    /// Name of the metric. Null if the difference is not specific to one metric.
     #[schema(required)]
     pub metric: Option<String>,
-    /// Whether that is a defined metric, not an event name.
+    /// Whether `metric` is a defined metric rather than an event name.
     pub is_defined: bool,
-    /// Start of the window. Null if the difference does not concern a single window.
+    /// Start of the window. Null if the difference is not specific to one window.
     #[schema(required, format = DateTime)]
     pub window: Option<String>,
-    /// Width of that window.
+    /// Width of the window.
     #[schema(required)]
     pub grain: Option<Grain>,
-    /// Events that the layer should have. This and `found` are null if the number of events is
-    /// right, and only other values, users or sessions differ.
+    /// Number of events that the layer should contain. This field and `found` are null if the event
+    /// count is correct and only other values, users or sessions differ.
     #[schema(required)]
     pub expected: Option<u64>,
-    /// Events that the window has.
+    /// Number of events found in the window.
     #[schema(required)]
     pub found: Option<u64>,
-    /// What differs, as a sentence.
+    /// Human-readable description of the difference.
     pub what: String,
-    /// What to do about it.
+    /// Recommended action.
     pub advice: String,
 }
 

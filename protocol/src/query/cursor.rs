@@ -1,4 +1,5 @@
-//! The text of a cursor: JSON with a checksum, in base64.
+//! Encodes and decodes cursors, with which a client asks for the next page. A cursor is JSON with a
+//! checksum, in base64.
 //!
 //! The checksum includes a fingerprint of the query, so it detects both damaged cursors and those
 //! of other queries. Anyone can compute it: callers validate the content like any other parameter.

@@ -71,13 +71,13 @@ pub struct EventsQuery {
 /// Prints the query string.
 impl std::fmt::Display for EventsQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut question = self.number.question();
+        let mut query_text = self.number.query_text();
         for (name, text) in [("user", &self.user), ("search", &self.search)] {
             if let Some(text) = text {
-                put(&mut question, name, text);
+                put(&mut query_text, name, text);
             }
         }
-        write!(f, "/v1/events?{question}")
+        write!(f, "/v1/events?{query_text}")
     }
 }
 
@@ -121,7 +121,7 @@ impl ShardEventsQuery {
     }
 }
 
-/// A stored event. Fields that it was sent without are absent.
+/// A stored event. Fields that were not sent are absent.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EventRecord {
     /// Name of the event.
@@ -158,7 +158,7 @@ pub struct EventRecord {
     pub value: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
-    /// How many events this one stands for. Absent if it is 1.
+    /// How many events this event represents. Absent if it is 1.
     pub weight: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -167,8 +167,8 @@ pub struct EventRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, value_type = Object)]
     pub properties: Option<Box<RawValue>>,
-    /// Whether the properties were not stored, because they were larger than 1 MiB, or those of the
-    /// whole request larger than 24 MiB. Absent if false.
+    /// Whether the properties were dropped because they exceeded 1 MiB for this event or 24 MiB for
+    /// the whole request. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub properties_omitted: bool,
@@ -243,7 +243,7 @@ pub struct FoundEvents {
 /// What a page of events covers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EventsReceipt {
-    /// Whether every shard answered. `cursor` says whether there are more events.
+    /// Whether every shard responded. `cursor` indicates whether there are more events.
     pub complete: bool,
     /// Start of the time range.
     #[schema(format = DateTime)]
@@ -252,13 +252,13 @@ pub struct EventsReceipt {
     #[schema(format = DateTime)]
     pub to: String,
     pub shards: ShardsAnswered,
-    /// Set if the search was paused before the page was full, because there was much to read:
-    /// events since this time were searched, and `cursor` continues there. Null if the page is full
-    /// or the last one.
+    /// Set if the search stopped before filling the page because there was too much data to scan.
+    /// Events back to this time were searched, and `cursor` continues from there. Null if the page
+    /// is full or is the last page.
     #[schema(required, format = DateTime)]
     pub searched_to: Option<String>,
-    /// Events that arrived before this time may be missing, because raw events are only stored for
-    /// `retention.raw`. Null if none are missing.
+    /// Events that arrived before this time may be missing, because raw events are retained only
+    /// for `retention.raw`. Null if none are missing.
     #[schema(required, format = DateTime)]
     pub kept_since: Option<String>,
     /// Amount of data that was read, in bytes.
@@ -274,7 +274,7 @@ pub struct EventsReceipt {
 pub struct EventsPage {
     /// The events, newest first.
     pub data: Vec<EventRecord>,
-    /// Cursor for the next page. Null on the last one.
+    /// Cursor for the next page. Null on the last page.
     #[schema(required)]
     pub cursor: Option<String>,
     pub receipt: EventsReceipt,

@@ -2,13 +2,13 @@
 //! retention, and paths.
 //!
 //! ```text
-//! FunnelQuery -> RowsAsked -> FoundRows of each shard -> Gathering -> People -> FunnelAnswer
+//! FunnelQuery -> ShardRowsQuery -> FoundRows of each shard -> Gathering -> People -> FunnelAnswer
 //! ```
 //!
-//! The events of one user are in several shards, because events are routed by what is counted. So
-//! each shard returns who did what and when in a few bytes per event, mostly from rows that it has
-//! cached. The node that answers the query groups them by user and evaluates them with
-//! [`tallymesh_journeys`], which is independent of events.
+//! The events of one user are in several shards, because events are routed by their home key and
+//! not by their user. So each shard returns rows that say who did what and when, in a few bytes per
+//! event, mostly from its cache. The node that answers the query groups the rows by user and
+//! evaluates them with [`tallymesh_journeys`], which knows only rows and not events.
 
 mod duration;
 mod explain;

@@ -1,7 +1,9 @@
-//! Messages between a node and its SQL process, as JSON. The node sends [`SqlStatement`]. While the
-//! process works on it, it requests the files of tables from the node ([`Find`], [`Read`]). Both
-//! sides always belong to the same build, so the messages have no version. Only a [`SqlStatement`]
-//! with a [`Fragment`] may come from another build, which is refused unless its plan is the same.
+//! The JSON messages between a node and its SQL process. The node sends a [`SqlStatement`]. While
+//! the process works on it, it requests the files of tables from the node ([`Find`], [`Read`]).
+//!
+//! Both sides always belong to the same build, so the messages have no version. The exception is a
+//! [`SqlStatement`] with a [`Fragment`], by which another node asks this one to run part of a plan.
+//! That node may run another build, so the statement is refused unless both make the same plan.
 
 pub mod text;
 

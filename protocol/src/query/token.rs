@@ -1,11 +1,12 @@
 //! Read-your-writes tokens. The acknowledgement of a write says where its events are in the logs of
 //! the shards. A query with this token is only answered from a state that includes these entries.
 //!
-//! Bytes: version `u8`, cluster `u64`, for each shard the difference to the previous shard number
-//! and the log index as LEB128, then the lower half of the XXH3 hash of all that, `u32`;
-//! little-endian, base64url without padding. An acknowledged entry keeps its index when the leader
-//! changes, so no term is needed. The hash detects damage. A token grants no rights, so it is not
-//! signed.
+//! Layout, little-endian, written as base64url without padding: version `u8`; cluster `u64`; for
+//! each shard, the difference to the previous shard number and the log index, both as LEB128; then
+//! the lower half of the XXH3 hash of all that, `u32`.
+//!
+//! An acknowledged entry keeps its index when the leader changes, so no Raft term is needed. The
+//! hash detects damage. A token grants no rights, so it is not signed.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;

@@ -1,11 +1,13 @@
 //! Encodes queries and answers between nodes: `ShardQuery -> bytes -> ShardQuery`, and the answers
 //! of several shards in the same way.
 //!
-//! Little-endian: magic `TMQA`, version `u16` (2; 3 for a query with separate groups, 4 for one
-//! with text patterns), kind `u16` (1 for a query, 2 for answers), length of the body `u32`, four
-//! zeroes; then the body as rkyv bytes. A body consists of columns, so an answer is a few long runs
-//! of numbers whatever the number of its cells. Columns without information are empty. The
-//! transport has its own checksum.
+//! Layout, little-endian: magic `TMQA`, version `u16`, kind `u16` (1 for a query, 2 for answers),
+//! length of the body `u32`, four zeroes; then the body as rkyv bytes. The version is normally 2.
+//! It is 3 for a query that asks for only some groups separately (`ShardQuery::apart`), and 4 for
+//! one with text patterns. The transport has its own checksum.
+//!
+//! A body consists of columns, so an answer is a few long arrays of numbers, however many cells it
+//! has. Columns without information are empty.
 //!
 //! Everything is validated before it is used: layout, lengths, offsets, limits, and that counts
 //! cannot overflow when many shards are added up. The decoded data takes a small multiple of the

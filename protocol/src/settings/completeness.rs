@@ -1,6 +1,7 @@
-//! The times from which stored windows and event ids are complete. If the retention or the dedup
-//! horizon is increased, data that was already deleted does not return, and must not be taken for
-//! zero.
+//! Records from which time on the stored windows and the remembered event ids are complete
+//! (`WholeSince`). When an operator increases the retention, or the time for which ids are
+//! remembered (the dedup horizon), data that was already deleted does not return. The gap must not
+//! be taken for zero.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +37,7 @@ impl WholeSince {
     /// Returns the updated times after the windows of `grain` before `before_ms` were deleted for
     /// lack of disk space.
     #[must_use]
-    pub fn given_up(mut self, grain: Grain, before_ms: i64) -> Self {
+    pub fn after_eviction(mut self, grain: Grain, before_ms: i64) -> Self {
         let since = match grain {
             Grain::Minute => &mut self.minute_ms,
             Grain::Hour => &mut self.hour_ms,

@@ -1,11 +1,14 @@
-//! Hot events: events of one name that are too many for one shard.
+//! Spreads hot events over several shards. Events are hot if there are too many of one name for a
+//! single shard.
 //!
-//! Events without device and country have the same home key for a whole site, and are therefore all
-//! in one shard. Such a name can get a [`Width`]: its events are then spread over that many shards
-//! by their id. When an event is sent again, it must reach the shard that knows its id, whichever
-//! node receives it. So the shard depends only on the event's own content (name, id, time) and on
-//! [`HotEvents`], which the cluster agrees on. `ops/adr/2026-12-20-hot-events.md` explains why two
-//! nodes can never use different versions.
+//! Events of one name without device and country have the same home key for a whole site, and are
+//! therefore all in one shard. Such a name can get a [`Width`], which is a number of shards. Its
+//! events are then spread over that many shards by their id.
+//!
+//! When an event is sent again, it must reach the shard that knows its id, whichever node receives
+//! it. So the shard depends only on the event's own content (name, id, time) and on [`HotEvents`],
+//! which the cluster agrees on. `ops/adr/2026-12-20-hot-events.md` explains why two nodes can never
+//! use different versions.
 
 use std::collections::BTreeMap;
 

@@ -208,13 +208,13 @@ impl OwnWhole {
 }
 
 /// Returns the retention of a metric's windows, or with `*` that of all metrics of a tenant.
-/// `others` are the times from which data without an override is complete, and `given_up` the times
+/// `others` are the times from which data without an override is complete, and `evicted` the times
 /// before which data was deleted for lack of space.
 pub fn retention_of(
     own: &OwnRetention,
     whole: &OwnWhole,
     others: WholeSince,
-    given_up: &WholeSince,
+    evicted: &WholeSince,
     tenant: &str,
     metric: &str,
 ) -> Retention {
@@ -227,7 +227,7 @@ pub fn retention_of(
     } else {
         (own.of(tenant, metric), whole.of(others, tenant, metric))
     };
-    let since = since.and(given_up);
+    let since = since.and(evicted);
     let ms = |grain: Grain| times.of_grain(grain);
     Retention {
         minute_ms: ms(Grain::Minute),
@@ -345,8 +345,8 @@ mod tests {
             [since("debug"), since("buy"), since("*")],
             [Some(day(1_093)), None, Some(day(1_093))]
         );
-        let given_up = WholeSince::ALWAYS.given_up(Grain::Minute, day(1_095));
-        let buy = retention_of(&none, &whole, WholeSince::ALWAYS, &given_up, "default", "buy");
+        let evicted = WholeSince::ALWAYS.after_eviction(Grain::Minute, day(1_095));
+        let buy = retention_of(&none, &whole, WholeSince::ALWAYS, &evicted, "default", "buy");
         assert_eq!((buy.whole_since.minute_ms, buy.minute_ms), (Some(day(1_095)), Some(90 * DAY)));
     }
 }

@@ -1,5 +1,6 @@
-//! Sampling: of many similar events only some are counted, with a higher weight. The selection
-//! depends only on the event id, or on the user, so that a repeated event gets the same decision.
+//! Decides which events of a sampled name are kept. Those that are kept get a higher weight, to
+//! stand for the dropped ones. The decision depends only on the event id, or on the user, so that
+//! it is the same when an event is sent again.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-// A service that counts what it serves: node service.js, then curl localhost:3000/tickets
+// An example service that tracks the requests it serves. Run `node service.js`, then
+// `curl localhost:3000/tickets`.
 import { createServer } from "node:http";
 import { tallymesh } from "@tallymesh/client";
 

@@ -1,4 +1,5 @@
-// What an application calls, the same in browsers and in Node.
+// The client API that applications call (`track`, `identify`, `flush`) and its options. It is the
+// same in browsers and in Node.
 import { type Ack, type Outbox, randomId } from "./outbox.js";
 
 /** What an event may carry beside its properties. */

@@ -1,5 +1,5 @@
-// In a service or a command-line program: larger batches, and nothing is left behind when the
-// process ends by itself.
+// The Node client, for services and command-line programs. It sends larger batches than the browser
+// client. Before the process ends by itself, it tries for up to 10 s to send pending events.
 import { type AnyEvents, type Client, client, type EventMap, type Options } from "./client.js";
 import { type Outbox, outbox } from "./outbox.js";
 

@@ -1,5 +1,6 @@
 // The queue of outgoing events. They are collected briefly, sent in batches, and kept until a node
-// confirms that they are counted.
+// confirms that they are counted. Events that have to be dropped (the queue is full, they are too
+// old, or the node refuses their batch) are reported to `onLost`.
 //
 // Every event has an id, and a node counts an id once. So whenever an answer is missing, the batch
 // is sent again: by this page, by another tab, or at the next visit. Nothing here has to be

@@ -1,7 +1,10 @@
-//! Summarises the windows in ClickHouse, for comparison with those of the shards. Every event
-//! increases the event count of its window, so windows from one log with equal counts are
-//! identical. The number of windows and events, and a checksum over both, therefore reveal any
-//! difference: first by day, then by hour, then by metric.
+//! Summarises the windows in ClickHouse, so that they can be compared with those of the shards. A
+//! summary has the number of windows, the number of events, and a checksum over each window's key
+//! and event count. Summaries are compared first by day, then by hour, then by metric.
+//!
+//! Counts are enough to find a window that is missing or out of date: every event increases the
+//! count of its window, so two versions of a window from the same log are identical if their counts
+//! are equal. Wrong values with a correct count are found by `contents`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -82,7 +82,7 @@ pub enum Input {
     /// Time has passed.
     Tick,
     /// The shards that this node currently leads, in order.
-    Leads(Vec<ShardId>),
+    LedShards(Vec<ShardId>),
     /// How far the requested shards have been written to ClickHouse. Shards that cannot be read at
     /// the moment are left out.
     Progress(Result<Vec<(ShardId, Known)>, Failure>),
@@ -235,7 +235,7 @@ impl Flusher {
     pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
         match input {
             Input::Tick => {}
-            Input::Leads(shards) => {
+            Input::LedShards(shards) => {
                 for (shard, _) in
                     self.shards.extract_if(.., |shard, _| shards.binary_search(shard).is_err())
                 {

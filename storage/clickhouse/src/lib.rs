@@ -1,11 +1,14 @@
-//! Exports rollups and events to ClickHouse, and keeps them correct through crashes, late events
-//! and deletions there.
+//! Exports windows (called rollups in ClickHouse) and raw events to ClickHouse. The copy stays
+//! correct through crashes and late events, and when rows are deleted in ClickHouse.
 //!
-//! Every row has the log index at which it was read as its version ([`rows::version`]), so
-//! ClickHouse keeps the newest row, whatever arrives late or twice. [`flush`] decides what is
-//! written when; [`states`] and [`rows`] encode the data for the tables in [`schema`]; [`compare`]
-//! finds rollups that differ, and [`contents`] also differences other than in the number of events;
-//! [`server`] is the client.
+//! The version of a row is the log index at which it was read ([`rows::version`]). So ClickHouse
+//! keeps the newest row, even if rows arrive late or twice.
+//!
+//! - [`flush`] decides what is written when.
+//! - [`states`] and [`rows`] encode the data for the tables in [`schema`].
+//! - [`compare`] finds rollups with a wrong number of events, and [`contents`] those with wrong
+//!   values or users.
+//! - [`server`] is the client.
 
 pub mod compare;
 pub mod contents;

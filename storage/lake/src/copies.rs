@@ -1,10 +1,12 @@
-//! Copies of the data that is still in the memory of a shard, for tables that other programs read.
-//! Decides which data has to be copied, and which copies are still valid.
+//! Copies the data of a shard that is in no history file yet into Parquet files, so that the tables
+//! that other programs read are complete. Decides which data has to be copied, and which copies are
+//! still valid.
 //!
-//! Immutable pieces of data (a block of windows, a file of raw events) are copied in groups, and a
-//! copy is valid as long as all its pieces exist. The remaining pieces of an invalid copy are
-//! copied again, together with copies that are no larger. This keeps the number of files small, and
-//! each byte is written only a few times.
+//! Most of that data is in immutable pieces: a block of windows, or a fixed range of raw events.
+//! One copy holds several pieces, and is valid as long as the shard has all of them. When one is
+//! gone, the others are copied again, together with the copies that are no larger. This keeps the
+//! number of files small, and each byte is written only a few times. The newest data is in no piece
+//! yet, and has a copy of its own.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,8 +1,9 @@
-//! Schedules moving windows to history for the shards that a node leads. This is a pure state
-//! machine: [`Tiering::step`] takes events and returns actions.
+//! Decides when the shards that a node leads move data into history files, when these files are
+//! uploaded to the store, and when unused ones are deleted there. This is a pure state machine:
+//! [`Tiering::step`] takes an `Input` and returns the next `Effect` to carry out.
 //!
-//! Nothing has to survive a restart: the shards' state records what was moved, and a sweep finds
-//! the files in the store that no shard refers to.
+//! Nothing here has to survive a restart. The state of each shard records what was moved, and the
+//! store is searched regularly for files that no shard refers to.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ const RETRY_MAX_MS: i64 = 300_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// Time has passed. Lists the shards that this node currently leads, in order.
-    Leads(Vec<ShardId>),
+    LedShards(Vec<ShardId>),
     /// Whether there was something to do in a shard.
     Tended {
         shard: ShardId,
@@ -114,7 +115,7 @@ impl Tiering {
 
     pub fn step(&mut self, input: Input, now_ms: i64) -> Option<Effect> {
         match input {
-            Input::Leads(shards) => {
+            Input::LedShards(shards) => {
                 self.shards.retain(|shard, _| shards.binary_search(shard).is_ok());
                 for shard in shards {
                     let new = || Shard {
@@ -240,8 +241,8 @@ mod tests {
     #[test]
     fn shards_take_turns_and_unfinished_ones_continue() {
         let mut tiering = Tiering::new(false);
-        assert_eq!(tiering.step(Input::Leads(vec![A, B]), 1), Some(Effect::Tend(A)));
-        assert_eq!(tiering.step(Input::Leads(vec![A, B]), 2), None, "one at a time");
+        assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 1), Some(Effect::Tend(A)));
+        assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 2), None, "one at a time");
         assert_eq!(tiering.step(Input::Tended { shard: A, did: true }, 3), Some(Effect::Tend(B)));
         assert_eq!(tiering.step(Input::Tended { shard: B, did: false }, 4), Some(Effect::Tend(A)));
         assert_eq!(
@@ -249,10 +250,13 @@ mod tests {
             None,
             "there is no store"
         );
-        assert_eq!(tiering.step(Input::Leads(vec![B]), 4 + TEND_EVERY_MS), Some(Effect::Tend(B)));
+        assert_eq!(
+            tiering.step(Input::LedShards(vec![B]), 4 + TEND_EVERY_MS),
+            Some(Effect::Tend(B))
+        );
         tiering.begin_again();
         assert_eq!(
-            tiering.step(Input::Leads(vec![B]), 6 + TEND_EVERY_MS),
+            tiering.step(Input::LedShards(vec![B]), 6 + TEND_EVERY_MS),
             Some(Effect::Tend(B)),
             "whoever was at it is gone"
         );
@@ -263,7 +267,7 @@ mod tests {
         let mut tiering = Tiering::new(true);
         let (mut now_ms, mut asked, mut tended) = (0, 0, 0);
         while now_ms < 3_600_000 {
-            let mut input = Input::Leads(vec![A]);
+            let mut input = Input::LedShards(vec![A]);
             while let Some(effect) = tiering.step(input, now_ms) {
                 input = match effect {
                     Effect::Tend(shard) => {
@@ -282,7 +286,7 @@ mod tests {
         assert!((15..30).contains(&asked), "{asked}");
         assert_eq!(tended, 3_600_000 / TEND_EVERY_MS);
         assert_eq!(tiering.status().failure.as_deref(), Some("away"));
-        let mut input = Input::Leads(vec![A]);
+        let mut input = Input::LedShards(vec![A]);
         while let Some(effect) = tiering.step(input, now_ms + RETRY_MAX_MS) {
             input = match effect {
                 Effect::Tend(shard) => Input::Tended { shard, did: false },
@@ -304,7 +308,7 @@ mod tests {
         let mut tiering = Tiering::new(true);
         let (mut asked, mut went_well) = (0, 0);
         for now_ms in (0..3_600_000).step_by(500) {
-            let mut input = Input::Leads(vec![A, B]);
+            let mut input = Input::LedShards(vec![A, B]);
             while let Some(effect) = tiering.step(input, now_ms) {
                 input = match effect {
                     Effect::Tend(shard) => Input::Tended { shard, did: false },
@@ -323,7 +327,7 @@ mod tests {
             "asked {asked} times, and {went_well} times all was well"
         );
         assert_eq!(
-            tiering.step(Input::Leads(vec![B]), 3_600_000 + TEND_EVERY_MS),
+            tiering.step(Input::LedShards(vec![B]), 3_600_000 + TEND_EVERY_MS),
             Some(Effect::Tend(B))
         );
         assert_eq!(
@@ -339,7 +343,7 @@ mod tests {
         let (mut now_ms, mut deleted) = (0, Vec::new());
         let was_named = SWEEP_EVERY_MS..3 * SWEEP_EVERY_MS;
         while now_ms < 4 * UNNAMED_MS {
-            let mut input = Input::Leads(vec![A]);
+            let mut input = Input::LedShards(vec![A]);
             while let Some(effect) = tiering.step(input, now_ms) {
                 input = match effect {
                     Effect::Tend(shard) => Input::Tended { shard, did: false },

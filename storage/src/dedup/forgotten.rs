@@ -1,5 +1,6 @@
-//! Ids of deleted events. The next event with such an id is counted again, even though the id is
-//! still in the table or in a run. Inserts pay for this check only while there are such ids.
+//! Lists the ids of deleted events, so that they can be sent again. The next event with such an id
+//! is counted, even though deduplication still has the id in memory or on disk. Inserts pay for
+//! this check only while the list has entries.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A sorted run on disk: remembered hashes in order, searched block by block, and the filter that
-//! avoids most of these searches.
+//! A run is a file of sorted event hashes, which is searched block by block. Its filter tells for
+//! most other hashes that they are not in the run, and so avoids most of these searches.
 //!
 //! Layout of a `dedup` file, little-endian: magic `TMDR`, version `u32`, entries `u64`, oldest and
 //! newest arrival second `u32` each, zeroes to 64 bytes; then the hashes (`u128`, ascending,

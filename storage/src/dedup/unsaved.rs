@@ -1,4 +1,4 @@
-//! Entries that are not in a run on disk yet, in order of arrival.
+//! Keeps the event hashes that no snapshot has written to disk yet, in order of arrival.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

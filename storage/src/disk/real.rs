@@ -1,4 +1,4 @@
-//! The file system of the machine.
+//! Implements `Disk` on the file system of the machine.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

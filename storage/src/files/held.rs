@@ -1,5 +1,5 @@
-//! Pins the files of a snapshot while they are copied elsewhere, whatever snapshots are committed
-//! meanwhile.
+//! Keeps the files of a snapshot from being deleted while they are copied elsewhere, even if newer
+//! snapshots are committed meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ impl ShardFiles {
 
     /// Forgets all pins. When the directory is next opened, the files that its manifest does not
     /// name are deleted.
-    pub fn let_go(&self) {
+    pub fn unpin_all(&self) {
         self.shared.committed.lock().held.clear();
     }
 }

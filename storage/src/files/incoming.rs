@@ -1,8 +1,8 @@
 //! Receives the files of another replica's snapshot, before the manifest that names them is
 //! installed.
 //!
-//! Files of an expected manifest are kept, whatever snapshots this replica commits meanwhile, until
-//! that manifest is committed.
+//! Once `expect` has announced a manifest, its files are kept until it is committed, even if this
+//! replica commits snapshots of its own meanwhile.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -216,7 +216,7 @@ fn files_stay_until_they_are_copied() {
     drop(other);
     assert_eq!(names(&disk), [third.name.as_str(), "snapshot"]);
     let held = files.hold().expect("reads").expect("is there");
-    files.let_go();
+    files.unpin_all();
     commit(&files, 4, &[]).expect("commits, and removes what it does not name");
     assert!(held.read_at(&third, 0, 1).is_err());
 }

@@ -1,4 +1,5 @@
-//! The ids by which an event is assigned to a person.
+//! Chooses the id that says which person an event belongs to: that of the user, the device or the
+//! session. Placeholders that programs send in place of a missing id are ignored.
 
 use tallymesh_journeys::person_of;
 use tallymesh_protocol::event::Event;

@@ -2,9 +2,9 @@
 //! not have to read the events again.
 //!
 //! Events have permanent numbers, so rows computed from a range of numbers stay valid while more
-//! events arrive or events move into files; only new ranges have to be read. None of this happens
-//! during ingestion: the first query fills the cache. It is not part of the replicated state and
-//! can be rebuilt at any time.
+//! events arrive or events move into files; only new ranges have to be read. None of this is part
+//! of ingestion: the cache is filled by a query, or ahead of it by the actor `journeys`. It is not
+//! part of the replicated state and can be rebuilt at any time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};

@@ -1,5 +1,5 @@
-//! Raw events that are not in Parquet files yet, for exporters that write tables of everything in a
-//! shard.
+//! Gives a fixed view of the raw events that are not in Parquet files yet. They are copied from it
+//! into the tables that other programs read, which must have everything that is in a shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

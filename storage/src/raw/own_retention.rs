@@ -1,6 +1,6 @@
-//! Raw events with their own retention, set by event name or tenant. They are hidden from queries
-//! as soon as they expire, and deleted from disk within a day: files that may contain such events
-//! are converted to Parquet without them, and Parquet files are rewritten.
+//! Expires raw events whose name or tenant has a retention of its own. They are hidden from queries
+//! as soon as they expire, and deleted from disk within a day: snapshot files that may contain such
+//! events are converted to Parquet without them, and Parquet files are rewritten.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The events of one batch, stored with the batch as it arrived.
+//! A `RawPart` is one batch of events, stored as it arrived, with the positions of the duplicates
+//! in it, which readers skip.
 
 use bytes::Bytes;
 use tallymesh_protocol::event::batch::{ArchivedShardBatch, check_but_keys, raw_section};

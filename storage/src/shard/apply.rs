@@ -33,15 +33,19 @@ pub(super) const EVENT_TIME_MS_MAX: i64 = 4_000_000 * DAY_MS;
 pub struct EntryOutcome {
     /// One outcome for each part of a `Batches` command, in order. None of the events of a refused
     /// part was counted, so they must not be acknowledged.
-    pub parts: Vec<Result<PartCounts, PartError>>,
+    pub parts: Vec<Result<AppendOutcome, PartError>>,
 }
 
-/// The outcome of the events in one request's batch. It is saved in snapshots, to answer retried
-/// requests.
+/// Outcome of one request's batch that is durable and visible to queries. It travels unchanged from
+/// here to the node that answers the client, as JSON between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartCounts {
+pub struct AppendOutcome {
+    /// Newly counted events.
     pub counted: u32,
+    /// Events that had already been counted.
     pub duplicates: u32,
+    /// Log index of the entry, for the client's token.
+    pub index: u64,
 }
 
 /// Why a whole part was refused. Every replica refuses it for the same reason.
@@ -129,8 +133,12 @@ impl ShardState {
                     parts.iter().map(|part| self.look_up(*part)).collect::<Result<Vec<_>, _>>();
                 let parts =
                     looked_up.map_err(|e| ApplyError::Disk { index, detail: e.to_string() })?;
-                applied.parts =
-                    parts.into_iter().map(|part| self.apply_part(command, part)).collect();
+                // A retried request keeps its first counts, but gets the index of this entry.
+                let in_entry = |outcome| AppendOutcome { index, ..outcome };
+                applied.parts = parts
+                    .into_iter()
+                    .map(|part| self.apply_part(command, part).map(in_entry))
+                    .collect();
             }
             CommandBody::Tick => {}
             CommandBody::Configure(settings) => self.configure(settings),
@@ -200,7 +208,11 @@ impl ShardState {
         Ok(LookedUp { request: part.request, bytes: part.batch, checked, seen_cold })
     }
 
-    fn apply_part(&mut self, command: &Bytes, part: LookedUp<'_>) -> Result<PartCounts, PartError> {
+    fn apply_part(
+        &mut self,
+        command: &Bytes,
+        part: LookedUp<'_>,
+    ) -> Result<AppendOutcome, PartError> {
         let LookedUp { request, bytes, checked, seen_cold } = part;
         if let Err(PartError::Malformed(BatchError::Magic)) = checked
             && let Some(changes) = ProfileChanges::parse(bytes)
@@ -233,14 +245,14 @@ impl ShardState {
         &mut self,
         key: Option<RequestKey>,
         changes: &ProfileChanges<'_>,
-    ) -> PartCounts {
+    ) -> AppendOutcome {
         if let Some(counts) = key.and_then(|key| self.requests.find(key)) {
             return counts;
         }
         let ProfilesApplied { changed, unchanged, sum } =
             self.profiles.apply(changes, self.log_time_ms);
         self.running_checksum.rows(sum);
-        let counts = PartCounts { counted: changed, duplicates: unchanged };
+        let counts = AppendOutcome { counted: changed, duplicates: unchanged, index: 0 };
         if let Some(key) = key {
             self.requests.remember(self.log_time_ms, key, counts);
         }
@@ -303,14 +315,14 @@ impl ShardState {
         part: BatchToStore<'_>,
         part_keys: &PartKeys,
         seen_cold: &SeenCold,
-    ) -> PartCounts {
+    ) -> AppendOutcome {
         let batch = part.batch;
         let keys = part_keys.ids.as_slice();
         let metric_of = self.keys.metric_of().as_slice();
         let replayed = self.replays.metrics(&self.keys);
         // Number of rows per dictionary entry. Only needed if a key is beyond the budget.
         let mut rows = vec![0u64; if part_keys.others.is_empty() { 0 } else { keys.len() }];
-        let mut counts = PartCounts::default();
+        let mut counts = AppendOutcome::default();
         let (mut derived, mut rows_sum) = (0, 0u64);
         let horizon_ms =
             self.whole_since.horizon_ms(self.settings.dedup_horizon_ms, self.log_time_ms);

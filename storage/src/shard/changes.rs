@@ -1,6 +1,7 @@
-//! The change feed: which hours of which metrics have changed since a given log entry, how many
-//! events they have and the sum of their ids, and for closed windows also which keys changed.
-//! Exporters and caches use it to update their copies of the windows.
+//! The feed of changes tells which hours of which metrics have changed since a given log entry. For
+//! each such hour it has the number of events and the sum of their id hashes. For closed windows it
+//! also tells which keys changed. Exporters and caches use it to update their copies of the
+//! windows.
 //!
 //! The feed is part of the replicated state and of snapshots. Its memory is bounded by
 //! [`CHANGED_HOURS_MAX`] and [`LATE_KEYS_MAX`]. Beyond that it forgets the least recently changed

@@ -163,20 +163,20 @@ impl ShardState {
     }
 
     /// Returns the next log entry that deletes windows before the times in `since` for lack of
-    /// space ([`Move::GiveUp`]).
-    pub fn given_up(&self, since: &WholeSince) -> Option<HistoryEntry> {
+    /// space ([`Move::EvictWindows`]).
+    pub fn evicting(&self, since: &WholeSince) -> Option<HistoryEntry> {
         let grain =
             Grain::ALL.into_iter().find(|grain| since.of(*grain) > self.whole_since.of(*grain))?;
         Some(HistoryEntry {
             number: self.windows.moves(),
-            what: Move::GiveUp { grain, before_ms: since.of(grain)? },
+            what: Move::EvictWindows { grain, before_ms: since.of(grain)? },
         })
     }
 
     /// A counter that increases whenever data is deleted for lack of space, or stays on disk long
     /// after it expired. The next snapshot frees that space.
     pub fn makes_room(&self) -> u64 {
-        self.windows.given_up() + self.raw.went.given_up + self.raw.went.overdue
+        self.windows.evicted() + self.raw.went.evicted + self.raw.went.overdue
     }
 
     /// Returns a counter that increases whenever history files replace others. The next snapshot
@@ -209,11 +209,11 @@ impl ShardState {
 
     /// The entry that deletes raw events that arrived before `before_ms`, for lack of space. `None`
     /// if there are none.
-    pub fn given_up_raw(&self, before_ms: i64) -> Option<HistoryEntry> {
+    pub fn evicting_raw(&self, before_ms: i64) -> Option<HistoryEntry> {
         let arrived_ms = self.oldest_raw_ms(true)?;
         (arrived_ms < before_ms && self.raw.gone_ms() < Some(before_ms)).then(|| HistoryEntry {
             number: self.windows.moves(),
-            what: Move::GiveUpRaw { before_ms },
+            what: Move::EvictRaw { before_ms },
         })
     }
 
@@ -301,10 +301,10 @@ impl ShardState {
             Move::LeaveRaw { below, files } => {
                 self.raw.leave(*below) && self.windows.add_files(files, contents)
             }
-            Move::GiveUpRaw { before_ms } => {
-                let has_any = self.raw.give_up(*before_ms);
+            Move::EvictRaw { before_ms } => {
+                let has_any = self.raw.evict(*before_ms);
                 if has_any {
-                    self.raw.went.given_up += self.windows.expire_raw(*before_ms);
+                    self.raw.went.evicted += self.windows.expire_raw(*before_ms);
                 }
                 has_any
             }
@@ -321,8 +321,8 @@ impl ShardState {
             }
             _ => self.windows.apply_move(what, contents),
         };
-        if let (true, Move::GiveUp { grain, before_ms }) = (has_moved, what) {
-            self.whole_since = self.whole_since.given_up(*grain, *before_ms);
+        if let (true, Move::EvictWindows { grain, before_ms }) = (has_moved, what) {
+            self.whole_since = self.whole_since.after_eviction(*grain, *before_ms);
         }
         if has_moved {
             // Data that the new file no longer contains is still on the disks of all replicas until

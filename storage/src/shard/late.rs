@@ -1,4 +1,5 @@
-//! Records which closed windows have changed, for readers that must not wait for the state's lock.
+//! Records which closed windows were changed afterwards, for example by late events. It can be read
+//! without waiting for the lock of the shard.
 //!
 //! Changes are recorded by metric and day, so that a cache can tell whether an answer about closed
 //! windows is still correct. They are also recorded by window, as long as more late events may

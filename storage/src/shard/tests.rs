@@ -80,8 +80,8 @@ fn count_of(state: &ShardState, name: u8) -> u64 {
 
 /// The counted events and the duplicates of each part.
 fn counts_of(applied: &EntryOutcome) -> Vec<(u32, u32)> {
-    let counts = |part: &Result<PartCounts, PartError>| {
-        let PartCounts { counted, duplicates } = part.clone().expect("is accepted");
+    let counts = |part: &Result<AppendOutcome, PartError>| {
+        let AppendOutcome { counted, duplicates, .. } = part.clone().expect("is accepted");
         (counted, duplicates)
     };
     applied.parts.iter().map(counts).collect()
@@ -98,11 +98,11 @@ fn a_malformed_part_is_refused_without_side_effects() {
         [&good, b"not a batch", &cut, &ancient, &encode(&[event(2), event(3)], 0)];
     let applied = state.apply(1, &encode_batches(BASE_MS, &parts)).expect("applies");
     assert_eq!(applied.parts.len(), 5);
-    assert_eq!(applied.parts[0], Ok(PartCounts { counted: 2, duplicates: 0 }));
+    assert_eq!(applied.parts[0], Ok(AppendOutcome { counted: 2, duplicates: 0, index: 1 }));
     assert_eq!(applied.parts[1], Err(PartError::Malformed(BatchError::Magic)));
     assert!(applied.parts[2].is_err());
     assert_eq!(applied.parts[3], Err(PartError::Time { event: 0 }));
-    assert_eq!(applied.parts[4], Ok(PartCounts { counted: 1, duplicates: 1 }));
+    assert_eq!(applied.parts[4], Ok(AppendOutcome { counted: 1, duplicates: 1, index: 1 }));
     let counters = state.stats().counters;
     assert_eq!((counters.events, counters.duplicates, counters.refused_parts), (3, 1, 3));
     assert_eq!(count_of(&state, 0), 3);
@@ -228,7 +228,7 @@ fn batches_encoded_with_older_definitions_are_refused() {
     let parts = [encode(&[event(1)], 3), encode(&[event(1)], 4)];
     let applied = state.apply(2, &encode_batches(BASE_MS, &parts)).expect("applies");
     assert_eq!(applied.parts[0], Err(PartError::StaleDefinitions { batch: 3, shard: 4 }));
-    assert_eq!(applied.parts[1], Ok(PartCounts { counted: 1, duplicates: 0 }));
+    assert_eq!(applied.parts[1], Ok(AppendOutcome { counted: 1, duplicates: 0, index: 2 }));
 }
 
 /// Whether the answer for a day says that something is missing.

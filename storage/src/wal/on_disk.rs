@@ -1,5 +1,6 @@
-//! The state of a group after the records written so far. Checkpoints contain it, and it tells
-//! which segments have live entries. Requests that are still queued are not included.
+//! Tracks the state of each group as it is on disk, that is, without the requests that are still
+//! queued. Checkpoints are written from this state, and it tells which segments still have live
+//! entries.
 
 use std::collections::VecDeque;
 

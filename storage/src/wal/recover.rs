@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use tallymesh_protocol::limits::SHARDS_MAX;
+
 use super::format::{
     self, ALIGN, BadSegmentHeader, Kind, NO_GROUP, Place, RECORD_HEADER_BYTES, Record, RecordHead,
     SEGMENT_HEADER_BYTES, VERSION,
@@ -343,15 +345,19 @@ fn report(recovered: &Recovered) {
         );
     }
     for damage in &recovered.damage {
-        let (path, offset, detail, groups) =
-            (damage.path.display(), damage.offset, &damage.detail, &damage.groups);
+        // The metadata group has a number beyond those of the shards.
+        let (shards, metadata): (Vec<u16>, Vec<u16>) =
+            damage.groups.iter().copied().partition(|group| usize::from(*group) < SHARDS_MAX);
         tracing::error!(
-            %path,
-            offset,
-            detail,
-            ?groups,
-            unknown_groups = damage.stops_unknown_groups,
-            "the log is damaged; these groups are stopped"
+            path = %damage.path.display(),
+            offset = damage.offset,
+            error = damage.detail,
+            ?shards,
+            metadata = !metadata.is_empty(),
+            maybe_others = damage.stops_unknown_groups,
+            "the log is damaged: these shards are stopped on this node. Check the disk. If other \
+             nodes have copies of all its shards, start it with an empty data directory and its \
+             old name (ops/fleet.md); else restore a backup (docs/backup.md)"
         );
     }
 }

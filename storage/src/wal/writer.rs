@@ -1,4 +1,4 @@
-//! Writes the queued requests: all of them, then one sync, then the callbacks. The writer is
+//! Writes all queued requests, syncs once, and then calls their callbacks. The writer is
 //! synchronous and has no thread of its own, so that a simulation can run it step by step.
 
 pub(super) mod runner;

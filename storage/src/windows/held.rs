@@ -1,5 +1,5 @@
-//! Windows that are not in a history file yet, at one log index, for exporters that write tables of
-//! everything in a shard.
+//! Gives the windows that are not in a history file yet, as they are at one log index. They are
+//! copied into the tables that other programs read, which must have everything that is in a shard.
 //!
 //! Blocks are immutable, so each one has to be copied only once. Rows that are not in a block of
 //! the requested grain yet change with every event, but there are few of them.

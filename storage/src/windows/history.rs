@@ -108,7 +108,7 @@ pub(super) struct History {
     /// Files of raw events. They are managed in the same way, but queries for windows ignore them.
     pub raw: Vec<Arc<KeptFile>>,
     /// Windows that were deleted before the end of their retention because the disk was full.
-    pub given_up: u64,
+    pub evicted: u64,
     /// Windows that were deleted because of a metric's own, shorter retention.
     pub own_gone: Arc<OwnGone>,
     /// Windows that have expired since the state was loaded. Not part of the state.
@@ -128,7 +128,7 @@ impl History {
     /// deleted for lack of space.
     pub fn stats(&self) -> (HistoryStats, HistoryStats, u64) {
         let (here, stored) = stats_of(&self.files);
-        (here, stored, self.given_up)
+        (here, stored, self.evicted)
     }
 }
 
@@ -189,8 +189,8 @@ impl WindowStore {
     }
 
     /// Windows that were deleted before the end of their retention because the disk was full.
-    pub fn given_up(&self) -> u64 {
-        self.history.given_up
+    pub fn evicted(&self) -> u64 {
+        self.history.evicted
     }
 
     /// The current history files of windows.
@@ -241,8 +241,8 @@ impl WindowStore {
                 Arc::make_mut(kept).content = Content::Stored(class.clone());
                 true
             }
-            Move::GiveUp { grain, before_ms } => {
-                self.history.given_up += self.drop_before(*grain, *before_ms);
+            Move::EvictWindows { grain, before_ms } => {
+                self.history.evicted += self.drop_before(*grain, *before_ms);
                 true
             }
             Move::Rewrite { name, file } => {
@@ -263,7 +263,7 @@ impl WindowStore {
             }
             Move::Forget { .. }
             | Move::LeaveRaw { .. }
-            | Move::GiveUpRaw { .. }
+            | Move::EvictRaw { .. }
             | Move::Expire { .. }
             | Move::KeepRaw { .. }
             | Move::LoseRaw { .. } => false,

@@ -71,8 +71,8 @@ pub struct HistoryManifest {
     /// Number of history changes (moves) applied so far.
     pub number: u64,
     pub files: Vec<HistoryRef>,
-    #[serde(default)]
-    pub given_up: u64,
+    #[serde(default, rename = "given_up")]
+    pub evicted: u64,
     #[serde(default, skip_serializing_if = "OwnGone::is_empty")]
     pub own_gone: OwnGone,
     /// Superseded windows. Files refer to them by position.
@@ -348,7 +348,7 @@ impl WindowStore {
 /// History files on this machine are mapped, and only read when they are needed. One that cannot be
 /// mapped does not stop the shard from counting.
 fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFiles) -> History {
-    let HistoryManifest { number, files: refs, given_up, own_gone, superseded: all } = manifest;
+    let HistoryManifest { number, files: refs, evicted, own_gone, superseded: all } = manifest;
     let kept = |HistoryRef { file, here, class, superseded }: &HistoryRef| {
         let content = match here {
             Some(here) => Content::Saved(here.clone(), map_history(here, files)),
@@ -363,7 +363,7 @@ fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFiles) -> Histo
         number: *number,
         files,
         raw,
-        given_up: *given_up,
+        evicted: *evicted,
         own_gone: own_gone.clone().into(),
         ..History::default()
     }
@@ -598,11 +598,11 @@ impl WindowsSave {
             }
         });
         let kept: Vec<HistoryRef> = kept.collect();
-        let History { number, given_up, ref own_gone, .. } = self.history;
+        let History { number, evicted, ref own_gone, .. } = self.history;
         let history = HistoryManifest {
             number,
             files: kept,
-            given_up,
+            evicted,
             own_gone: OwnGone::clone(own_gone),
             superseded,
         };

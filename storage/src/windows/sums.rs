@@ -1,5 +1,5 @@
-//! Sums of the windows of a state by time, separately for each grain, for audits: the three grains
-//! must agree. Reads blocks and open rows directly and shares no code with queries.
+//! Adds up a shard's windows by time for an audit, separately for each grain, because the three
+//! grains must agree. It reads blocks and open rows directly and shares no code with queries.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! `founding.json`: the proposal that a node has accepted, and the cluster that it belongs to.
+//! Reads and writes `founding.json`, which stores the bootstrap proposal that this node has
+//! accepted and the cluster that it belongs to.
 
 use std::path::Path;
 

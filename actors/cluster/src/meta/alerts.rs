@@ -3,8 +3,8 @@
 //!
 //! `protocol/src/alert` evaluates the rules. The metadata only replaces the state of a rule with
 //! the new one, provided the evaluation started from the current version. So two nodes that
-//! evaluate the same rule open one incident, and builds that evaluate differently still agree on
-//! the result.
+//! evaluate the same rule open only one incident, and builds that evaluate differently still agree
+//! on the result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! Maps each shard of this cluster to the ClickHouse shard that receives its rollups. All versions
-//! of a window must end up on the same ClickHouse shard, no matter which node writes them or how
-//! many shards are added later. So the cluster agrees on the mapping, by the month of the window.
+//! Maps each shard of this cluster to the ClickHouse shard that receives its rollups (the exported
+//! windows). All versions of a window must end up on the same ClickHouse shard, no matter which
+//! node writes them or how many shards are added later. So the cluster agrees on the mapping, by
+//! the month of the window.
 
 use serde::{Deserialize, Serialize};
 

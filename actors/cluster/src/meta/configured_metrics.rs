@@ -1,4 +1,5 @@
-//! Metrics from a node's configuration file, in addition to those that the cluster defines.
+//! Adds the metrics from a node's configuration file to those that the cluster defines. A metric
+//! that the cluster already has keeps its definition.
 
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::tenant::Tenant;
@@ -20,21 +21,28 @@ pub fn with_configured(
         .iter()
         .filter(|definition| known(definition).is_some_and(|known| known != *definition))
     {
-        let name = &changed.name;
         tracing::warn!(
-            "[[metrics]] defines `{name}` differently from the cluster, whose definition counts; \
-             to use the one of the file: {}",
-            changed.curl()
+            metric = changed.name,
+            command = %changed.curl(),
+            "skipped a metric of [[metrics]] that the cluster defines differently; to use the \
+             definition of the file, run the command"
         );
     }
     let mut new: Vec<MetricDefinition> =
         configured.iter().filter(|definition| known(definition).is_none()).cloned().collect();
     for unfit in state.incompatible_definitions(&Tenant::default(), &new) {
-        tracing::warn!("[[metrics]]: {unfit}");
+        tracing::warn!(
+            metric = unfit.name,
+            error = %unfit,
+            "skipped a metric of [[metrics]] that does not fit what was counted under its name"
+        );
         new.retain(|definition| definition.name != unfit.name);
     }
     for definition in &new {
-        tracing::info!("`{}` of [[metrics]] is new: it counts events from now on", definition.name);
+        tracing::info!(
+            metric = definition.name,
+            "a metric of [[metrics]] is new: it counts events from now on"
+        );
     }
     if new.is_empty() { None } else { Some(there.iter().cloned().chain(new).collect()) }
 }

@@ -1,6 +1,7 @@
-//! The history of the dimensions that each metric has been counted by. Stored keys refer to
-//! dimensions by position, and outlive a change of the definition. If the order changed, queries
-//! would show the values of one dimension as those of another.
+//! Records which dimensions each metric has been counted by, and finds new definitions that are
+//! incompatible with them. Stored keys refer to dimensions by position, and outlive a change of the
+//! definition. If the order changed, queries would show the values of one dimension as those of
+//! another.
 
 use std::collections::BTreeMap;
 

@@ -382,13 +382,7 @@ impl MetaGroup {
             .await
             .map_err(|_| ReplicatorError::NoQuorum)?;
         match written {
-            Ok(written) => Ok(written
-                .data
-                .parts
-                .into_iter()
-                .next()
-                .and_then(|part| part.refused)
-                .map_or(Ok(()), Err)),
+            Ok(written) => Ok(written.data.refusal.map_or(Ok(()), Err)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 Err(ReplicatorError::NotLeader { leader: to.leader_id })
             }

@@ -1,5 +1,6 @@
-//! Hot events, which several shards count. The cluster first plans a new width (the number of
-//! shards that count an event); it takes effect once every shard has agreed.
+//! Records how many shards count each hot event (an event name that is too frequent for one shard).
+//! This number is the event's width. The cluster first plans a new width; it takes effect once
+//! every shard has agreed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

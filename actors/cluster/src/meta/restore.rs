@@ -1,5 +1,6 @@
-//! The metadata of a new cluster that is restored from a backup. The new cluster has its own id and
-//! members, and does nothing that the old cluster may still be doing.
+//! Derives the metadata of a restored cluster from that in a backup. The new cluster has its own id
+//! and members. It drops pending notifications and the mapping to ClickHouse shards, because they
+//! belong to the old cluster, which may still be running.
 
 use std::collections::BTreeMap;
 

@@ -309,7 +309,7 @@ fn should_transfer_metadata_leadership(cluster: &Cluster, state: &MetaState) -> 
 
 /// Restarts a replica that openraft has stopped; see [`super::reconciler`].
 async fn restart_metadata(cluster: &Cluster, meta: &MetaGroup, why: &str) {
-    tracing::warn!(why, "the metadata replica of this node has stopped: restarting it");
+    tracing::warn!(error = why, "the metadata replica of this node has stopped: restarting it");
     *cluster.inner.meta_server.write() = None;
     match meta.restart_if_ended(cluster.inner.meta_networks.clone()).await {
         Ok(()) => cluster.serve_meta(meta),
@@ -375,7 +375,9 @@ async fn step(
                 %shard, error, "could not change the members of a shard's Raft group; retrying"
             )
         }
-        Err(_) => tracing::warn!(%shard, "changing the members of a shard's Raft group takes long"),
+        Err(_) => tracing::warn!(
+            %shard, "changing the members of a shard's Raft group timed out; retrying"
+        ),
     }
 }
 
@@ -461,7 +463,9 @@ async fn place_shards(cluster: &Cluster, meta: &MetaGroup, mut availability: Nod
         );
         match meta.propose(step.command(), REQUEST_TIMEOUT).await {
             Ok(Ok(())) => {}
-            Ok(Err(reason)) => tracing::warn!(reason, "the cluster refused a shard move"),
+            Ok(Err(error)) => {
+                tracing::warn!(shard = step.shard, error, "the cluster refused a shard move")
+            }
             Err(_) => return,
         }
         availability.busy.insert(step.shard);

@@ -88,7 +88,7 @@ async fn close_failed(cluster: &Cluster, reopened: &mut BTreeMap<ShardId, Durati
             continue;
         }
         reopened.insert(shard, now);
-        tracing::warn!(%shard, why, "a replica has stopped: reopening it");
+        tracing::warn!(%shard, error = why, "a replica has stopped: reopening it");
         cluster.local().close_replica(shard).await;
     }
 }

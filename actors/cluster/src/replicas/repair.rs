@@ -155,7 +155,10 @@ impl Cluster {
         right.remove(&self.inner.me);
         let mut unequal = self.inner.unequal.write();
         if !right.is_empty() && !unequal.contains_key(&shard) {
-            tracing::error!(%shard, "this node has damaged files of a shard: rebuilding its replica");
+            tracing::error!(
+                %shard,
+                "this node has damaged files of a shard: rebuilding its replica"
+            );
             unequal.insert(shard, Difference { index: DAMAGED, right, odd });
         }
     }
@@ -246,12 +249,12 @@ impl Cluster {
                 if known.is_none_or(|known| known.odd != difference.odd) {
                     let (nodes, index) =
                         (node_names(difference.odd.iter().copied()), difference.index);
-                    let why = if difference.right.is_empty() {
+                    let outcome = if difference.right.is_empty() {
                         "no majority agrees, so nothing is repaired"
                     } else {
                         "a majority agrees, and the others are rebuilt"
                     };
-                    tracing::error!(%shard, nodes, index, "replicas of the shard differ: {why}");
+                    tracing::error!(%shard, nodes, index, outcome, "replicas of the shard differ");
                 }
             }
         }

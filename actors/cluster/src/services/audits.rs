@@ -1,5 +1,5 @@
-//! Audits of this node: requests for them, their progress and their results. Other nodes query the
-//! results here.
+//! Queues the audits that this node is asked to run, and keeps their progress and the last result.
+//! Other nodes query the results here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

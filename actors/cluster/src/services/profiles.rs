@@ -1,4 +1,5 @@
-//! A cache of user profiles that other shards own.
+//! Caches user profiles on this node, so that ingest need not ask a profile's shard for every
+//! event.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -334,7 +334,7 @@ impl Actor for Supervisor {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(_, why) = event {
-            tracing::error!(%why, "a query panicked");
+            tracing::error!(error = %why, "a query panicked: this is a bug, please report it");
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The node servers of `ractor_cluster`, and the events that they report.
+//! Starts and stops the `ractor_cluster` actors that own the sessions with peers (its "node
+//! servers", one for each cookie), and forwards the session events that they report.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

@@ -86,7 +86,7 @@ impl LocalShards {
             Ok(replica) => self.inner.replicas.set(shard, Slot::Running(replica)),
             Err(stop) => {
                 if before.is_none() {
-                    tracing::error!(%shard, why = stop.get(), "replica cannot be opened");
+                    tracing::error!(%shard, error = stop.get(), "replica cannot be opened");
                 }
                 self.register_stopped(stop);
             }

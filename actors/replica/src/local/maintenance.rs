@@ -181,7 +181,7 @@ impl Maintenance {
                     held_bytes,
                     "the log is full: appends are refused until snapshots have caught up"
                 ),
-                false => tracing::warn!(
+                false => tracing::info!(
                     disk_bytes,
                     held_bytes,
                     "the log has space again: appends are accepted"

@@ -1,4 +1,4 @@
-//! Problems that shards report to clients.
+//! Creates the errors (`Problem`) that clients get when a shard is unavailable or answers too late.
 
 use tallymesh_protocol::error::{ErrorCode, Problem};
 

@@ -333,7 +333,8 @@ impl LocalShards {
         match self.options().blocking.run(work).await {
             Ok(answers) => answers,
             Err(error) => {
-                tracing::error!(%error, "query computation failed");
+                let shards: Vec<u16> = ids.iter().map(|id| id.0).collect();
+                tracing::error!(?shards, %error, "query computation failed");
                 failed(Problem::new(ErrorCode::Internal, "computing the answer failed"))
             }
         }

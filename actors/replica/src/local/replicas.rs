@@ -1,4 +1,5 @@
-//! The state of each shard of the cluster on this node.
+//! The table of this node's replicas. It has a `Slot` for each shard of the cluster, which says
+//! whether the replica here is running or stopped, or whether the shard is only on other nodes.
 
 use std::sync::Arc;
 

@@ -23,7 +23,7 @@ use super::peers::{ReplicaChannel, Voter};
 use super::runtime::oneshot::SenderDropped;
 use super::state_machine::Snapshots;
 use super::{Command, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
-use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
+use crate::replicator::{Done, ReplicaStatus, Replicator, ReplicatorError};
 
 /// Interval of heartbeats to followers, in milliseconds. openraft's election timer ticks at 1.5
 /// times this.
@@ -457,9 +457,7 @@ impl Replicator for RaftReplica {
             Err(e) => done(Err(fatal(&stop, &e))),
             Ok(outcome) => outcome.on_ready(move |outcome| {
                 done(match outcome {
-                    Ok(Ok(written)) => {
-                        Ok(Committed { index: written.log_id.index, parts: written.data.parts })
-                    }
+                    Ok(Ok(written)) => Ok(written.data),
                     Ok(Err(ClientWriteError::ForwardToLeader(to))) => {
                         Err(ReplicatorError::NotLeader { leader: to.leader_id })
                     }
@@ -527,9 +525,10 @@ impl Replicator for RaftReplica {
 
     fn shutdown(&self) -> BoxFuture<'static, ()> {
         let (raft, snapshots) = (self.raft.clone(), self.snapshots.clone());
+        let shard = self.stop.shard();
         async move {
             if let Err(error) = raft.shutdown().await {
-                tracing::warn!(%error, "replica did not shut down cleanly");
+                tracing::warn!(%shard, %error, "replica did not shut down cleanly");
             }
             snapshots.close().await;
         }

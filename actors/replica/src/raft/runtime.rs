@@ -16,7 +16,8 @@ use rand_core_06::RngCore;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 
-use super::{CommandOutcome, LogId};
+use super::LogId;
+use crate::replicator::Committed;
 
 /// Owner of a task. In a simulation, this is the number of a node. Spawned tasks inherit the scope.
 pub type Scope = u64;
@@ -49,7 +50,7 @@ pub struct StateChange<'a> {
 
 pub enum ChangedBy<'a> {
     /// An entry was applied: its command and outcome, or `None` for Raft's internal entries.
-    Entry(Option<(&'a Bytes, &'a CommandOutcome)>),
+    Entry(Option<(&'a Bytes, &'a Committed)>),
     Snapshot,
 }
 

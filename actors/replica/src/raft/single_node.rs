@@ -167,9 +167,9 @@ impl Inner {
                     payload: EntryPayload::Normal(Command(command)),
                 };
                 let outcome = match self.state.apply_one(entry) {
-                    Ok(outcome) => {
+                    Ok(committed) => {
                         self.applied.store(index, Ordering::Release);
-                        Ok(Committed { index, parts: outcome.parts })
+                        Ok(committed)
                     }
                     Err(_) => Err(self.ended()),
                 };
@@ -323,7 +323,11 @@ impl Replicator for SingleNodeReplica {
             let saving = inner.saving.lock().task.take();
             for task in applying.take().into_iter().chain(saving) {
                 if let Err(error) = task.await {
-                    tracing::warn!(%error, "replica did not shut down cleanly");
+                    tracing::warn!(
+                        shard = %inner.shard,
+                        %error,
+                        "replica did not shut down cleanly"
+                    );
                 }
             }
             inner.state.snapshots().close().await;

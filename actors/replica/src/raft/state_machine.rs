@@ -14,18 +14,16 @@ use openraft::{
 use parking_lot::{Mutex, RwLock};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
-use tallymesh_storage::shard::{ApplyError, PartCounts, PartError, ShardOptions, ShardState};
+use tallymesh_storage::shard::{ApplyError, ShardOptions, ShardState};
 use tallymesh_storage::{StorageError, fail_point};
 use tokio::sync::watch;
 
 use super::blocking::Blocking;
 use super::log::end::LogEnd;
 use super::runtime::{self, ChangedBy, StateChange};
-use super::{
-    CommandOutcome, LogId, Membership, Peer, RaftStorageError, ShardRaft, SnapshotPosition,
-    StopReason,
-};
-use crate::replicator::PartOutcome;
+use super::{LogId, Membership, Peer, RaftStorageError, ShardRaft, SnapshotPosition, StopReason};
+use crate::append::AppendError;
+use crate::replicator::Committed;
 use daily_checksum::DailyChecksum;
 
 /// A shard's state, with its position in the log.
@@ -55,7 +53,7 @@ pub struct SnapshotGauges {
     pub events: u64,
     /// The numbers of windows deleted for lack of space and of expired raw events, as counted at
     /// the time of this snapshot. The snapshot no longer includes that data.
-    pub given_up: u64,
+    pub evicted: u64,
     pub raw_expired: u64,
     /// The number of replaced files, as counted at the time of this snapshot.
     pub replaced: u64,
@@ -64,10 +62,10 @@ pub struct SnapshotGauges {
 impl SnapshotGauges {
     /// Statistics for a snapshot of this state.
     fn of(state: &ShardState) -> Self {
-        let (given_up, raw_expired) = (state.makes_room(), state.raw_expired());
+        let (evicted, raw_expired) = (state.makes_room(), state.raw_expired());
         Self {
             events: state.counters().events,
-            given_up,
+            evicted,
             raw_expired,
             replaced: state.replaced(),
             ..Self::default()
@@ -184,8 +182,8 @@ impl Snapshots {
     /// # Errors
     /// Fails with the reason if the log cannot continue there.
     pub fn check_follows(&self, manifest: &[u8], log: &LogEnd) -> Result<(), String> {
-        let checked =
-            ShardState::log_meta_of(&self.files, manifest).and_then(|tail| check_tail(&tail, log));
+        let checked = ShardState::log_meta_of(&self.files, manifest)
+            .and_then(|position| check_position(&position, log));
         checked.map_err(|e| e.to_string())
     }
 
@@ -196,7 +194,7 @@ impl Snapshots {
     /// On failure, returns the reason and changes nothing.
     pub async fn replace(&self, manifest: Bytes, log: LogEnd) -> Result<(), String> {
         let (files, options) = (self.files.clone(), self.options);
-        let fits = move |tail: &[u8]| check_tail(tail, &log);
+        let fits = move |position: &[u8]| check_position(position, &log);
         let replaced = self
             .blocking
             .run(move || ShardState::replace_saved(&files, &manifest, options, fits))
@@ -213,12 +211,12 @@ impl Snapshots {
     /// Waits until the current snapshot is written, and prevents further ones.
     pub async fn close(&self) {
         *self.is_open.lock().await = false;
-        self.files.let_go();
+        self.files.unpin_all();
     }
 }
 
-fn check_tail(tail: &[u8], log: &LogEnd) -> Result<(), StorageError> {
-    match SnapshotPosition::decode(tail)?.last_log_id {
+fn check_position(position: &[u8], log: &LogEnd) -> Result<(), StorageError> {
+    match SnapshotPosition::decode(position)?.last_log_id {
         Some(last) => log.check_follows(last),
         None => Err(StorageError::Invalid("the snapshot includes no log entry".to_owned())),
     }
@@ -257,16 +255,16 @@ impl StateMachine {
                 },
                 None,
             ),
-            Some((state, tail)) => {
-                let tail = SnapshotPosition::decode(&tail)?;
-                durable.send_replace(tail.last_log_id.map(|id| id.index));
+            Some((state, position)) => {
+                let position = SnapshotPosition::decode(&position)?;
+                durable.send_replace(position.last_log_id.map(|id| id.index));
                 let manifest = files.read_manifest()?.unwrap_or_default();
-                let current = describe(&tail, ShardSnapshot { manifest });
+                let current = describe(&position, ShardSnapshot { manifest });
                 (
                     AppliedState {
                         state,
-                        last_log_id: tail.last_log_id,
-                        membership: tail.membership,
+                        last_log_id: position.last_log_id,
+                        membership: position.membership,
                     },
                     Some(current),
                 )
@@ -302,7 +300,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// Why the replica has stopped.
-    pub(super) fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<CommandOutcome, String> {
+    pub(super) fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<Committed, String> {
         let stop = &self.snapshots.stop;
         match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
             Ok(Ok(outcome)) => return Ok(outcome),
@@ -314,7 +312,7 @@ impl StateMachine {
         Err(stop.get().unwrap_or_default())
     }
 
-    fn apply_entry(&self, entry: Entry<ShardRaft>) -> Result<CommandOutcome, ApplyError> {
+    fn apply_entry(&self, entry: Entry<ShardRaft>) -> Result<Committed, ApplyError> {
         let mut applied = self.shared.write();
         // On a panic, this guard is dropped before the lock is released, so the next reader knows
         // that the entry was only partly applied.
@@ -342,17 +340,9 @@ impl StateMachine {
             before_ms,
             &applied.state,
         );
-        let part = |part: Result<PartCounts, PartError>| match part {
-            Ok(PartCounts { counted, duplicates }) => {
-                PartOutcome { counted, duplicates, ..PartOutcome::default() }
-            }
-            Err(error) => PartOutcome {
-                refused: Some(error.to_string()),
-                stale: matches!(error, PartError::StaleDefinitions { .. }),
-                ..PartOutcome::default()
-            },
-        };
-        let outcome = CommandOutcome { parts: done.parts.into_iter().map(part).collect() };
+        let refused = |error| AppendError::of_part(self.snapshots.stop.shard(), &error);
+        let parts = done.parts.into_iter().map(|part| part.map_err(refused)).collect();
+        let outcome = Committed { index, parts, refusal: None };
         let by = ChangedBy::Entry(match &entry.payload {
             EntryPayload::Normal(command) => Some((&command.0, &outcome)),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
@@ -386,7 +376,7 @@ impl StateMachine {
             return Err(StorageError::Invalid("the shard is closed".to_owned()));
         }
         fail_point!(OlderSnapshotOverwrites => drop(open));
-        let (save, gauges, mut tail) = {
+        let (save, gauges, mut position) = {
             let applied = self.shared.read();
             if let Some(why) = self.snapshots.stop.get() {
                 return Err(StorageError::Invalid(why));
@@ -401,8 +391,8 @@ impl StateMachine {
                 },
             )
         };
-        fail_point!(MembershipMissingFromSnapshot => tail.membership = Membership::default());
-        let encoded = tail.encode()?;
+        fail_point!(MembershipMissingFromSnapshot => position.membership = Membership::default());
+        let encoded = position.encode()?;
         let files = self.snapshots.files.clone();
         let written = self.snapshots.blocking.run(move || save.write(&files, &encoded)).await;
         let saved = written
@@ -410,7 +400,7 @@ impl StateMachine {
         let replaced = self.shared.write().state.mark_saved(&saved);
         drop(replaced);
         Ok(self.publish(
-            &tail,
+            &position,
             saved.manifest().clone(),
             SnapshotGauges { written_bytes: saved.written_bytes(), ..gauges },
         ))
@@ -433,13 +423,13 @@ impl StateMachine {
             .blocking
             .run(move || ShardState::install(&files, &manifest, options))
             .await;
-        let (mut state, tail) = installed
+        let (mut state, position) = installed
             .map_err(|e| StorageError::Invalid(format!("installing a snapshot failed: {e}")))??;
-        let tail = SnapshotPosition::decode(&tail)?;
-        if tail.last_log_id != meta.last_log_id {
+        let position = SnapshotPosition::decode(&position)?;
+        if position.last_log_id != meta.last_log_id {
             return Err(StorageError::Invalid(format!(
                 "the snapshot ends with {:?}, it was announced with {:?}",
-                tail.last_log_id, meta.last_log_id
+                position.last_log_id, meta.last_log_id
             )));
         }
         let mut shared = self.shared.write();
@@ -447,10 +437,10 @@ impl StateMachine {
         self.snapshots.daily_checksum.reset();
         *shared = AppliedState {
             state,
-            last_log_id: tail.last_log_id,
-            membership: tail.membership.clone(),
+            last_log_id: position.last_log_id,
+            membership: position.membership.clone(),
         };
-        if let Some(log_id) = tail.last_log_id {
+        if let Some(log_id) = position.last_log_id {
             runtime::notify(StateChange {
                 shard: self.snapshots.stop.shard(),
                 log_id,
@@ -460,34 +450,34 @@ impl StateMachine {
         }
         let gauges = SnapshotGauges::of(&shared.state);
         drop(shared);
-        self.publish(&tail, snapshot.manifest, gauges);
+        self.publish(&position, snapshot.manifest, gauges);
         Ok(())
     }
 
     /// Makes a durable snapshot the current one. The log entries that it covers may now be deleted.
     fn publish(
         &self,
-        tail: &SnapshotPosition,
+        position: &SnapshotPosition,
         manifest: Bytes,
         gauges: SnapshotGauges,
     ) -> Snapshot<ShardRaft> {
-        let snapshot = describe(tail, ShardSnapshot { manifest });
+        let snapshot = describe(position, ShardSnapshot { manifest });
         *self.snapshots.current.lock() = Some(snapshot.clone());
         *self.snapshots.out_of_space.lock() = None;
         *self.snapshots.gauges.lock() =
             SnapshotGauges { finished_wall_ms: Some(self.snapshots.clock.wall_ms()), ..gauges };
-        self.snapshots.durable.send_replace(tail.last_log_id.map(|id| id.index));
+        self.snapshots.durable.send_replace(position.last_log_id.map(|id| id.index));
         snapshot
     }
 }
 
-fn describe(tail: &SnapshotPosition, data: ShardSnapshot) -> Snapshot<ShardRaft> {
-    let snapshot_id = tail
+fn describe(position: &SnapshotPosition, data: ShardSnapshot) -> Snapshot<ShardRaft> {
+    let snapshot_id = position
         .last_log_id
         .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
     let meta = SnapshotMeta {
-        last_log_id: tail.last_log_id,
-        last_membership: tail.membership.clone(),
+        last_log_id: position.last_log_id,
+        last_membership: position.membership.clone(),
         snapshot_id,
     };
     Snapshot { meta, snapshot: Box::new(data) }
@@ -501,7 +491,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         Ok((applied.last_log_id, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<CommandOutcome>, RaftStorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Committed>, RaftStorageError>
     where
         I: IntoIterator<Item = Entry<ShardRaft>> + OptionalSend,
         I::IntoIter: OptionalSend,

@@ -156,26 +156,14 @@ impl<T> GroupCommit<T> {
             return effects.extend(replies.map(|reply| Effect::Answer { reply, result: result() }));
         });
         match result {
-            Ok(Committed { index, mut parts }) => {
+            Ok(Committed { mut parts, .. }) => {
                 fail_point!(OutcomesMixedUp => parts.reverse());
                 let mut applied = parts.into_iter();
                 for pending in entry.parts {
-                    let result = match applied.next() {
-                        Some(part) => match part.refused {
-                            None => Ok(AppendOutcome {
-                                counted: part.counted,
-                                duplicates: part.duplicates,
-                                index,
-                            }),
-                            Some(_) if part.stale => Err(AppendError::Stale { shard }),
-                            Some(detail) => Err(AppendError::Refused { shard, detail }),
-                        },
-                        None => Err(AppendError::Refused {
-                            shard,
-                            detail: "the entry was applied without an outcome for this part"
-                                .to_owned(),
-                        }),
-                    };
+                    let result = applied.next().unwrap_or_else(|| {
+                        let detail = "the entry was applied without an outcome for this part";
+                        Err(AppendError::Refused { shard, detail: detail.to_owned() })
+                    });
                     effects.push(Effect::Answer { reply: pending.reply, result });
                 }
             }

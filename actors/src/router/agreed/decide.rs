@@ -1,4 +1,5 @@
-//! Proposes decisions to the metadata group.
+//! Proposes changes to the cluster's metadata, such as new metric definitions, and waits until the
+//! metadata group has decided on them.
 
 use std::sync::Arc;
 use std::time::Duration;

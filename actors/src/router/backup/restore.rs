@@ -209,10 +209,10 @@ impl Restoring {
     /// # Errors
     /// Fails if the metadata cannot be serialised as JSON.
     pub fn log_meta(&self, applied_index: u64) -> Result<Bytes, StorageError> {
-        self.tail(applied_index).encode()
+        self.position(applied_index).encode()
     }
 
-    fn tail(&self, index: u64) -> SnapshotPosition {
+    fn position(&self, index: u64) -> SnapshotPosition {
         let (number, last) = (self.me.node.member(), Some(first_log_id(index)));
         let alone = openraft::Membership::new(
             vec![BTreeSet::from([number])],
@@ -235,7 +235,7 @@ impl Restoring {
         // The settings come from the backup, not from the configuration file.
         let options =
             NodeOptions { settings, intake: state.intake.clone(), ..self.options.clone() };
-        MetaMachine::install(&*options.disk, &options.data_dir, self.tail(1), state)?;
+        MetaMachine::install(&*options.disk, &options.data_dir, self.position(1), state)?;
         let (disk, note) = (options.disk.clone(), options.data_dir.join(NOTE));
         let router = start::start(options, Blocking::Threads, Some(self.lock)).await?;
         let removed = disk

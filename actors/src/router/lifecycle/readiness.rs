@@ -1,4 +1,4 @@
-//! Whether this node can take writes and, if not, why.
+//! Reports whether this node can accept writes and, if not, why.
 
 use std::sync::Arc;
 

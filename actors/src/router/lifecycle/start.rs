@@ -275,7 +275,7 @@ async fn apply_agreed(
     };
     if let Some(why) = meta.stop_reason() {
         tracing::error!(
-            why,
+            error = why,
             "metadata group stopped: the node uses the settings that it has, and they cannot be \
              changed"
         );

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::join_all;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::meta::dimension_history::IncompatibleDefinition;
 use tallymesh_protocol::definition::MetricDefinition;
@@ -10,6 +9,7 @@ use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::read::cardinality::MetricUse;
 
+use super::gather;
 use crate::router::ShardRouter;
 
 impl ShardRouter {
@@ -20,13 +20,8 @@ impl ShardRouter {
             return local.metric_uses(tenant, &local.shards_here(), hot).await;
         };
         let (here, there) = self.by_replica(cluster);
-        let asked = there.into_iter().map(|(member, shards)| {
-            cluster.ask_for(member, Ask::MetricUses { tenant: tenant.clone(), shards })
-        });
-        let (mine, theirs) = tokio::join!(local.metric_uses(tenant, &here, hot), join_all(asked));
-        let theirs =
-            theirs.into_iter().flat_map(|uses: Option<Vec<MetricUse>>| uses.unwrap_or_default());
-        sum_by_metric(mine.into_iter().chain(theirs))
+        let ask = |shards| Ask::MetricUses { tenant: tenant.clone(), shards };
+        sum_by_metric(gather(cluster, local.metric_uses(tenant, &here, hot), there, ask).await)
     }
 
     /// Checks that everything a tenant has counted can still be queried with these definitions. A
@@ -67,7 +62,7 @@ impl ShardRouter {
 }
 
 /// Sums up the results of several nodes. A key that several nodes have is counted once for each.
-fn sum_by_metric(uses: impl Iterator<Item = MetricUse>) -> Vec<MetricUse> {
+fn sum_by_metric(uses: Vec<MetricUse>) -> Vec<MetricUse> {
     let mut metrics: BTreeMap<(MetricKind, String), MetricUse> = BTreeMap::new();
     for of in uses {
         match metrics.get_mut(&(of.kind, of.metric.clone())) {

@@ -1,4 +1,5 @@
-//! Reads a shard's change feed on any node, and its state on this one.
+//! Reads a shard's change feed from whichever node leads the shard. Also gives access to the state
+//! of shards that have a replica on this node.
 
 use std::time::Duration;
 

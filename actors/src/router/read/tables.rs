@@ -1,14 +1,15 @@
-//! Asks other nodes for their part of an open table, which needs every shard. This module only
-//! forwards requests and answers. The code that writes tables knows their format.
+//! Forwards requests about tables to other nodes, because open tables and SQL need the data of
+//! every shard. The code that makes these requests defines their format; this module only passes
+//! them on and returns the answers.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallymesh_cluster::Route;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::replicas::Slot;
 
+use super::other_replica;
 use crate::router::ShardRouter;
 
 impl ShardRouter {
@@ -17,10 +18,7 @@ impl ShardRouter {
     pub fn who_has(&self, shard: ShardId) -> Option<u64> {
         let cluster = self.cluster()?;
         let Some(Slot::Elsewhere { .. }) = self.local().slot(shard) else { return None };
-        match cluster.route(shard) {
-            Route::There(member) => Some(member),
-            Route::Here | Route::Nowhere => cluster.follower(shard, cluster.me()),
-        }
+        other_replica(cluster, shard)
     }
 
     /// Sends a request about open tables to another node.

@@ -1,5 +1,5 @@
-//! Clusters of one or several nodes in one process: replicas that openraft ended are reopened, and
-//! leadership of the metadata group is transferred.
+//! Tests clusters of one or several nodes in one process: reopening replicas that openraft ended,
+//! transferring leadership, and when metadata changes become visible.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

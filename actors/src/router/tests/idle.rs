@@ -1,4 +1,5 @@
-//! What a node does while no events arrive.
+//! Tests a node that receives no events: it closes its windows, writes very little, and survives a
+//! full disk.
 
 use tallymesh_storage::disk::SimDisk;
 

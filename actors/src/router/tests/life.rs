@@ -1,4 +1,5 @@
-//! A single node on real files, with real threads.
+//! Tests a single node on real files, with real threads: restarts, overload, log truncation and
+//! damaged files.
 
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::group::META;

@@ -1,5 +1,5 @@
-//! Every actor panics once under load, restarts, and nothing is lost. An entry that panics every
-//! time only stops its shard, or the metadata group.
+//! Tests that every actor restarts after a panic under load, and that nothing is lost. A log entry
+//! that panics every time it is applied must stop only its own shard, or the metadata group.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Replicas whose state was changed behind their backs are detected, and repaired from the others.
+//! Tests that a replica with a corrupted state is detected, and repaired from the other replicas.
 
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_replica::raft::RaftReplica;

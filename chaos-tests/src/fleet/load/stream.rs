@@ -1,5 +1,6 @@
-//! Events with known content. A batch is determined by the seed, its number and its creation time,
-//! so a run keeps only a few bytes per batch, and the oracle generates the events again.
+//! Generates batches of events with known content. A batch is determined by the seed, its number
+//! and its creation time. So a run keeps only a few bytes per batch, and generates the events again
+//! to compute the expected answers.
 
 use std::fmt::Write;
 

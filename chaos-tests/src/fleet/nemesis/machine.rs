@@ -1,4 +1,5 @@
-//! Faults that use features of the operating system. They need root and report an error without it.
+//! Faults that use features of the operating system. Network namespaces and the small disk need
+//! root, and report an error without it.
 
 pub mod clock;
 pub mod failing_sync;

@@ -1,4 +1,5 @@
-//! Datagrams between nodes (gossip).
+//! Forwards UDP datagrams (gossip) between nodes, and delays or drops them according to the
+//! conditions of their link.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Streams between peers; each direction has its own network conditions.
+//! Forwards TCP streams between nodes. Each direction has its own network conditions.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Checks funnels and sessions by person against plain maps. A person's events are spread over all
-//! shards, and may arrive late, twice, or before the person is identified.
+//! Checks funnels and sessions against an independent count for each person. A person's events are
+//! spread over all shards, and may arrive late, twice, or before the person is identified.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! Acked writes survive: an ack names a log entry that contains the batch part, with the same
-//! counts as the ack. At the end, when everything has been acked, no event is missing.
+//! Checks that acked writes survive. An ack must name a log entry that contains the batch part,
+//! with the same counts as the ack. At the end, when everything has been acked, no event may be
+//! missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
-use tallymesh_replica::raft::CommandOutcome;
 use tallymesh_replica::raft::runtime::StateChange;
+use tallymesh_replica::replicator::Committed;
 
 use super::history::History;
 use crate::sim::events::NAMES;
@@ -88,19 +88,19 @@ pub fn check(
 pub fn check_outcome(
     node: u64,
     change: &StateChange<'_>,
-    outcome: &CommandOutcome,
+    outcome: &Committed,
     history: &History,
 ) -> Result<(), String> {
     let Some(known) = history.entry(change.log_id.index) else { return Ok(()) };
-    let told: Vec<(u32, u32)> =
-        outcome.parts.iter().map(|part| (part.counted, part.duplicates)).collect();
-    let true_ones: Vec<(u32, u32)> =
+    let reported: Vec<(u32, u32)> =
+        outcome.parts.iter().flatten().map(|part| (part.counted, part.duplicates)).collect();
+    let expected: Vec<(u32, u32)> =
         known.parts.iter().map(|part| (part.counted, part.duplicates)).collect();
-    if told == true_ones && outcome.parts.iter().all(|part| part.refused.is_none()) {
+    if reported == expected && outcome.parts.iter().all(Result::is_ok) {
         return Ok(());
     }
     Err(format!(
-        "n{node} s{}: entry {} did {outcome:?} (counted, duplicates), should be {true_ones:?}",
+        "n{node} s{}: entry {} did {outcome:?} (counted, duplicates), should be {expected:?}",
         change.shard, change.log_id
     ))
 }

@@ -1,5 +1,5 @@
-//! The reference for all other checks: each shard's log as it was first applied on any node, and
-//! its effect, kept in plain lists.
+//! Records each shard's log as it was first applied on any node, and which events each entry
+//! counted. The other checks use this record as their reference.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,7 @@
-//! Replicas are equal: each has the same entry at the same index, applies every entry once and in
-//! order, and has the same state afterwards. This covers every event that is counted.
+//! Checks that replicas are equal: each has the same entry at the same index, applies every entry
+//! once and in order, and has the same state afterwards. Each must also keep as many raw events as
+//! it has counted. Checksums of the state are compared only at some entries, because they read all
+//! of it.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! One simulated machine: it runs the production log, state machines, replicas and shard owners on
+//! One simulated machine: it runs the production log, state machines, replicas and shard actors on
 //! an unreliable disk and clock.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Nodes that are lost for good.
+//! Tests recovering a cluster after nodes are lost for good, and removing such nodes.
 
 use anyhow::{Result, ensure};
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! Connections of unknown clients to the peer port, including clients that stop answering.
+//! Tests that a cluster is not disturbed by hostile bytes at the peer port, or by a peer that
+//! accepts connections and never answers.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Reading single events of a cluster: each acked event is returned exactly once by every node,
-//! also after a node was lost.
+//! Tests reading raw events: every node returns each acked event exactly once, even after a node
+//! was lost.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,5 +1,6 @@
-// Figures that are divided or subtracted must come from the same shards. An answer reports how many
-// shards contributed but not which, so only complete answers can be combined.
+// Decides which answers may be combined. Figures that are divided or subtracted must come from the
+// same shards. An answer reports how many shards contributed but not which, so only complete
+// answers can be combined.
 import { ANSWERS, type Answer, queryString } from "@tallymesh/react";
 import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";

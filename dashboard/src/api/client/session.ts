@@ -1,5 +1,6 @@
-// The key that this tab logged in with. It is kept in the tab's session storage, never in a URL or
-// cookie, and disappears with the tab.
+// Keeps the API key that this tab logged in with. It is stored in the tab's session storage, never
+// in a URL or cookie, and disappears with the tab. The exception is a shared link, which carries
+// its own key after the `#`.
 const NAME = "key";
 /** The path of shared links, which show a dashboard and nothing else. */
 const SHOWN = "/show";

@@ -1,4 +1,4 @@
-// The node's own metrics, as it gives them to Prometheus.
+// Fetches and parses the node's own Prometheus metrics, and computes rates from them.
 import { Unreachable } from "@tallymesh/react";
 import { authorization } from "../client/session";
 

@@ -1,4 +1,4 @@
-// The events behind a number, page by page.
+// Fetches raw events page by page, and finds out which properties a metric's events have.
 import { z } from "zod";
 import { request } from "../client/request";
 

@@ -1,4 +1,4 @@
-// Imports, and undoing them.
+// Lists imports and deletions, and deletes the events of an import.
 import { z } from "zod";
 import { request } from "../client/request";
 

@@ -1,4 +1,4 @@
-// Event schemas, and how events deviate from them.
+// Fetches event schemas, and how the events received deviate from them.
 import { z } from "zod";
 import { request } from "../client/request";
 

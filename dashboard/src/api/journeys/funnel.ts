@@ -1,4 +1,4 @@
-// Funnels, and why people dropped out.
+// Fetches funnels, estimates of slow ones, and the explanation of why people dropped out.
 import { useQuery } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
 import { z } from "zod";

@@ -1,4 +1,5 @@
-// What people do next.
+// Fetches paths: the sequences of events that people go through, with the number of people at each
+// step.
 import { useQuery } from "@tanstack/react-query";
 import { z } from "zod";
 import { request } from "../client/request";

@@ -1,4 +1,4 @@
-// What every answer about people has in common.
+// The receipt and the refresh interval that funnels, sessions, retention and paths have in common.
 import { z } from "zod";
 
 export const receiptSchema = z.object({

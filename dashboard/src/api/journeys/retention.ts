@@ -1,4 +1,4 @@
-// Who comes back.
+// Fetches retention: how many people of each cohort come back in later periods.
 import { useQuery } from "@tanstack/react-query";
 import { z } from "zod";
 import { request } from "../client/request";

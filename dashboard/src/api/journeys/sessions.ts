@@ -1,4 +1,4 @@
-// Visits: how many there were, how long they lasted, who left at once.
+// Fetches session statistics: count, duration and bounces.
 import { useQuery } from "@tanstack/react-query";
 import { z } from "zod";
 import { request } from "../client/request";

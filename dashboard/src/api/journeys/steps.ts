@@ -1,4 +1,5 @@
-// The steps of a funnel, as they are written in a query.
+// Writes and parses the `steps` parameter of a funnel query: event names, each with optional
+// filters in braces.
 
 /** Escapes a name or a filter for use in `steps`. */
 const escaped = (text: string) => text.replace(/[\\,|{}"]/g, "\\$&");

@@ -1,4 +1,4 @@
-// The available metrics and their dimensions.
+// Fetches the available metrics and their dimensions.
 import { z } from "zod";
 import { request } from "../client/request";
 

@@ -1,4 +1,4 @@
-// Rebuilding windows from raw events, and saving queries as metrics.
+// Lists replays (which recompute windows from raw events), and saves a query as a metric.
 import { z } from "zod";
 import { request } from "../client/request";
 

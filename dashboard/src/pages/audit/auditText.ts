@@ -1,4 +1,5 @@
-// Describes an audit's findings for readers who want more than a green tick.
+// Describes an audit's findings in words: a headline and, for each layer, its verdict and what was
+// compared.
 import type { Audit, AuditedLayer } from "../../api/cluster/audit";
 import { count, number } from "../../lib/format";
 

@@ -1,5 +1,5 @@
-// Shows a shared dashboard without a login, for example on a wall display or embedded in a page.
-// Several dashboards are shown in rotation.
+// Shows a shared dashboard without a login, for example on a wall display or embedded in a page. If
+// the URL names several dashboards and an interval (`every`), they are shown in rotation.
 import { Problem } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { Link, useSearch } from "@tanstack/react-router";

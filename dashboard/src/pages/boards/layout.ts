@@ -1,5 +1,5 @@
-// Panel layout: twelve columns, with four rows to half a screen. Panels never overlap or leave a
-// gap above them.
+// Arranges, moves and resizes panels on a grid of twelve columns, where four rows take about half
+// the screen's height. Panels never overlap or leave a gap above them.
 
 export const COLUMNS = 12;
 /** The minimum width and height at which a panel is readable. */

@@ -1,5 +1,6 @@
-// A dashboard panel for the share of people who begin something and finish it. It follows each
-// person, whereas other shares just divide one number by another.
+// A dashboard panel that shows which share of the people who begin something also finish it. It
+// follows each person, whereas other share panels just divide one count by another. It falls back
+// to that division if the funnel is unavailable, and for visitors with a shared link.
 import { useEffect } from "react";
 import { useTogether } from "../../api/answers/completeness";
 import { useAnswer } from "../../api/answers/useAnswer";

@@ -1,4 +1,5 @@
-// What the steps of a funnel are called, and what may be said of a change.
+// Builds the labels of a funnel's steps, and decides whether it has too few people for a change to
+// be meaningful.
 import { type FunnelGroup, PEOPLE_MIN } from "../../api/journeys/funnel";
 import { eventIn, filtersIn, isPlain, stepsIn } from "../../api/journeys/steps";
 import { filterInWords } from "../../lib/filterText";

@@ -1,4 +1,4 @@
-// Keyboard shortcuts, their help, and the palette: all that can be done without the mouse.
+// Handles keyboard shortcuts, and opens their help dialog and the command palette.
 import { useNavigate } from "@tanstack/react-router";
 import { lazy, Suspense, useCallback, useEffect, useRef, useState } from "react";
 import { Dialog } from "../../components/Dialog";

@@ -1,5 +1,5 @@
-// What keys do. One list serves the keyboard, the help and the palette, so that none of them can
-// say something else.
+// Defines the keyboard shortcuts and recognizes them in key presses. The key handler, the help
+// dialog and the command palette all use this one list, so they cannot disagree.
 import { RANGES } from "../../search/view";
 
 export type Action =

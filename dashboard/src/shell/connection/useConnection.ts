@@ -1,5 +1,6 @@
-// The light in the corner: green when all shards answer, yellow when slow or incomplete, red when
-// nobody answers. The reason is always there in words.
+// Computes the state of the connection light, with a reason in words. It is green when all shards
+// answer, yellow when the node is slow or degraded or answers are incomplete, and red when the node
+// is failing or does not answer.
 import { useIsLive } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { useEffect, useState } from "react";

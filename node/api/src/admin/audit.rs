@@ -1,4 +1,5 @@
-//! `/v1/audit`: compares all copies of the data on all nodes, from the log to external tables.
+//! `/v1/audit`: starts and cancels audits, and combines the results of all nodes. An audit compares
+//! all copies of the data, from the log to external tables.
 
 use std::sync::Arc;
 
@@ -27,9 +28,9 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_audit, begin_audit, cancel_audit))
 }
 
-/// Result of an audit. `agrees`: every layer of every replica was compared, and nothing differs.
-/// `differs`: there are differences. `unknown`: no differences were found, but not everything could
-/// be compared. `none`: there was no audit yet.
+/// Result of an audit. `agrees`: every layer of every replica was compared and no differences were
+/// found. `differs`: differences were found. `unknown`: no differences were found, but not
+/// everything could be compared. `none`: no audit has run yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = AuditResult)]
@@ -43,17 +44,17 @@ enum Outcome {
     None,
 }
 
-/// The last audit, with the results of all nodes.
+/// The most recent audit, with results from all nodes.
 #[derive(Debug, Serialize, ToSchema)]
 struct Audit {
     /// The result of the last audit.
     result: Outcome,
-    /// The first layer with a difference, in the order in which an event passes them. Null if there
-    /// is none.
+    /// The first layer with a difference, in the order that events pass through the layers. Null if
+    /// there is none.
     #[schema(required)]
     differs_in: Option<Layer>,
-    /// Identifies the audit. It is the time when it was requested, in epoch milliseconds. This and
-    /// the next four fields are null if there was no audit yet.
+    /// Identifies the audit: the time it was requested, in epoch milliseconds. If no audit has run
+    /// yet, this field, `began`, `took_ms`, `from` and `to` are null.
     #[schema(required)]
     run: Option<u64>,
     /// When it began.
@@ -62,23 +63,23 @@ struct Audit {
     /// Duration on the slowest node, in milliseconds.
     #[schema(required)]
     took_ms: Option<u64>,
-    /// Start of the compared range of event time.
+    /// Start of the audited range, in event time.
     #[schema(required, format = DateTime)]
     from: Option<String>,
-    /// End of that range, exclusive.
+    /// End of the time range, exclusive.
     #[schema(required, format = DateTime)]
     to: Option<String>,
-    /// The audit that is running now. Null if there is none.
+    /// The audit in progress. Null if there is none.
     #[schema(required)]
     running: Option<RunningAudit>,
-    /// When the next scheduled audit begins. Null without a schedule, or before the first audit.
+    /// When the next scheduled audit starts. Null if there is no schedule or no audit has run yet.
     #[schema(required, format = DateTime)]
     next: Option<String>,
-    /// Results by layer, in the order in which an event passes them.
+    /// Results by layer, in the order that events pass through the layers.
     layers: Vec<LayerAudit>,
     /// Differences by layer, at most 200 from each node.
     differences: Vec<Difference>,
-    /// Number of all differences.
+    /// Total number of differences.
     differences_total: u64,
     /// The nodes, and whether they took part.
     nodes: Vec<AuditedNode>,
@@ -100,7 +101,7 @@ struct RunningAudit {
 struct AuditedNode {
     /// Name of the node.
     node: String,
-    /// Why the result of this node is missing or incomplete. Null if it is complete.
+    /// Why this node's result is missing or incomplete. Null if it is complete.
     #[schema(required)]
     missing: Option<String>,
 }
@@ -201,8 +202,8 @@ async fn get_audit(State(app): State<AppState>) -> Json<Audit> {
 
 /// Start an audit
 ///
-/// Compares the given time range, by default the last 30 days, on all nodes. This replaces a
-/// running audit. Replicas are compared one after another, without blocking writes or queries.
+/// Audits the given time range (the last 30 days by default) on all nodes, replacing any audit in
+/// progress. Replicas are compared one at a time, without blocking writes or queries.
 #[utoipa::path(
     post,
     path = "/v1/audit",

@@ -27,7 +27,7 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// An entry of the audit log.
 #[derive(Serialize, ToSchema)]
 struct Entry {
-    /// Number of the entry, from 1 without gaps.
+    /// Sequence number of the entry, starting at 1, with no gaps.
     number: u64,
     /// The change, with its time, key and client address, the action, the changed object, and its
     /// values before and after:
@@ -41,20 +41,20 @@ struct Entry {
 /// The newest entries of the audit log.
 #[derive(Serialize, ToSchema)]
 struct AuditLog {
-    /// The entries, oldest first. Old ones are deleted.
+    /// The entries, oldest first. Older entries are eventually deleted.
     data: Vec<Entry>,
-    /// Number of all entries that were ever written.
+    /// Total number of entries ever written.
     total: u64,
-    /// Hash of the entry before the first one in `data`.
+    /// Hash of the entry that precedes the first one in `data`.
     before: String,
-    /// Whether the hashes are correct, so that no entry was changed or removed.
+    /// Whether the hash chain is intact, meaning that no entry was modified or removed.
     whole: bool,
 }
 
 /// Get the audit log
 ///
-/// Changes of keys, tenants, metrics, settings and shard placement, and who made them. With
-/// `format=ndjson` there is one entry per line, to store them elsewhere.
+/// Returns changes to keys, tenants, metrics, settings and shard placement, and who made them. Use
+/// `format=ndjson` to export one entry per line.
 #[utoipa::path(
     get,
     path = "/v1/audit-log",
@@ -64,7 +64,7 @@ struct AuditLog {
     responses(
         (
             status = 200,
-            description = "The newest 2,000 changes, or 1 MiB of them.",
+            description = "The newest 2,000 changes, up to 1 MiB.",
             content((AuditLog = "application/json"), (String = "application/x-ndjson"))
         ),
         StoredProblems

@@ -1,4 +1,5 @@
-//! `/v1/backups`: backups that this node makes, and the last ones of the cluster.
+//! `/v1/backups`: starts and cancels a backup on this node, and shows its progress and the
+//! cluster's latest backups.
 
 use std::sync::atomic::Ordering;
 
@@ -22,19 +23,19 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_backups, begin_backup, cancel_backup))
 }
 
-/// The state of backups.
+/// Backup status.
 #[derive(Serialize, ToSchema)]
 struct Backups {
-    /// The backup that this node is making now. Null if there is none.
+    /// The backup in progress on this node. Null if there is none.
     #[schema(required)]
     running: Option<RunningBackup>,
-    /// The result of the last request to this node. Null if there was none.
+    /// The result of the last backup requested from this node. Null if there was none.
     #[schema(required)]
     outcome: Option<BackupOutcome>,
     /// The newest complete backup of the cluster, from any node. Null if there is none.
     #[schema(required)]
     last: Option<Backup>,
-    /// The last failure since then, if there was one.
+    /// The most recent failure since the last complete backup, if any.
     #[schema(required)]
     failure: Option<BackupFailure>,
 }
@@ -44,7 +45,7 @@ struct Backups {
 struct RunningBackup {
     /// Identifies the backup until the node restarts.
     number: u64,
-    /// Whether the size is only computed, without copying anything.
+    /// Whether this is a dry run, which computes the size without copying anything.
     dry_run: bool,
     /// When it began.
     #[schema(format = DateTime)]
@@ -52,9 +53,9 @@ struct RunningBackup {
     /// Size of the whole backup, in bytes. Null until every shard has saved its state.
     #[schema(required)]
     total_bytes: Option<u64>,
-    /// How much of it is done, in bytes.
+    /// Number of bytes processed so far.
     done_bytes: u64,
-    /// How much of that had to be copied, because no earlier backup has it, in bytes.
+    /// Number of bytes copied so far because no earlier backup contains them.
     new_bytes: u64,
 }
 
@@ -63,9 +64,9 @@ struct RunningBackup {
 struct BackupOutcome {
     /// Identifies the backup until the node restarts.
     number: u64,
-    /// Whether the size was only computed, without copying anything.
+    /// Whether this was a dry run, which computes the size without copying anything.
     dry_run: bool,
-    /// The backup. Null if it failed. After a dry run it has no id.
+    /// The backup. Null if it failed. A dry run has no backup id.
     #[schema(required)]
     backup: Option<Backup>,
     /// Number of old backups that were deleted.
@@ -73,7 +74,7 @@ struct BackupOutcome {
     /// Why it failed. Null if it succeeded.
     #[schema(required)]
     failure: Option<String>,
-    /// What went wrong after the backup was complete. Null if nothing did.
+    /// A problem that occurred after the backup completed. Null if there was none.
     #[schema(required)]
     warning: Option<String>,
 }
@@ -83,7 +84,7 @@ struct BackupOutcome {
 pub struct Backup {
     /// Id of the backup, for `tallymesh restore`.
     id: String,
-    /// When it began. It contains every write that was acknowledged before.
+    /// When the backup started. It contains every write acknowledged before this time.
     #[schema(format = DateTime)]
     made: String,
     /// How long it took, in milliseconds.
@@ -92,11 +93,11 @@ pub struct Backup {
     place: String,
     /// Name of the node that made it.
     node: String,
-    /// Number of events in it.
+    /// Number of events ever counted as of this backup, including events that were later deleted.
     events: u64,
     /// Size of the whole backup, in bytes.
     bytes: u64,
-    /// How much of that was copied for this backup, in bytes.
+    /// Number of bytes newly copied for this backup.
     new_bytes: u64,
     /// Whether it is encrypted with the key in `backup.key_file`.
     encrypted: bool,
@@ -119,8 +120,8 @@ struct BackupRequest {
     /// A directory on the node's machine, or `s3://bucket/prefix`. The default is `backup.url`.
     #[schema(example = "s3://backups/tallymesh")]
     url: Option<String>,
-    /// Number of the cluster's backups to keep there; older ones are deleted. By default all are
-    /// kept.
+    /// Number of this cluster's backups to keep at the destination. Older backups are deleted. By
+    /// default, all are kept.
     #[serde(default)]
     keep: u32,
     /// Only compute the size, without copying anything.
@@ -200,10 +201,10 @@ fn shown(app: &App) -> Json<Backups> {
     Json(Backups { running, outcome, last: record.last.as_ref().map(Backup::from), failure })
 }
 
-/// Get the state of backups
+/// Get backup status
 ///
-/// Returns the progress of a backup that this node is making, and the newest complete backup of the
-/// cluster. `tallymesh backup list` shows all backups in a place.
+/// Returns the progress of any backup running on this node, and the cluster's newest complete
+/// backup. To list all backups at a destination, use `tallymesh backup list`.
 #[utoipa::path(get, path = "/v1/backups", operation_id = "get_backups", tag = "operations",
     responses((status = 200, description = "The current state.", body = Backups), PageProblems))]
 async fn get_backups(State(app): State<AppState>) -> Json<Backups> {
@@ -212,8 +213,9 @@ async fn get_backups(State(app): State<AppState>) -> Json<Backups> {
 
 /// Start a backup
 ///
-/// This node makes a backup with every write that was acknowledged before. Only what no earlier
-/// backup has is copied. A backup that was not completed cannot be restored.
+/// Starts a backup on this node that includes every write acknowledged before the request. Backups
+/// are incremental: only data that no earlier backup contains is copied. An incomplete backup
+/// cannot be restored.
 #[utoipa::path(
     post,
     path = "/v1/backups",
@@ -248,10 +250,11 @@ async fn begin_backup(
 
 /// Cancel the running backup
 ///
-/// Only cancels a backup that this node is making. The next one reuses what was copied already.
+/// Cancels the backup only if it is running on this node. The next backup reuses the data already
+/// copied.
 #[utoipa::path(delete, path = "/v1/backups", operation_id = "cancel_backup", tag = "operations",
     responses(
-        (status = 200, description = "The backup will end in a moment.", body = Backups),
+        (status = 200, description = "The backup will stop shortly.", body = Backups),
         PageProblems
     ))]
 async fn cancel_backup(State(app): State<AppState>) -> Json<Backups> {

@@ -1,5 +1,5 @@
-//! `/v1/catalogue`: describes metrics for people: their meaning, owner and unit, who uses them, and
-//! when they last changed. `/v1/definitions` says what they count.
+//! `/v1/catalogue` describes metrics for people: their meaning, owner and unit, who uses them, and
+//! when they last changed. What they count is set at `/v1/definitions`.
 
 mod uses;
 
@@ -36,16 +36,16 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(describe))
 }
 
-/// The description of a metric for people.
+/// The human-readable description of a metric.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schema(as = MetricWords)]
 struct Words {
-    /// What the metric means. If it is empty, the text of its definition applies.
+    /// What the metric means. If empty, the description in its definition is used.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     meaning: String,
-    /// The person or team to ask about it.
+    /// The person or team to contact about it.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[schema(required = false, example = "checkout team")]
     owner: String,
@@ -59,7 +59,7 @@ struct Words {
 #[derive(Serialize, ToSchema)]
 #[schema(as = MetricsInWords)]
 struct List {
-    /// Defined metrics, then one for each event name, each by name.
+    /// Defined metrics followed by one metric per event name, each sorted by name.
     data: Vec<Described>,
 }
 
@@ -69,22 +69,22 @@ struct List {
 struct Described {
     /// Name of the metric.
     name: String,
-    /// What the metric means. Empty if nobody has described it.
+    /// What the metric means. Empty if it has no description.
     meaning: String,
-    /// The person or team to ask about it. May be empty.
+    /// The person or team to contact about it. May be empty.
     owner: String,
     /// Unit of its values. May be empty.
     unit: String,
-    /// Names of the events that a defined metric counts. Empty for metrics of events.
+    /// Names of the events that a defined metric counts. Empty for event metrics.
     events: Vec<String>,
-    /// Filters of a defined metric, written as in a query.
+    /// Filters of a defined metric, in query syntax.
     filter: Vec<String>,
     /// Dimensions of a defined metric.
     dimensions: Vec<String>,
     /// Dashboards and alerts that use the metric.
     used_by: Vec<Use>,
-    /// The last change of its definition or description. Null if there was none, or if it is no
-    /// longer in the audit log.
+    /// The most recent change to the metric's definition or description. Null if there was none, or
+    /// if it is no longer in the audit log.
     #[schema(required)]
     changed: Option<Changed>,
 }
@@ -95,14 +95,14 @@ impl Described {
     }
 }
 
-/// A change of a metric.
+/// A change to a metric.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[schema(as = MetricChanged)]
 struct Changed {
-    /// When it was made.
+    /// When the change was made.
     #[schema(format = DateTime)]
     at: String,
-    /// Name of the key that made it. Null if none was needed.
+    /// Name of the key that made the change. Null if no key was required.
     #[schema(required)]
     by: Option<String>,
 }
@@ -168,8 +168,8 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Describe a metric
 ///
-/// Replaces the description. An empty one deletes it. Events can be described before the first one
-/// arrives.
+/// Replaces the metric's description. An empty description deletes it. You can describe an event
+/// name before any such event has arrived.
 #[utoipa::path(
     put, path = "/v1/catalogue/{name}", operation_id = "describe_metric", tag = "catalogue",
     params(("name" = String, Path, description = "Name of a defined metric or an event.")),

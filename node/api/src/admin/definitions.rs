@@ -26,8 +26,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[serde(deny_unknown_fields)]
 #[schema(as = DefinitionSet)]
 struct Definitions {
-    /// Version of the set, which increases with every change. A change must have the version that
-    /// it is based on, and is refused if that is not the current one.
+    /// Version of the set, incremented on every change. An update must include the version it is
+    /// based on, and is rejected if that version is not current.
     version: u64,
     /// The definitions.
     #[schema(value_type = Vec<Object>)]

@@ -1,5 +1,7 @@
-//! `/v1/events/delete` deletes events, as if they had never arrived. `/v1/events/forget` forgets
-//! people, whose events still count. `/v1/events/deletions` shows the progress.
+//! `/v1/events/delete` deletes events, as if they had never arrived. `/v1/events/forget` and
+//! `DELETE /v1/users/{user}` forget people, but what was counted of their events stays.
+//! `/v1/events/deletions` shows the progress, and `/v1/events/give-up` declares an unreadable file
+//! lost.
 
 use axum::Json;
 use axum::body::Body;
@@ -41,19 +43,19 @@ const PEOPLE_MAX: usize = 1_000;
 const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to \
                      nobody without the secret of this tenant.";
 
-/// Which events to delete. They have to match all fields.
+/// Which events to delete. An event must match all of the given fields.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DeletionRequest {
     /// Label of an import, as in its `Import-Label` header.
     import: Option<String>,
-    /// Name of the events.
+    /// The event name.
     event: Option<String>,
-    /// Start of the range of event time. Only needed without `import`.
+    /// Start of the range, in event time. Required unless `import` is set.
     from: Option<String>,
-    /// End of that range, exclusive. By default it has no end.
+    /// End of the range, exclusive. By default, the range is open-ended.
     to: Option<String>,
-    /// Filters, written as for `/v1/events`.
+    /// Filters, in the same syntax as for `/v1/events`.
     #[serde(default)]
     filter: Vec<String>,
     /// Only count the events, without deleting them.
@@ -71,36 +73,36 @@ struct People {
     users: Vec<String>,
 }
 
-/// Number of deleted events of one day and name.
+/// Number of deleted events for one day and event name.
 #[derive(Serialize, ToSchema)]
 struct DeletedOfDay {
     /// The day, in UTC.
     #[schema(format = Date)]
     day: String,
-    /// Name of the events.
+    /// The event name.
     event: String,
     /// Number of events.
     events: u64,
 }
 
-/// A deletion of events, or of the data of people.
+/// A deletion of events or of people's data.
 #[derive(Serialize, ToSchema)]
 struct Deletion {
     /// Name of the deletion in the audit log.
     name: String,
     /// Its state.
     state: DeletionState,
-    /// Number of events to delete, or of deleted ones. 0 as long as it is unknown.
+    /// Number of events to be deleted or already deleted. 0 until the number is known.
     events: u64,
-    /// Numbers by day (UTC) and name. Only in the response to the request itself.
+    /// Counts by day (UTC) and event name. Present only in the response to the deletion request.
     days: Vec<DeletedOfDay>,
-    /// Number of events that have to be read.
+    /// Total number of events to read.
     to_read: u64,
     /// Number of events that have been read.
     read: u64,
     /// Metrics that still count these events, because they cannot be recomputed.
     stays: Vec<String>,
-    /// What remains of people who were forgotten. Null if events were deleted.
+    /// What is retained about people who were forgotten. Null for deletions of events.
     #[schema(required)]
     keeps: Option<String>,
     /// When it began.
@@ -112,23 +114,23 @@ struct Deletion {
     /// Why it failed. Null if it has not.
     #[schema(required)]
     failure: Option<String>,
-    /// Why it is waiting: a file cannot be read. Null if it is not waiting.
+    /// Why it is blocked: a file cannot be read. Null if it is not blocked.
     #[schema(required)]
     waits: Option<String>,
 }
 
-/// A file that is lost for good.
+/// A file that is permanently lost.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LostFile {
-    /// Name of the file, as in `waits` of a deletion.
+    /// Name of the file, as shown in a deletion's `waits` field.
     file: String,
 }
 
-/// What continues without a lost file.
+/// The result of giving up a lost file.
 #[derive(Serialize, ToSchema)]
 struct LostFileGivenUp {
-    /// Number of deletions and replays that continue.
+    /// Number of deletions and replays that resume.
     go_on: usize,
 }
 
@@ -143,7 +145,7 @@ enum DeletionState {
     Failed,
 }
 
-/// Deletions of events.
+/// A list of deletions.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Deletions)]
 struct List {
@@ -333,7 +335,7 @@ fn order_of(
         shards: Default::default(),
         back: Some(back),
         waits: None,
-        given_up: Vec::new(),
+        lost_files: Vec::new(),
     }
 }
 
@@ -344,10 +346,10 @@ fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
 
 /// Delete events
 ///
-/// Deletes an import, or events of some name, for example because they contain a mistake. All
-/// numbers are recomputed without them, and change together when everything is ready. Their ids are
-/// forgotten, so that corrected events can be sent. This is only possible if all raw events of
-/// those days are still stored. Events that arrive in the meantime are kept.
+/// Deletes an import or the events with a given name, for example because they contain bad data.
+/// All metrics are recomputed without them, and the new values take effect together once they are
+/// ready. The events' ids are released so that corrected events can be sent. All raw events for the
+/// affected days must still be stored. Events that arrive during the deletion are kept.
 #[utoipa::path(
     post,
     path = "/v1/events/delete",
@@ -355,7 +357,7 @@ fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
     tag = "ingest",
     request_body = DeletionRequest,
     responses(
-        (status = 200, description = "What is deleted, or would be.", body = Deletion),
+        (status = 200, description = "The deletion, or its plan for a dry run.", body = Deletion),
         TakeBackProblems
     ))]
 async fn delete(
@@ -407,9 +409,9 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Forget a person
 ///
-/// Deletes the raw events and the profile of a person, who then no longer appears in funnels,
-/// sessions, retention and paths. What was counted stays. If the deleted events are sent again,
-/// they do not come back; new events count and are stored.
+/// Deletes a person's raw events and profile, so that they no longer appear in funnels, sessions,
+/// retention or paths. Existing counts are not affected. Resending the deleted events does not
+/// restore them, but new events are counted and stored.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}",
@@ -418,10 +420,10 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     params((
         "user" = String,
         Path,
-        description = "Id of the person, as in `user_id` or `anonymous_id` of the events."
+        description = "Id of the person, as in an event's `user_id` or `anonymous_id`."
     )),
     responses(
-        (status = 200, description = "What is deleted, and what stays.", body = Deletion),
+        (status = 200, description = "What is deleted and what is retained.", body = Deletion),
         TakeBackProblems
     ))]
 async fn forget_one(
@@ -434,7 +436,7 @@ async fn forget_one(
 
 /// Forget several people
 ///
-/// The same as `DELETE /v1/users/{user}`, but all events are read only once.
+/// Like `DELETE /v1/users/{user}`, but handles several people in a single pass over the events.
 #[utoipa::path(
     post,
     path = "/v1/events/forget",
@@ -442,7 +444,7 @@ async fn forget_one(
     tag = "ingest",
     request_body = People,
     responses(
-        (status = 200, description = "What is deleted, and what stays.", body = Deletion),
+        (status = 200, description = "What is deleted and what is retained.", body = Deletion),
         TakeBackProblems
     ))]
 async fn forget(
@@ -454,10 +456,11 @@ async fn forget(
     Ok(Json(forget_all(&app, &caller, &users).await?))
 }
 
-/// Give up a file of raw events
+/// Mark a raw event file as lost
 ///
-/// For a file that is lost or damaged for good, and that a deletion or a replay is waiting for. The
-/// events in it are lost for searches, funnels and later replays. What was counted stays.
+/// Use this when a deletion or replay is blocked on a file that is permanently lost or damaged. The
+/// file's events are no longer available to searches, funnels and later replays. Existing counts
+/// are not affected.
 #[utoipa::path(
     post,
     path = "/v1/events/give-up",
@@ -467,7 +470,7 @@ async fn forget(
     responses(
         (
             status = 200,
-            description = "Everything that was waiting for the file continues.",
+            description = "Operations blocked on the file resume.",
             body = LostFileGivenUp
         ),
         ChangeOneProblems

@@ -27,8 +27,8 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(health)).routes(routes!(ready)).routes(routes!(live))
 }
 
-/// Overall state of a node. `ok`; `degraded`: something needs attention, but most of it works;
-/// `failing`: nothing can be written.
+/// Overall state of a node. `ok`: the node is healthy. `degraded`: the node mostly works, but
+/// something needs attention. `failing`: the node cannot accept any writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = HealthStatus)]
@@ -45,29 +45,30 @@ enum Status {
 struct Health {
     /// The overall state.
     status: Status,
-    /// Why the status is not `ok`. This and the next two fields are only present for keys that may
-    /// see the cluster.
+    /// Why the status is not `ok`. This field, `warnings` and `unreached` are present only for keys
+    /// that can view the cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     reasons: Vec<String>,
-    /// What needs attention although everything works: metrics over their cardinality budget, a
-    /// wrong clock, a failing export to ClickHouse or history store, a failed backup, a deletion
-    /// that waits for a file, or a proxy that hides the addresses of visitors. They do not change
-    /// the status, because any client can cause the first one.
+    /// Issues that need attention even though the node is working: metrics over their cardinality
+    /// budget, clock skew, a failing ClickHouse export or history store, a failed backup, a
+    /// deletion blocked on a file, or a proxy that hides visitors' addresses. Warnings do not
+    /// affect the status, because any client can push a metric over its budget.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     warnings: Vec<String>,
-    /// Names of nodes that this one cannot reach. Shards that other nodes lead continue without
-    /// them.
+    /// Names of the nodes that this node cannot reach. Shards led by other nodes keep running
+    /// without them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     unreached: Vec<String>,
-    /// Number of acknowledged events that are only in the log, and not yet in a snapshot. They are
-    /// durable and counted, but the next start has to read them again. Usually some minutes' worth
-    /// at most. Null for keys that may not see the cluster.
+    /// Number of acknowledged events that are in the log but not yet in a snapshot. They are
+    /// durable and counted, but must be replayed on the next start. Usually no more than a few
+    /// minutes' worth. Null for keys that cannot view the cluster.
     #[schema(required)]
     buffered_events: Option<u64>,
-    /// When a shard last wrote a snapshot. Null if none has since the process started.
+    /// When a shard last wrote a snapshot. Null if no snapshot has been written since the process
+    /// started.
     #[schema(required, format = DateTime)]
     last_flush: Option<String>,
     /// Name of the node.
@@ -81,17 +82,17 @@ struct Health {
 /// Number of shards, by state.
 #[derive(Serialize, ToSchema)]
 struct ShardCounts {
-    /// All shards.
+    /// Total number of shards.
     total: usize,
-    /// Shards that have a leader and take writes.
+    /// Number of shards that have a leader and accept writes.
     leading: usize,
-    /// Shards that stopped on this node because of an error.
+    /// Number of shards that stopped on this node because of an error.
     stopped: usize,
 }
 
 /// Get the health of the node
 ///
-/// Needs no key. Without one, the response has no messages and no number of events.
+/// Does not require a key. Without a key, the response omits messages and the event count.
 #[utoipa::path(
     get, path = "/health", operation_id = "get_health", tag = "operations",
     responses(
@@ -262,22 +263,22 @@ fn of_history(app: &App) -> Vec<String> {
             status.place
         )
     });
-    let given_up: u64 = app
+    let evicted: u64 = app
         .router
         .status()
         .iter()
         .filter(|shard| shard.leads)
-        .map(|shard| shard.history.given_up)
+        .map(|shard| shard.history.evicted)
         .sum();
     let since = app.router.agreed().state().evicted;
-    let gone = (given_up > 0).then(|| {
+    let gone = (evicted > 0).then(|| {
         let since = [("minutes", since.minute_ms), ("hours", since.hour_ms)];
         let since: Vec<String> = since
             .into_iter()
             .filter_map(|(grain, ms)| Some(format!("{grain} before {}", rfc3339(ms?))))
             .collect();
         format!(
-            "the disk limit was reached (lake.disk_max), and {given_up} windows were deleted \
+            "the disk limit was reached (lake.disk_max), and {evicted} windows were deleted \
              before their retention ended: {}; use a larger disk or an object store (lake.url)",
             since.join(" and ")
         )
@@ -332,8 +333,8 @@ fn over_budget(app: &App) -> Vec<String> {
 
 /// Check readiness
 ///
-/// For load balancers. Returns 200 if this node can take writes: its log works, and it can reach a
-/// majority of the nodes. `/health` reports single shards without a majority.
+/// For load balancers. Returns 200 if this node can accept writes: its log is working and it can
+/// reach a majority of the nodes. Individual shards without a majority are reported by `/health`.
 #[utoipa::path(
     get, path = "/ready", operation_id = "get_ready", tag = "operations", params(ReadyParameters),
     responses(
@@ -374,8 +375,8 @@ async fn ready(State(app): State<AppState>, uri: Uri) -> Result<&'static str, Ht
 
 /// Check liveness
 ///
-/// For supervisors that restart a process that hangs. Returns 200 as long as the process responds,
-/// even if something else is wrong, because a restart would not bring back a majority or a disk.
+/// For supervisors that restart hung processes. Returns 200 as long as the process responds, even
+/// if something else is wrong, because a restart would not restore a lost quorum or a failed disk.
 #[utoipa::path(
     get,
     path = "/live",

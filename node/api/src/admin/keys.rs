@@ -1,4 +1,5 @@
-//! `/v1/keys`: API keys. The key itself is only shown once, when it is created.
+//! `/v1/keys`: creates, lists, rotates and revokes API keys. The key itself is only shown once,
+//! when it is created. `/v1/whoami` tells callers what they may do.
 
 use axum::Json;
 use axum::body::Body;
@@ -45,20 +46,20 @@ struct WhoAmI {
     tenant: String,
     /// What the caller may do.
     scopes: Vec<Scope>,
-    /// Id of the key. Null if none was needed.
+    /// Id of the key. Null if no key was required.
     #[schema(required)]
     key: Option<String>,
     /// Whether this node needs a key for every request.
     needs_key: bool,
-    /// Whether the caller may administer the cluster, with the data of all tenants.
+    /// Whether the caller may administer the cluster, including the data of all tenants.
     runs_the_cluster: bool,
-    /// Restrictions of the key.
+    /// Restrictions on the key.
     narrowing: Narrowing,
 }
 
-/// Get the permissions of this request
+/// Get the caller's permissions
 ///
-/// Returns what the key of this request may do.
+/// Returns the permissions of the key used for this request.
 #[utoipa::path(
     get,
     path = "/v1/whoami",
@@ -81,17 +82,17 @@ async fn whoami(State(app): State<AppState>, caller: Caller) -> Json<WhoAmI> {
     })
 }
 
-/// An API key, without the key itself.
+/// An API key, without its secret.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Key)]
 struct Shown {
     /// Id of the key: the first eight of its random characters.
     id: String,
-    /// Name of the key for people.
+    /// Display name of the key.
     name: String,
     /// Name of the tenant.
     tenant: String,
-    /// What the key may do.
+    /// The key's permissions.
     scopes: Vec<Scope>,
     #[serde(flatten)]
     narrowing: Narrowing,
@@ -103,10 +104,10 @@ struct Shown {
     expires: Option<String>,
     /// Whether it has expired.
     expired: bool,
-    /// Whether it has a public key, so that signed tokens can be used in its place.
+    /// Whether the key has a public key, which allows signed tokens to be used in its place.
     signs: bool,
-    /// When this node last received a request with it, to the minute. Null if there was none since
-    /// the node started.
+    /// When this node last received a request with the key, to the minute. Null if the key has not
+    /// been used since the node started.
     #[schema(required, format = DateTime)]
     last_used: Option<String>,
 }
@@ -136,7 +137,8 @@ struct List {
 
 /// List keys
 ///
-/// Returns the keys of the tenant, or of all tenants for keys that may administer the cluster.
+/// Returns the tenant's keys. If the caller can administer the cluster, returns the keys of all
+/// tenants.
 #[utoipa::path(
     get,
     path = "/v1/keys",
@@ -160,38 +162,39 @@ fn sees(caller: &Caller, tenant: &Tenant) -> bool {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct KeyRequest {
-    /// Name of the key for people.
+    /// Display name of the key.
     #[serde(default)]
     name: String,
-    /// Name of the tenant. By default it is that of the caller.
+    /// Name of the tenant. Defaults to the caller's tenant.
     #[schema(nullable = false)]
     tenant: Option<String>,
-    /// What the key may do. At least one is needed.
+    /// The key's permissions. At least one scope is required.
     scopes: Vec<Scope>,
     /// How long the key is valid, such as `90d`. By default it never expires.
     #[schema(nullable = false, example = "90d")]
     expires_in: Option<String>,
-    /// Names of the events that the key may send. By default all.
+    /// Names of the events that the key may send. Defaults to all events.
     #[serde(default)]
     events: Vec<String>,
-    /// Names of the metrics that it may query. By default all.
+    /// Names of the metrics that the key may query. Defaults to all metrics.
     #[serde(default)]
     metrics: Vec<String>,
-    /// Named queries that it may run, or `dashboard:NAME` for what a dashboard shows. It can then
-    /// run nothing else.
+    /// Named queries that the key may run, or `dashboard:NAME` for the queries on a dashboard. If
+    /// set, the key cannot run any other queries.
     #[serde(default)]
     queries: Vec<String>,
-    /// Filters that are added to each of its queries, written as for `filter` of `/v1/query`.
+    /// Filters added to every query made with the key, in the syntax of the `filter` parameter of
+    /// `/v1/query`.
     #[serde(default)]
     filter: Vec<String>,
     /// Origins of the web pages that may use the key. By default the key is not tied to any origin.
     #[serde(default)]
     origins: Vec<String>,
-    /// Maximum number of requests per second, at each node.
+    /// Maximum number of requests per second, per node.
     #[schema(nullable = false)]
     rate: Option<u32>,
-    /// An Ed25519 public key in PEM format. Tokens (JWT) that are signed with its private key then
-    /// have the permissions of this key, or fewer.
+    /// An Ed25519 public key in PEM format. Tokens (JWTs) signed with the matching private key get
+    /// this key's permissions, or a subset of them.
     #[schema(nullable = false)]
     public_key: Option<String>,
 }
@@ -199,7 +202,7 @@ struct KeyRequest {
 /// A new key.
 #[derive(Serialize, ToSchema)]
 struct KeyMade {
-    /// The key itself. It is not stored anywhere, so it cannot be shown again.
+    /// The secret key. It is not stored and cannot be shown again.
     key: String,
     #[serde(flatten)]
     about: Shown,
@@ -211,8 +214,8 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
 
 /// Create a key
 ///
-/// The response is the only place where the key is ever shown. As soon as there is a key, every
-/// request needs one. So the first one has to be an admin key.
+/// The secret key is shown only once, in this response. Once any key exists, every request requires
+/// one, so the first key must be an admin key.
 #[utoipa::path(
     post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = KeyRequest,
     responses((status = 200, description = "The new key.", body = KeyMade), ChangeProblems))]
@@ -408,7 +411,7 @@ fn find(app: &App, caller: &Caller, id: &str) -> Result<KeyRecord, Problem> {
 
 /// Revoke a key
 ///
-/// Within a second, every node refuses it and closes its open streams.
+/// Within a second, every node rejects the key and closes its open streams.
 #[utoipa::path(
     delete,
     path = "/v1/keys/{id}",
@@ -441,20 +444,19 @@ async fn revoke(
     Ok(Json(about))
 }
 
-/// Options for replacing a key.
+/// Options for rotating a key.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 struct RotateRequest {
-    /// How long the old key continues to work, such as `7d`, which is the default. `0s` ends it
-    /// immediately.
+    /// How long the old key keeps working. Defaults to `7d`. `0s` expires it immediately.
     #[schema(nullable = false, example = "7d")]
     overlap: Option<String>,
 }
 
-/// Replace a key
+/// Rotate a key
 ///
-/// Creates a new key with the same permissions. The old one works until the overlap is over;
-/// `last_used` shows whether somebody still uses it.
+/// Creates a new key with the same permissions. The old key keeps working until the overlap period
+/// ends. Check `last_used` to see whether it is still in use.
 #[utoipa::path(
     post,
     path = "/v1/keys/{id}/rotate",

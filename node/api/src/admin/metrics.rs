@@ -1,5 +1,5 @@
-//! `/metrics`: the node's own metrics in the format of Prometheus; with `?name=`, the simple lists
-//! of `read/legacy.rs`.
+//! `/metrics`: returns the node's own metrics in the format of Prometheus. Requests with `?name=`
+//! belong to an older API, and are passed on to `read/legacy.rs`.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -27,15 +27,15 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(metrics))
 }
 
-/// Get numbers of a metric, or metrics of the node
+/// Get metric values or node metrics
 ///
-/// With `name`, returns a simple list of numbers, for dashboards that were built for an older API
-/// of this form. Without it, returns the metrics of this node in the exposition format of
-/// Prometheus.
+/// With `name`, returns a flat list of values, for dashboards built against the legacy API. Without
+/// `name`, returns this node's own metrics in the Prometheus exposition format.
 #[utoipa::path(
     get, path = "/metrics", operation_id = "get_numbers", tag = "legacy", params(NumberParameters),
     responses(
-        (status = 200, description = "With `name`: one number, or one for each group. Without it: the metrics of the node.",
+        (status = 200, description = "With `name`: a single value, or one per group. Without \
+            `name`: the node's own metrics.",
             content((Vec<NumberRow> = "application/json"), (String = "text/plain"))),
         QueryProblems,
     ),
@@ -105,7 +105,8 @@ fn expose_node(app: &App, out: &mut Exposition) {
         out.single(
             "tallymesh_replicas_unequal",
             Gauge,
-            "Replicas that differ from the others, of shards with a replica on this node.",
+            "Replicas that differ from the majority (all, if there is none), of shards with a \
+             replica on this node.",
             unequal,
         );
         let dropped = cluster.gossip_dropped() as f64;
@@ -170,15 +171,15 @@ fn expose_node(app: &App, out: &mut Exposition) {
         admission.waiting as f64,
     );
     out.single(
-        "tallymesh_admission_waited_total",
+        "tallymesh_ingest_memory_waits_total",
         Counter,
-        "Write requests that had to wait for the size limit.",
+        "Times that a write request waited for memory (ingest.inflight_bytes_max).",
         admission.waited as f64,
     );
     out.single(
         "tallymesh_admission_refused_total",
         Counter,
-        "Write requests refused because of the size limit.",
+        "Write requests refused for lack of memory, or because too many waited for it.",
         admission.refused as f64,
     );
     let letters = app.dead_letters.stats();
@@ -255,13 +256,14 @@ fn expose_history(history: &HistoryStatus, out: &mut Exposition) {
     out.single(
         "tallymesh_history_up",
         Gauge,
-        "1 unless the last request to the history store failed.",
+        "0 if the last upload, listing or deletion in the history store failed, or if nodes see \
+         different stores. Reads by queries do not affect it.",
         f64::from(u8::from(history.failure.is_none())),
     );
     out.single(
         "tallymesh_history_files_stored_total",
         Counter,
-        "Files that this node wrote to the history store.",
+        "Files that this node wrote to the history store, again for each new storage class.",
         history.stored as f64,
     );
     out.single(
@@ -357,7 +359,7 @@ async fn expose_clients(app: &App, out: &mut Exposition) {
         app.router.local().row_cache().bytes() as f64,
     );
     out.single(
-        "tallymesh_clients",
+        "tallymesh_client_addresses_tracked",
         Gauge,
         "Client addresses with connections or recent requests. Limits apply to each.",
         app.clients.tracked() as f64,
@@ -571,16 +573,16 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
         |s| s.history.stored.bytes as f64,
     ),
     (
-        "tallymesh_shard_given_up_windows_total",
+        "tallymesh_shard_evicted_windows_total",
         Kind::Counter,
         "Windows deleted before their retention ended, because history exceeded lake.disk_max or \
          the disk was nearly full.",
-        |s| s.history.given_up as f64,
+        |s| s.history.evicted as f64,
     ),
     (
         "tallymesh_shard_expired_windows_total",
         Kind::Counter,
-        "Windows deleted because their retention ended, since the node started.",
+        "Windows deleted because their retention ended, since the replica was opened.",
         |s| s.history.expired as f64,
     ),
     (

@@ -32,7 +32,7 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Replays)]
 struct List {
-    /// The last replay of each metric, by name.
+    /// The most recent replay of each metric, sorted by name.
     data: Vec<Replay>,
 }
 
@@ -45,9 +45,9 @@ struct Replay {
     state: ReplayState,
     /// Days (UTC) that are recomputed.
     days: Vec<DayRange>,
-    /// Days that stay as they are, with the reason.
+    /// Days that are left unchanged, with the reason.
     left_out: Vec<DaysLeftOut>,
-    /// Number of events that have to be read.
+    /// Total number of events to read.
     events: u64,
     /// Number of events that have been read.
     read: u64,
@@ -60,7 +60,7 @@ struct Replay {
     /// Why it failed. Null if it has not.
     #[schema(required)]
     failure: Option<String>,
-    /// Why it is waiting: a file cannot be read. Null if it is not waiting.
+    /// Why it is blocked: a file cannot be read. Null if it is not blocked.
     #[schema(required)]
     waits: Option<String>,
 }
@@ -76,7 +76,7 @@ enum ReplayState {
     Failed,
 }
 
-/// A range of days in UTC. Both are inclusive.
+/// A range of UTC days, inclusive at both ends.
 #[derive(Serialize, ToSchema)]
 struct DayRange {
     /// The first day.
@@ -106,7 +106,8 @@ struct DaysLeftOut {
 struct ReplayRequest {
     /// Name of a defined metric.
     metric: String,
-    /// The first day, as a date or a time within it. By default all days with events.
+    /// The first day, as a date or any time on that day. By default, all days with events are
+    /// included.
     from: Option<String>,
     /// End of the last day; now by default.
     to: Option<String>,
@@ -115,13 +116,13 @@ struct ReplayRequest {
     dry_run: bool,
 }
 
-/// A metric that was defined for a query.
+/// A metric that was created from a query.
 #[derive(Serialize, ToSchema)]
 struct KeptMetric {
-    /// Its definition. Queries can use the name from now on.
+    /// The metric's definition. Queries can use its name immediately.
     #[schema(value_type = Object)]
     definition: MetricDefinition,
-    /// Progress of counting its past.
+    /// Progress of the backfill.
     replay: Replay,
 }
 
@@ -199,9 +200,9 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Start a replay
 ///
-/// Recomputes the windows of a metric from the stored raw events, while everything else continues.
-/// Only days of which all events are still stored can be recomputed; the others are listed and stay
-/// as they are. Queries use the old numbers until all new ones are ready.
+/// Recomputes a metric's windows from the stored raw events, in the background. A day can be
+/// recomputed only if all of its events are still stored; other days are listed and left unchanged.
+/// Queries return the old values until all new values are ready.
 #[utoipa::path(
     post,
     path = "/v1/replays",
@@ -209,7 +210,7 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     tag = "catalogue",
     request_body = ReplayRequest,
     responses(
-        (status = 200, description = "The replay, or what it would do.", body = Replay),
+        (status = 200, description = "The replay, or its plan for a dry run.", body = Replay),
         ChangeProblems
     ))]
 async fn begin(
@@ -267,8 +268,8 @@ async fn remove(
 
 /// Turn a query into a metric
 ///
-/// Defines a metric that can answer the query, if there is none, and counts its past from the
-/// stored raw events. Until that is done, the query is answered from the events.
+/// Defines a metric that can serve the query, unless one exists, and backfills it from the stored
+/// raw events. Until the backfill completes, the query is served from raw events.
 #[utoipa::path(post, path = "/v1/query/keep", operation_id = "keep_query", tag = "catalogue",
     params(
         QueryParameters,
@@ -281,7 +282,7 @@ async fn remove(
     responses(
         (
             status = 200,
-            description = "The metric, and the progress of counting its past.",
+            description = "The metric and its backfill progress.",
             body = KeptMetric
         ),
         KeepProblems

@@ -38,18 +38,18 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Schemas)]
 struct List {
-    /// One entry for each event name, by name.
+    /// One entry per event name, sorted by name.
     data: Vec<OfEvent>,
 }
 
-/// The schemas of an event name.
+/// The schemas for an event name.
 #[derive(Serialize, ToSchema)]
 #[schema(as = SchemasOfEvent)]
 struct OfEvent {
     /// Name of the event.
     event: String,
-    /// Its schemas, newest first. Older ones apply to clients that still send older versions. Empty
-    /// if the event has none.
+    /// The event's schemas, newest first. Older schemas apply to clients that still send older
+    /// versions. Empty if the event has none.
     schemas: Vec<Held>,
     /// Number of samples from the last day that this node has stored.
     samples: usize,
@@ -59,11 +59,11 @@ struct OfEvent {
 /// changed.
 #[derive(Serialize, ToSchema)]
 #[schema(as = HeldSchema)]
-/// The schema.
 struct Held {
+    /// The schema.
     #[schema(value_type = EventSchema)]
     schema: Schema,
-    /// How events differ from it.
+    /// How events differ from the schema.
     found: Found,
 }
 
@@ -71,16 +71,17 @@ struct Held {
 #[derive(Serialize, ToSchema)]
 #[schema(as = SchemaRegistered)]
 struct Registered {
-    /// The schema as it is now, or would be.
+    /// The registered schema, or the schema that would be registered in a dry run.
     #[schema(value_type = EventSchema)]
     schema: Schema,
-    /// Whether the schema was only tried.
+    /// Whether this was a dry run, which tests the schema without saving it.
     dry_run: bool,
-    /// How the samples of the last day on this node differ from it.
+    /// How this node's samples from the past day differ from the schema.
     trial: Found,
-    /// Number of samples that match an older schema, and are checked against that one.
+    /// Number of samples that fall under an older schema version and are checked against that
+    /// version instead.
     older: usize,
-    /// When the oldest of these samples arrived. Null if there are none.
+    /// When the oldest sample arrived. Null if there are no samples.
     #[schema(required, format = DateTime)]
     since: Option<String>,
 }
@@ -97,15 +98,15 @@ struct Suggested {
     fields: Vec<Field>,
     /// Number of samples.
     samples: usize,
-    /// When the oldest of them arrived.
+    /// When the oldest sample arrived.
     #[schema(format = DateTime)]
     since: String,
 }
 
 /// List schemas
 ///
-/// Returns the schemas of all event names and how events differ from them, including names without
-/// a schema.
+/// Returns every event name with its schemas and how events differ from them. Event names without a
+/// schema are included.
 #[utoipa::path(
     get,
     path = "/v1/schemas",
@@ -167,10 +168,10 @@ async fn change(
 
 /// Register a schema
 ///
-/// Adds a schema or a new version of it. A version that forbids what was allowed needs a new major
-/// number in `version`, unless the previous one was in mode `observe`. Without a `version` it gets
-/// the next one. The schema is also tried on the samples of the last day; with `dry_run=true`, that
-/// is all.
+/// Adds a schema or a new version of one. A version that rejects previously valid events requires a
+/// new major number in `version`, unless the previous version was in `observe` mode. If `version`
+/// is omitted, the next version is assigned. The schema is also tested against samples from the
+/// past day. With `dry_run=true`, it is only tested and not saved.
 #[utoipa::path(
     post,
     path = "/v1/schemas",
@@ -223,7 +224,7 @@ async fn register(
 
 /// Delete an event's schemas
 ///
-/// Its events are no longer checked.
+/// Events with this name are no longer validated.
 #[utoipa::path(
     delete,
     path = "/v1/schemas/{event}",
@@ -251,8 +252,8 @@ async fn remove(
 
 /// Suggest a schema
 ///
-/// Derives a schema from the samples of the last day on this node. Samples do not contain the ids
-/// of people.
+/// Derives a schema from this node's samples from the past day. Samples do not contain ids that
+/// identify people.
 #[utoipa::path(
     get,
     path = "/v1/schemas/{event}/suggest",

@@ -27,26 +27,26 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_settings, change_settings))
 }
 
-/// A change of settings.
+/// A settings update.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SettingsRequest {
-    /// New values by name, as text or numbers. All other settings stay as they are.
+    /// New values by setting name, as strings or numbers. All other settings are left unchanged.
     #[schema(value_type = std::collections::HashMap<String, String>)]
     set: BTreeMap<String, Value>,
-    /// Version that the change is based on. It is refused if that is not the current one. By
-    /// default it is.
+    /// Version that the update is based on. The update is rejected if this version is not current.
+    /// If omitted, the version is not checked.
     version: Option<u64>,
-    /// Only check the change, and return the steps that would follow.
+    /// Only validate the change and return the steps that it would trigger.
     #[serde(default)]
     dry_run: bool,
 }
 
-/// Settings of the cluster.
+/// The cluster settings.
 #[derive(Serialize, ToSchema)]
 #[schema(as = ClusterSettings)]
 struct Settings {
-    /// Version of the settings, which increases with every change.
+    /// Version of the settings, incremented on every change.
     version: u64,
     /// The settings.
     settings: Vec<Setting>,
@@ -58,9 +58,9 @@ struct Settings {
 struct Setting {
     /// Name of the setting, as in `cluster.toml`.
     name: &'static str,
-    /// The value as it was set.
+    /// The configured value.
     value: String,
-    /// The value that currently applies, if it was set to `auto`.
+    /// The effective value. If the setting is `auto`, this is the value it resolves to.
     now: String,
     /// What the setting does.
     description: &'static str,
@@ -68,14 +68,14 @@ struct Setting {
 
 /// The result of changing settings.
 #[derive(Serialize, ToSchema)]
-/// Whether nothing was changed.
 struct SettingsChanged {
-    /// Version of the settings, which increases with every change.
+    /// Whether this was a dry run, which changes nothing.
     dry_run: bool,
-    /// The settings.
+    /// Version of the settings, incremented on every change.
     version: u64,
+    /// The settings.
     settings: Vec<Setting>,
-    /// Steps that the cluster now carries out by itself.
+    /// Steps that the cluster now carries out automatically.
     steps: Vec<MoveStep>,
 }
 
@@ -143,8 +143,8 @@ fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, Str
 
 /// Get the cluster's settings
 ///
-/// Returns the settings that all nodes share and that can be changed while they are running. All
-/// others are in the configuration of each node.
+/// Returns the settings that are shared by all nodes and can be changed at runtime. All other
+/// settings are in each node's configuration.
 #[utoipa::path(get, path = "/v1/settings", operation_id = "get_settings", tag = "operations",
     responses(
         (status = 200, description = "The current settings.", body = Settings), PageProblems
@@ -155,9 +155,9 @@ async fn get_settings(State(app): State<AppState>) -> Json<Settings> {
 
 /// Change the cluster's settings
 ///
-/// All nodes apply the change within a moment, without a restart. A longer retention or
-/// deduplication horizon only applies from now on. Data that was already deleted stays unknown, and
-/// is never reported as zero.
+/// All nodes apply the change almost immediately, without a restart. A longer retention period or
+/// deduplication horizon is not retroactive. Data that was already deleted remains unknown and is
+/// never reported as zero.
 #[utoipa::path(
     put,
     path = "/v1/settings",
@@ -167,7 +167,7 @@ async fn get_settings(State(app): State<AppState>) -> Json<Settings> {
     responses(
         (
             status = 200,
-            description = "The settings, and the steps that follow.",
+            description = "The settings and the resulting steps.",
             body = SettingsChanged
         ),
         ChangeProblems

@@ -39,12 +39,11 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[derive(Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Limits {
-    /// Maximum number of events per second on all nodes together, with bursts of ten seconds'
-    /// worth. Requests beyond it get status 429.
+    /// Maximum number of events per second across all nodes, with bursts of up to ten seconds'
+    /// worth. Requests over the limit get status 429.
     #[schema(minimum = 1)]
     events_per_s: Option<u64>,
-    /// Maximum number of queries that run at the same time, on each node. Queries beyond it get
-    /// status 429.
+    /// Maximum number of concurrent queries per node. Queries over the limit get status 429.
     #[schema(minimum = 1)]
     queries_max: Option<u32>,
 }
@@ -57,9 +56,9 @@ struct Shown {
     name: String,
     /// Its limits.
     limits: Limits,
-    /// Number of its keys.
+    /// Number of keys that the tenant has.
     keys: usize,
-    /// Number of metrics that it has defined.
+    /// Number of metrics that the tenant has defined.
     definitions: usize,
 }
 
@@ -67,7 +66,7 @@ struct Shown {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Tenants)]
 struct List {
-    /// The tenants, by name.
+    /// The tenants, sorted by name.
     data: Vec<Shown>,
 }
 
@@ -168,9 +167,9 @@ fn unknown(tenant: &Tenant) -> Problem {
     .field("tenant")
 }
 
-/// Set the limits of a tenant
+/// Set a tenant's limits
 ///
-/// Replaces all its limits, from the next request on.
+/// Replaces all of the tenant's limits. The new limits apply from the next request.
 #[utoipa::path(
     put,
     path = "/v1/tenants/{tenant}/limits",
@@ -219,10 +218,10 @@ struct Usage {
     receipt: Receipt,
 }
 
-/// Get the usage of a tenant
+/// Get a tenant's usage
 ///
-/// Number of counted events for each of the last 30 days, unless the request has another range.
-/// Only keys that may see the cluster can read the usage of other tenants.
+/// Returns the number of events counted per day, for the last 30 days by default. Reading another
+/// tenant's usage requires a key that can view the cluster.
 #[utoipa::path(
     get,
     path = "/v1/tenants/{tenant}/usage",

@@ -25,9 +25,9 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// Find the cause of an incident
 ///
-/// Compares every value of every property with all others, and finds the moment when one of them
-/// began to differ, even if the alert noticed it much later. The result is stored with the
-/// incident. The first search may take some seconds.
+/// Compares each value of each property against the rest and finds when one of them began to
+/// deviate, even if the alert fired much later. The result is stored with the incident. The first
+/// request may take a few seconds.
 #[utoipa::path(
     get,
     path = "/v1/incidents/{id}/cause",
@@ -37,7 +37,7 @@ pub fn router() -> OpenApiRouter<AppState> {
     responses(
         (
             status = 200,
-            description = "The values that changed in another way than all others.",
+            description = "The values that changed differently from the rest.",
             body = ShownCause
         ),
         NamedProblems

@@ -33,12 +33,13 @@ struct Shown {
     name: String,
     /// `slack`, `pagerduty`, `webhook` or `email`.
     kind: String,
-    /// Host that receives the messages. The rest of the address may be secret.
+    /// Host that receives the messages. The rest of the address is omitted because it may be
+    /// secret.
     host: String,
-    /// When the last message was sent or given up. Null if there was none.
+    /// When the last message was delivered or abandoned. Null if there was none.
     #[schema(required, format = DateTime)]
     last: Option<String>,
-    /// Why that message was given up. Null if it was delivered.
+    /// Why delivery of the last message was abandoned. Null if it was delivered.
     #[schema(required)]
     failure: Option<String>,
 }
@@ -47,9 +48,9 @@ struct Shown {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Channels)]
 struct List {
-    /// The channels, by name.
+    /// The channels, sorted by name.
     data: Vec<Shown>,
-    /// Whether the cluster has a mail server. If so, a mail channel only needs recipients.
+    /// Whether the cluster has a mail server. If so, an email channel needs only recipients.
     mail: bool,
 }
 
@@ -57,9 +58,9 @@ struct List {
 #[derive(Serialize, ToSchema)]
 #[schema(as = ChannelTest)]
 struct Tested {
-    /// Whether the channel accepted it.
+    /// Whether the channel accepted the message.
     sent: bool,
-    /// Why it did not. Null if it did.
+    /// Why the channel did not accept the message. Null if it was accepted.
     #[schema(required)]
     failure: Option<String>,
 }
@@ -106,7 +107,7 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Save a channel
 ///
-/// Secrets that are left out keep their values.
+/// Omitted secrets keep their current values.
 #[utoipa::path(put, path = "/v1/channels/{name}", operation_id = "put_channel", tag = "alerts",
     params((
         "name" = String,
@@ -155,7 +156,7 @@ async fn remove(
 
 /// Send a test message
 ///
-/// Sends one message immediately. For PagerDuty, the incident is resolved right afterwards.
+/// Sends one message immediately. For PagerDuty, the test incident is then resolved right away.
 #[utoipa::path(
     post,
     path = "/v1/channels/{name}/test",

@@ -16,9 +16,10 @@ use utoipa::ToSchema;
 use crate::App;
 use crate::caller::Caller;
 
-/// State of an alert rule. `ok`; `pending`: the condition holds, but not for long enough yet;
-/// `firing`: there is an incident; `silenced`: there is one, but nobody is notified; `unknown`: the
-/// numbers are unknown, or there is not enough history.
+/// State of an alert rule. `ok`: the condition is not met. `pending`: the condition is met, but has
+/// not held long enough yet. `firing`: an incident is open. `silenced`: an incident is open, but
+/// notifications are suppressed. `unknown`: the value cannot be determined, or there is not enough
+/// history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = AlertState)]
@@ -39,24 +40,24 @@ pub enum State {
 pub struct Alert {
     /// Name of the rule.
     pub name: String,
-    /// Version of the rule, which increases with every change. Send it as `version` with a change,
-    /// so that you do not overwrite somebody else's.
+    /// Version of the rule, incremented on every change. Send it as `version` with an update to
+    /// avoid overwriting a concurrent change.
     pub version: u64,
     /// When the rule was last changed.
     #[schema(format = DateTime)]
     pub changed: String,
-    /// Id of the key that changed it. Null if none was needed.
+    /// Id of the key that last changed the rule. Null if no key was required.
     #[schema(required)]
     pub by: Option<String>,
     /// The rule.
     pub rule: Rule,
     /// Its state.
     pub state: State,
-    /// Since when it is pending, firing or unknown. Null if it is `ok`.
+    /// When the rule became pending, firing or unknown. Null if it is `ok`.
     #[schema(required, format = DateTime)]
     pub since: Option<String>,
-    /// When there will be enough history to judge the rule. Null if there already is, or if that is
-    /// unknown.
+    /// When there will be enough history to evaluate the rule. Null if there is already enough, or
+    /// if the time is unknown.
     #[schema(required, format = DateTime)]
     pub judged_from: Option<String>,
     /// Why the state is unknown, and which channels are missing or failed to accept the last
@@ -75,7 +76,7 @@ pub struct ShownIncident {
     pub id: String,
     /// Name of the rule.
     pub rule: String,
-    /// Names of the metrics that the rule observes.
+    /// Names of the metrics that the rule monitors.
     pub metrics: Vec<String>,
     /// When it began.
     #[schema(format = DateTime)]
@@ -83,25 +84,25 @@ pub struct ShownIncident {
     /// When it ended. Null while it is open.
     #[schema(required, format = DateTime)]
     pub to: Option<String>,
-    /// Whether it is open, but nobody is notified at the moment.
+    /// Whether the incident is open but notifications are currently suppressed.
     pub silenced: bool,
     /// The affected groups.
     pub groups: Vec<ShownGroup>,
-    /// Number of further groups that are not listed.
+    /// Number of additional groups that are not listed.
     pub more: u32,
-    /// Names of the channels that should have been notified. Empty if the incident was silenced, or
-    /// is older than the rule.
+    /// Names of the channels that were due to be notified. Empty if the incident was silenced or
+    /// predates the rule.
     pub told: Vec<String>,
-    /// The result of the last message to each of these channels.
+    /// Delivery result of the last message to each channel in `told`.
     pub deliveries: Vec<ShownDelivery>,
-    /// The cause, if somebody has searched for it. Null otherwise.
+    /// The result of the cause analysis. Null if none has been run.
     #[schema(required)]
     pub cause: Option<ShownCause>,
 }
 
-/// State of a message. `waiting`: it will be sent, or tried again; `taken`: the channel accepted
-/// it; `refused`: the channel refused it, or could not be reached for six hours; `forgotten`: that
-/// was too long ago to be known.
+/// Delivery state of a message. `waiting`: it will be sent or retried. `taken`: the channel
+/// accepted it. `refused`: the channel refused it or was unreachable for six hours. `forgotten`:
+/// the message is too old for its outcome to be known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = DeliveryState)]
@@ -125,11 +126,10 @@ pub struct ShownDelivery {
     pub channel: String,
     /// State of the message.
     pub state: DeliveryState,
-    /// When it was accepted or refused, or since when it has been waiting. Null if that is not
-    /// known.
+    /// When the message was accepted or refused, or when it started waiting. Null if unknown.
     #[schema(required, format = DateTime)]
     pub at: Option<String>,
-    /// The channel's answer, if it did not accept the message.
+    /// The channel's response, if it did not accept the message.
     #[schema(required)]
     pub answer: Option<String>,
 }
@@ -138,31 +138,31 @@ pub struct ShownDelivery {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = IncidentCause)]
 pub struct ShownCause {
-    /// When the search took place.
+    /// When the analysis was run.
     #[schema(format = DateTime)]
     pub at: String,
-    /// Values that changed in another way than all others, most striking first. Empty if all values
-    /// changed alike.
+    /// Values that changed differently from the rest, most significant first. Empty if all values
+    /// changed in the same way.
     pub suspects: Vec<ShownSuspect>,
     /// Names of the properties that were compared.
     pub looked: Vec<String>,
 }
 
-/// A value that changed in another way than all others.
+/// A value that changed differently from the rest.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = Suspect)]
 pub struct ShownSuspect {
     /// Name of the property.
     pub dimension: String,
-    /// The value. Null stands for events without the property.
+    /// The value. Null represents events without the property.
     #[schema(required)]
     pub value: Option<String>,
-    /// When the change began, which may be long before the alert noticed it.
+    /// When the change began, which may be long before the alert fired.
     #[schema(format = DateTime)]
     pub since: String,
-    /// Number of events with this value since then.
+    /// Number of events with this value since the change began.
     pub now: f64,
-    /// Number of events that there would be if it had changed like all others.
+    /// Number of events expected if this value had changed like the rest.
     pub expected: f64,
 }
 
@@ -203,19 +203,20 @@ fn delivery_of(state: &MetaState, tenant: &str, incident: &str, channel: &str) -
 pub struct ShownGroup {
     /// Value of each dimension. Empty without `group_by`.
     pub group: BTreeMap<String, Option<String>>,
-    /// When the condition began to hold.
+    /// When the condition was first met.
     #[schema(format = DateTime)]
     pub from: String,
-    /// When it ceased to hold. Null if it still does.
+    /// When the condition stopped being met. Null if it is still met.
     #[schema(required, format = DateTime)]
     pub to: Option<String>,
     /// The worst value. Null if there is none.
     #[schema(required)]
     pub value: Option<f64>,
-    /// The expected value at that time, if the rule is about a change. Null otherwise.
+    /// The expected value at the time of the worst value, if the rule detects changes. Null
+    /// otherwise.
     #[schema(required)]
     pub expected: Option<f64>,
-    /// The same as a sentence.
+    /// Human-readable summary of this group's values.
     pub says: String,
 }
 

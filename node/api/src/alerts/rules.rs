@@ -33,15 +33,15 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Alerts)]
 struct List {
-    /// The rules, by name.
+    /// The rules, sorted by name.
     data: Vec<Alert>,
 }
 
-/// Incidents of all rules.
+/// Incidents across all rules.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Incidents)]
 struct IncidentList {
-    /// The incidents, newest first. The last 20 of each rule are stored.
+    /// The incidents, newest first. The last 20 are kept for each rule.
     data: Vec<ShownIncident>,
 }
 
@@ -60,7 +60,7 @@ struct Templates {
 struct Saved {
     /// The rule with its state.
     alert: Alert,
-    /// Probable mistakes in the rule.
+    /// Likely mistakes in the rule.
     warnings: Vec<String>,
 }
 
@@ -82,8 +82,8 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Save an alert rule
 ///
-/// A new rule is immediately applied to the last day, so that incidents from that time are listed.
-/// Nobody is notified about those that are already over.
+/// A new rule is immediately evaluated over the past day, so incidents from that period are listed.
+/// No notifications are sent for incidents that have already ended.
 #[utoipa::path(put, path = "/v1/alerts/{name}", operation_id = "put_alert", tag = "alerts",
     params(
         (
@@ -94,8 +94,8 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
         (
             "version" = Option<u64>,
             Query,
-            description = "Version that the change is based on. It is refused if that is not the \
-                current one. By default any version is replaced."
+            description = "Version that the update is based on. The update is rejected if this \
+                version is not current. If omitted, any version is replaced."
         )
     ),
     request_body = Rule,
@@ -160,7 +160,8 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
 
 /// Delete an alert rule
 ///
-/// If an incident is still open, the channels that were notified are told that it is over.
+/// If an incident is still open, the channels that were notified of it receive a resolution
+/// message.
 #[utoipa::path(
     delete,
     path = "/v1/alerts/{name}",
@@ -183,7 +184,7 @@ async fn remove(
 
 /// List incidents
 ///
-/// Returns the open incidents of all rules, and the last ones that are over.
+/// Returns the open and most recently resolved incidents of all rules.
 #[utoipa::path(
     get,
     path = "/v1/incidents",
@@ -220,9 +221,9 @@ async fn incidents(State(app): State<AppState>, caller: Caller) -> Json<Incident
     Json(IncidentList { data: found.into_iter().map(|(_, incident)| incident).collect() })
 }
 
-/// List templates for alert rules
+/// List alert rule templates
 ///
-/// Rules for typical kinds of products, which can be saved as they are.
+/// Returns ready-to-save rules for common types of products.
 #[utoipa::path(
     get,
     path = "/v1/alerts/templates",

@@ -1,4 +1,5 @@
-//! `/v1/alerts/{name}/silence`: silences alerts for some time.
+//! `/v1/alerts/{name}/silence` and `/v1/silences`: silences alerts for some time, and lists and
+//! lifts silences.
 
 use std::collections::BTreeMap;
 
@@ -35,17 +36,17 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[serde(deny_unknown_fields)]
 #[schema(as = SilenceRequest)]
 struct Request {
-    /// How long the silence lasts, such as `2h`. By default until it is lifted.
+    /// How long the silence lasts, such as `2h`. By default, it lasts until it is lifted.
     #[serde(default, rename = "for")]
     #[schema(value_type = String, nullable = false, required = false, example = "2h")]
     lasts: Option<Span>,
-    /// Only silence groups with these values, by dimension.
+    /// Only silence groups with these dimension values.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// Only silence these hours of the week.
+    /// Only apply the silence during these hours of the week.
     #[schema(nullable = false)]
     weekly: Option<Weekly>,
-    /// The reason, for other people.
+    /// A human-readable reason for the silence.
     #[serde(default)]
     why: String,
 }
@@ -56,15 +57,15 @@ struct Request {
 struct Shown {
     /// Name of the rule, or `*` for all rules.
     rule: String,
-    /// Only groups with these values are silenced, by dimension. Empty for all.
+    /// Dimension values that a group must have to be silenced. If empty, all groups are silenced.
     labels: BTreeMap<String, String>,
     /// When the silence ends. Null if it lasts until it is lifted.
     #[schema(required, format = DateTime)]
     until: Option<String>,
-    /// The hours of the week that are silenced. Null for all.
+    /// The hours of the week during which the silence applies. Null if it applies at all times.
     #[schema(required)]
     weekly: Option<Weekly>,
-    /// The reason, for other people.
+    /// A human-readable reason for the silence.
     why: String,
 }
 
@@ -117,8 +118,9 @@ fn check(app: &App, caller: &Caller, name: &str) -> Result<(), Problem> {
 
 /// Silence an alert
 ///
-/// Incidents are still listed, but nobody is notified. If one is still open when the silence ends,
-/// its channels are notified then. A second silence for the same groups replaces the first one.
+/// Incidents are still listed, but no notifications are sent. If an incident is still open when the
+/// silence ends, its channels are notified then. A new silence for the same groups replaces the
+/// existing one.
 #[utoipa::path(
     post, path = "/v1/alerts/{name}/silence", operation_id = "silence_alert", tag = "alerts",
     params(("name" = String, Path, description = "Name of the rule, or `*` for all rules.")),
@@ -163,14 +165,14 @@ async fn silence(
     Ok(Json(all(&app, &caller)))
 }
 
-/// Lift the silences of an alert
+/// Lift an alert's silences
 #[utoipa::path(
     delete,
     path = "/v1/alerts/{name}/silence",
     operation_id = "lift_silence",
     tag = "alerts",
     params((
-        "name" = String, Path, description = "Name of the rule, or `*` for silences of all rules."
+        "name" = String, Path, description = "Name of the rule, or `*` for global silences."
     )),
     responses(
         (status = 200, description = "The remaining silences.", body = List), ReplaceProblems

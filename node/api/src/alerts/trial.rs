@@ -39,39 +39,39 @@ fn a_week() -> Span {
     Span::minutes(7 * DAY_MS / 60_000)
 }
 
-/// What a rule would have done.
+/// The result of testing a rule against historical data.
 #[derive(Serialize, ToSchema)]
 #[schema(as = AlertTest)]
 struct Tested {
     /// Start of the tested time range.
     #[schema(format = DateTime)]
     from: String,
-    /// End of that range.
+    /// End of the tested time range.
     #[schema(format = DateTime)]
     to: String,
-    /// The incidents that there would have been, oldest first.
+    /// The incidents that the rule would have opened, oldest first.
     incidents: Vec<ShownIncident>,
-    /// Number of messages to each channel.
+    /// Number of notifications that each channel would have received.
     messages: u32,
-    /// For a chart: width of the steps in `lines`, in seconds.
+    /// Step size of `lines`, in seconds, for charting.
     step_s: i64,
-    /// Values over time of up to ten groups, those with incidents first.
+    /// Time series for up to ten groups. Groups with incidents come first.
     lines: Vec<Line>,
-    /// Probable mistakes in the rule.
+    /// Likely mistakes in the rule.
     warnings: Vec<String>,
-    /// Why the rule cannot be judged yet. Null if it can.
+    /// Why the rule cannot be evaluated yet. Null if it can be evaluated.
     #[schema(required)]
     young: Option<Young>,
 }
 
-/// There is not enough history to compare with.
+/// Indicates that there is not enough history to compare against.
 #[derive(Serialize, ToSchema)]
 #[schema(as = AlertTestYoung)]
 struct Young {
     /// How much history the rule needs.
     #[schema(example = "a day")]
     needs: String,
-    /// When there will be enough. Null if there were no such events yet.
+    /// When there will be enough history. Null if no matching events have arrived yet.
     #[schema(required, format = DateTime)]
     judged_from: Option<String>,
 }
@@ -84,14 +84,14 @@ struct Line {
     group: BTreeMap<String, Option<String>>,
     /// The worst value in each step. Null if there is none.
     values: Vec<Option<f64>>,
-    /// The expected value in each step, if the rule is about a change.
+    /// The expected value in each step, if the rule detects changes.
     expected: Vec<Option<f64>>,
 }
 
 /// Test an alert rule
 ///
-/// Applies the rule to the past, with the data that was known at each moment. Nothing is saved, and
-/// nobody is notified.
+/// Evaluates the rule against historical data, using only what was known at each point in time.
+/// Nothing is saved and no notifications are sent.
 #[utoipa::path(
     post,
     path = "/v1/alerts/test",
@@ -99,7 +99,7 @@ struct Line {
     tag = "alerts",
     request_body = Request,
     responses(
-        (status = 200, description = "The incidents that there would have been.", body = Tested),
+        (status = 200, description = "The incidents the rule would have opened.", body = Tested),
         QueryBodyProblems
     ))]
 async fn test(

@@ -39,54 +39,54 @@ struct StoredAnnotation {
     link: Option<String>,
 }
 
-/// A note that charts show.
+/// An annotation shown on charts.
 #[derive(Serialize, ToSchema)]
 struct Annotation {
-    /// Id of the note.
+    /// Id of the annotation.
     id: String,
-    /// Its text.
+    /// Text of the annotation.
     text: String,
-    /// The time that it is about.
+    /// The time that the annotation refers to.
     #[schema(format = DateTime)]
     at: String,
-    /// End of that time, if it is about a time range. Null otherwise.
+    /// End time, if the annotation covers a time range. Null otherwise.
     #[schema(required, format = DateTime)]
     until: Option<String>,
-    /// Web address with more information. Null if there is none.
+    /// URL with more information. Null if there is none.
     #[schema(required)]
     link: Option<String>,
-    /// Name of the key that saved it. Null if none was needed.
+    /// Name of the key that saved it. Null if no key was required.
     #[schema(required)]
     by: Option<String>,
 }
 
-/// Notes that charts show.
+/// A list of annotations.
 #[derive(Serialize, ToSchema)]
 struct Annotations {
-    /// The notes, in order of time.
+    /// The annotations, in chronological order.
     data: Vec<Annotation>,
 }
 
-/// The note to add.
+/// The annotation to add.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct AnnotationRequest {
     /// The text: one line of at most 300 characters.
     #[schema(example = "release 4.2")]
     text: String,
-    /// The time that it is about: RFC 3339 or epoch milliseconds; now by default.
+    /// The time that the annotation refers to, as RFC 3339 or epoch milliseconds. Defaults to now.
     #[schema(value_type = String, required = false, example = "2026-01-01T12:00:00Z")]
     #[serde(default)]
     at: Option<Value>,
-    /// End of that time, if it is about a time range.
+    /// End time, if the annotation covers a time range.
     #[schema(value_type = String, required = false)]
     #[serde(default)]
     until: Option<Value>,
-    /// Web address with more information.
+    /// URL with more information.
     #[schema(nullable = false, example = "https://example.com/releases/4.2")]
     link: Option<String>,
-    /// An id of your choice. A note with the same id replaces the first one, so that a script can
-    /// be repeated.
+    /// An id of your choice. An annotation replaces any existing one with the same id, so scripts
+    /// are safe to rerun.
     #[schema(nullable = false, example = "release-4.2")]
     id: Option<String>,
 }
@@ -199,8 +199,8 @@ async fn list(
 
 /// Add an annotation
 ///
-/// Every chart shows it. Deployment scripts can use this, for example. The newest 5,000 annotations
-/// are kept.
+/// Adds an annotation to every chart, for example from a deployment script. The newest 5,000
+/// annotations are kept.
 #[utoipa::path(
     post,
     path = "/v1/annotations",

@@ -40,16 +40,16 @@ pub fn router() -> OpenApiRouter<AppState> {
 struct Listed {
     /// Name of the dashboard, as in its URL.
     name: String,
-    /// Title for people.
+    /// Display title.
     title: String,
     /// Number of panels.
     panels: usize,
-    /// Number of the version.
+    /// Version number.
     version: u64,
     /// When it was saved.
     #[schema(format = DateTime)]
     changed: String,
-    /// Name of the key that saved it. Null if none was needed.
+    /// Name of the key that saved it. Null if no key was required.
     #[schema(required)]
     by: Option<String>,
 }
@@ -67,12 +67,12 @@ struct List {
 struct Held {
     /// Name of the dashboard, as in its URL.
     name: String,
-    /// Number of the version, as in `ETag`. Send it as `If-Match` with a change.
+    /// Version number, as in `ETag`. Send it as `If-Match` with an update.
     version: u64,
     /// When it was saved.
     #[schema(format = DateTime)]
     changed: String,
-    /// Name of the key that saved it. Null if none was needed.
+    /// Name of the key that saved it. Null if no key was required.
     #[schema(required)]
     by: Option<String>,
     /// The dashboard.
@@ -147,8 +147,8 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Get a dashboard
 ///
-/// The `ETag` is the version. Send it as `If-Match` with a change. The page at `/` shows the
-/// dashboard `overview`, or builds itself from the events if there is none.
+/// The `ETag` is the version. Send it as `If-Match` with an update. The page at `/` shows the
+/// dashboard named `overview`, or one generated from your events if that does not exist.
 #[utoipa::path(
     get,
     path = "/v1/dashboards/{name}",
@@ -186,19 +186,19 @@ async fn get(
 
 /// Save a dashboard
 ///
-/// Creates a dashboard, or replaces the version in `If-Match`. If somebody else has changed it in
-/// the meantime, nothing is saved and the status is 412.
+/// Creates a dashboard, or replaces the version given in `If-Match`. If the dashboard has changed
+/// since that version, nothing is saved and the status is 412.
 #[utoipa::path(
     put, path = "/v1/dashboards/{name}", operation_id = "put_dashboard", tag = "dashboards",
     params(
-        ("name" = String, Path, description = "Name of the dashboard, for its URL."),
+        ("name" = String, Path, description = "Name of the dashboard, used in its URL."),
         SchemaParameters
     ),
     request_body = Dashboard,
     responses(
         (
             status = 200,
-            description = "The saved dashboard. With `dry_run`, the one that exists already.",
+            description = "The saved dashboard. With `dry_run`, the existing dashboard.",
             body = Held
         ),
         ReplaceProblems
@@ -241,8 +241,8 @@ async fn put(
 
 /// Delete a dashboard
 ///
-/// This deletes all its versions, too. Links to it end for good, even if there is a dashboard with
-/// the same name later.
+/// Also deletes all of its versions. Its share links stop working permanently, even if a dashboard
+/// with the same name is created later.
 #[utoipa::path(
     delete, path = "/v1/dashboards/{name}", operation_id = "remove_dashboard", tag = "dashboards",
     params(("name" = String, Path, description = "Name of the dashboard.")),
@@ -288,13 +288,13 @@ async fn versions(
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RestoreRequest {
-    /// Number of the version.
+    /// Version number.
     version: u64,
 }
 
 /// Restore an earlier version
 ///
-/// It becomes the newest version. No version is lost.
+/// The restored version becomes the newest version. No versions are lost.
 #[utoipa::path(
     post,
     path = "/v1/dashboards/{name}/restore",

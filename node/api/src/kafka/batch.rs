@@ -1,5 +1,5 @@
-//! The records of a partition, in any of Kafka's three formats. They are decompressed while they
-//! are read, so only a small part is in memory at a time.
+//! Reads the records that a producer sent for a partition, in any of Kafka's three formats. They
+//! are decompressed while they are read, so only a small part is in memory at a time.
 
 use std::io::{self, BufRead, BufReader, Read};
 

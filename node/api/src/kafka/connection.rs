@@ -106,12 +106,16 @@ impl Connection {
                 Ended::Gone(error) => tracing::debug!(%peer, %error, "a Kafka client disconnected"),
                 ended if self.shared.protocol_errors.allows(now) => {
                     tracing::warn!(
-                        %peer, "a connection to the port for Kafka clients was closed: {ended}"
+                        %peer,
+                        error = %ended,
+                        "a connection to the port for Kafka clients was closed"
                     )
                 }
                 ended => {
                     tracing::debug!(
-                        %peer, "a connection to the port for Kafka clients was closed: {ended}"
+                        %peer,
+                        error = %ended,
+                        "a connection to the port for Kafka clients was closed"
                     )
                 }
             }
@@ -307,7 +311,11 @@ impl Connection {
         if let Err(problem) = &caller
             && self.shared.failed_logins.allows(self.shared.app.monotonic())
         {
-            tracing::warn!(peer = %self.peer, "a Kafka client was refused: {}", problem.detail);
+            tracing::warn!(
+                peer = %self.peer,
+                error = %problem.detail,
+                "a Kafka client was refused"
+            );
         }
         caller
     }

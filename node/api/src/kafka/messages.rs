@@ -1,4 +1,4 @@
-//! Parses request bodies and writes responses, in all supported versions.
+//! Parses the bodies of Kafka requests and writes the responses, in all supported versions.
 
 use tallymesh_protocol::hash::key_hash;
 

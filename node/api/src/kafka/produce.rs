@@ -1,5 +1,6 @@
-//! Ingests records like events over HTTP: with the same limits, keys, schemas, sampling and dead
-//! letters. The response is sent when they are durable.
+//! Handles Kafka's `Produce` requests. Records are ingested like events sent over HTTP, with the
+//! same limits, API keys, schemas, sampling and dead letters. The response is sent when they are
+//! durable.
 
 use std::io;
 use std::sync::Arc;
@@ -170,7 +171,7 @@ impl Shared {
                 tracing::warn!(
                     topic = part.topic,
                     refused = totals.refused_total,
-                    why,
+                    error = why,
                     "rejected events of a Kafka producer; see `tallymesh dead-letters ls`"
                 );
             }

@@ -63,13 +63,12 @@ schemas! {
     /// One event in the envelope of CloudEvents 1.0.
     CloudEvent: json!({
         "type": "object",
-        "description": "An event in the envelope of CloudEvents 1.0. Entries of `data` with the \
-            name of a field of `Event`, such as `user_id`, set that field; all others become \
-            properties.",
+        "description": "An event in a CloudEvents 1.0 envelope. Keys in `data` that match an \
+            `Event` field, such as `user_id`, set that field. All other keys become properties.",
         "required": ["specversion", "type", "source", "id"],
         "properties": {
             "specversion": {
-                "type": "string", "description": "Version of CloudEvents.", "example": "1.0"
+                "type": "string", "description": "CloudEvents version.", "example": "1.0"
             },
             "type": {
                 "type": "string",
@@ -92,7 +91,7 @@ schemas! {
             "time": {
                 "type": "string",
                 "format": "date-time",
-                "description": "Event time; the time of arrival by default."
+                "description": "Event time. Defaults to the arrival time."
             },
             "data": {
                 "type": ["object", "null"],
@@ -116,9 +115,10 @@ schemas! {
         "additionalProperties": false,
     }]}), [Query];
     /// The response to one query or to several.
-    QueryAnswer: json!({"description": "The answer to one query, or the results of several.", "oneOf": [component("Answer"), {
+    QueryAnswer: json!({"description": "The result of one query, or the results of \
+        several.", "oneOf": [component("Answer"), {
         "type": "object",
-        "description": "One result for each query, in the same order: an answer or an error.",
+        "description": "One entry per query, in request order: either a result or an error.",
         "required": ["results"],
         "properties": {
             "results": {
@@ -127,7 +127,8 @@ schemas! {
         },
     }]}), [Answer, Problem];
     /// The answer to a named query. Built-in queries have their own format; all others return rows.
-    NamedQueryAnswer: json!({"description": "The answer to a built-in query, or the rows of a named query in SQL.", "oneOf": [component("NamedAnswer"), {
+    NamedQueryAnswer: json!({"description": "The result of a built-in query, or the rows returned \
+        by a named SQL query.", "oneOf": [component("NamedAnswer"), {
         "type": "object",
         "required": ["columns", "rows", "row_count", "is_truncated"],
         "properties": {
@@ -139,11 +140,11 @@ schemas! {
             "rows": {
                 "type": "array",
                 "items": {"type": "array"},
-                "description": "One list for each row, with a value for each column."
+                "description": "One array per row, with one value per column."
             },
             "row_count": {"type": "integer", "description": "Number of rows."},
             "is_truncated": {
-                "type": "boolean", "description": "Whether there are more rows than these."
+                "type": "boolean", "description": "Whether there are more rows than were returned."
             },
         },
     }]}), [];
@@ -164,7 +165,8 @@ schemas! {
         },
         "additionalProperties": {
             "type": ["string", "null"],
-            "description": "Value of a `group_by` dimension; null if events have none."
+            "description": "Value of a `group_by` dimension. Null for events without that \
+                dimension."
         },
         "example": {"country": "US", "value": 1_500_000},
     }), [];
@@ -172,9 +174,10 @@ schemas! {
     ArrowStream: json!({
         "type": "string",
         "format": "binary",
-        "description": "An Arrow IPC stream with the columns `time` (timestamp in milliseconds, UTC), one text column for \
-         each dimension, `events` as `uint64`, and other values as `float64`. The metadata of the schema has \
-         the `receipt` as JSON, and a `cursor` if there are more rows.",
+        "description": "An Arrow IPC stream with these columns: `time` (timestamp in milliseconds, \
+         UTC), one string column per dimension, `events` as `uint64`, and other values as \
+         `float64`. The schema metadata contains the `receipt` as JSON, and a `cursor` if there \
+         are more rows.",
     }), [];
     /// Rows of an SQL statement.
     SqlAnswer: sql_answer(), [];
@@ -193,10 +196,10 @@ schemas! {
     /// The dead letters to send again.
     RetryRequest: json!({
         "type": "object",
-        "description": "Which dead letters to send again; all of them by default.",
+        "description": "Which dead letters to retry. Defaults to all of them.",
         "properties": {"ids": {
             "type": ["array", "null"],
-            "description": "Ids of dead letters, as in the list.",
+            "description": "Ids of dead letters, as returned by `GET /v1/dead-letters`.",
             "items": {
                 "oneOf": [
                     {"type": "string", "pattern": "^[0-9]{1,19}$"},
@@ -207,7 +210,7 @@ schemas! {
         },
         "event": {
             "type": ["string", "null"],
-            "description": "Name of an event, instead of `ids`: all its dead letters."
+            "description": "Retry all dead letters with this event name. Use instead of `ids`."
         }},
         "additionalProperties": false,
     }), [];
@@ -216,19 +219,19 @@ schemas! {
 fn profile() -> Value {
     json!({
         "type": "object",
-        "description": "Properties of a user. They are added to the profile: `null` removes a \
-            property, and those that are not mentioned stay.",
+        "description": "A user's properties, which are merged into the profile. `null` removes a \
+            property, and omitted properties are left unchanged.",
         "properties": {
             "user_id": {"type": ["string", "integer", "null"], "maxLength": IDENTITY_BYTES_MAX,
                 "description": "The same id as in events. Required, unless it is in the path."},
             "properties": {"type": ["object", "null"], "additionalProperties": true,
                 "description": format!(
-                    "The properties, at most {PROFILE_PROPERTIES_MAX} per user. Values of more \
-                     than {DIMENSION_BYTES_MAX} bytes are left out, and the answer lists them."
+                    "The properties, at most {PROFILE_PROPERTIES_MAX} per user. Values longer than \
+                     {DIMENSION_BYTES_MAX} bytes are dropped and listed in the response."
                 )},
             "timestamp": {"type": ["string", "number", "null"],
-                "description": "When this was true, written as in events; now by default. It does \
-                    not overwrite newer values."},
+                "description": "When these values were current, in the same format as an event \
+                    timestamp. Defaults to now. Newer values are not overwritten."},
         },
         "additionalProperties": {"description": "Other fields are added to the properties."},
         "example": {
@@ -241,8 +244,8 @@ fn event_schema() -> Value {
     let kinds = json!(["string", "number", "integer", "boolean", "array", "object", "null"]);
     json!({
         "type": "object",
-        "description": "What events of a name should look like: a subset of JSON Schema for their \
-            properties, with a version. Nothing is ever removed from an event because of it.",
+        "description": "The expected shape of events with a given name: a versioned subset of JSON \
+            Schema that describes their properties. A schema never removes data from an event.",
         "required": ["event"],
         "properties": {
             "event": {
@@ -253,19 +256,22 @@ fn event_schema() -> Value {
             },
             "version": {"type": "string", "pattern": "^v?[0-9]{1,9}([.-][0-9]{1,9}){0,2}$", "examples": ["1.2.0"],
                 "description": "The schema's version. Within a major version, events that were \
-                    allowed stay allowed. By default it is the next version."},
+                    valid stay valid. Defaults to the next version."},
             "mode": {"type": "string", "enum": ["observe", "warn", "enforce"], "default": "observe",
-                "description": "What happens to events that differ. `observe`: they count, and the \
-                    differences are shown. `warn`: the response to the sender lists them, too. \
-                    `enforce`: the event is rejected and kept as a dead letter."},
-            "owner": {"type": "string", "description": "The person or team to ask about it."},
+                "description": "How to handle events that violate the schema. `observe`: they are \
+                    counted and the violations are recorded. `warn`: the violations are also \
+                    listed in the ingest response. `enforce`: they are rejected and kept as dead \
+                    letters."},
+            "owner": {"type": "string", "description": "The person or team to contact about it."},
             "description": {"type": "string", "description": "What the event means."},
-            "properties": {"type": "object", "description": "A rule for each property, by name. Fields of the event, such as `value`, have their own names.", "additionalProperties": {
+            "properties": {"type": "object", "description": "A rule for each property, keyed by \
+                name. Built-in event fields, such as `value`, are addressed by their field \
+                name.", "additionalProperties": {
                 "type": "object",
                 "description": "Which values are allowed. Null is always allowed.",
                 "properties": {
                     "type": {
-                        "description": "Type of the value, or several.",
+                        "description": "The allowed type, or a list of allowed types.",
                         "oneOf": [
                             {"type": "string", "enum": kinds},
                             {"type": "array", "items": {"type": "string", "enum": kinds}}
@@ -277,16 +283,17 @@ fn event_schema() -> Value {
                     "maxLength": {
                         "type": "integer",
                         "minimum": 0,
-                        "description": "Maximum length of a text, in characters."
+                        "description": "Maximum length of a string, in characters."
                     },
                     "pattern": {
                         "type": "string",
                         "description":
-                            "A regular expression that has to match some part of the text."
+                            "A regular expression that must match somewhere in the string."
                     },
                     "items": {
                         "type": "object",
-                        "description": "A rule of this form for each item of a list."
+                        "description": "A rule of the same form that applies to each item of an \
+                            array."
                     },
                     "description": {"type": "string", "description": "What the property means."},
                 },
@@ -303,7 +310,7 @@ fn event_schema() -> Value {
                 "default": true,
                 "description": "Whether other properties are allowed."
             },
-            "additionalProperties": {"type": "boolean", "description": "The same as `additional`."},
+            "additionalProperties": {"type": "boolean", "description": "Alias for `additional`."},
         },
         "additionalProperties": false,
         "example": {
@@ -332,64 +339,65 @@ fn event() -> Value {
     };
     json!({
         "type": "object",
-        "description": "An event. Invalid events are rejected one by one, with their position and \
-            the reason; all others count.",
+        "description": "An event. Invalid events are rejected individually, with their position \
+            and the reason. All other events are counted.",
         "anyOf": [{"required": ["event"]}, {"required": ["event_name"]}],
         "properties": {
             "event_id": {"type": ["string", "integer", "null"], "maxLength": EVENT_ID_BYTES_MAX,
-                "description": "Identifies the event, so that it counts once even if it is sent \
-                    again with the same name, source, device and country. Without it, an id is \
-                    generated."},
+                "description": "Identifies the event for deduplication: it is counted once, even \
+                    if it is resent with the same name, source, device and country. If omitted, an \
+                    id is generated."},
             "event": {
                 "type": "string",
                 "minLength": 1,
                 "maxLength": EVENT_NAME_BYTES_MAX,
-                "description": "Name of the event. It must not have control characters."
+                "description": "Name of the event. Must not contain control characters."
             },
             "event_name": {
                 "type": "string",
                 "minLength": 1,
                 "maxLength": EVENT_NAME_BYTES_MAX,
-                "description": "The same as `event`."
+                "description": "Alias for `event`."
             },
             "timestamp": {"type": ["string", "number", "null"],
-                "description": "Event time: RFC 3339, or epoch milliseconds (values below 1e11 are seconds). Without it, \
-                 `@timestamp`, `event_time`, `event_timestamp` or `occurred_at` is used, in upper or lower \
-                 case, and otherwise the time of arrival. The answer then counts the event in `without_time`."},
+                "description": "Event time, as RFC 3339 or epoch milliseconds (values below 1e11 \
+                 are treated as seconds). If omitted, `@timestamp`, `event_time`, \
+                 `event_timestamp` or `occurred_at` is used (case-insensitive). If none is \
+                 present, the arrival time is used and the response counts the event in \
+                 `without_time`."},
             "session_id": identity(
-                "Id of the session, for the number of distinct `sessions`. Null and empty ids do \
-                 not count."
+                "Id of the session, used to count distinct `sessions`. Null and empty ids are \
+                 ignored."
             ),
             "user_id": identity(
-                "Id of the user, for the number of distinct `users`. Null and empty ids do not \
-                 count."
+                "Id of the user, used to count distinct `users`. Null and empty ids are ignored."
             ),
             "anonymous_id": identity(
-                "Id of a device or browser, as long as the user is unknown. It counts as a \
-                 distinct user if there is no `user_id`."
+                "Id of a device or browser whose user is not yet known. It counts as a distinct \
+                 user if there is no `user_id`."
             ),
             "source": text(
-                "Where the event comes from, such as `web` or `ios`. A dimension of every event. \
-                 Numbers and booleans become text, and values of more than 1,024 bytes count as \
-                 `__other__`."
+                "Where the event comes from, such as `web` or `ios`. A built-in dimension of every \
+                 event. Numbers and booleans are converted to strings, and values longer than \
+                 1,024 bytes are counted as `__other__`."
             ),
             "device_type": text(
-                "Type of the device. A dimension of every event. `device` means the same."
+                "Device type. A built-in dimension of every event. `device` is an alias."
             ),
             "country_code": text(
-                "Code of the country. A dimension of every event. `country` means the same."
+                "Country code. A built-in dimension of every event. `country` is an alias."
             ),
             "value": {
                 "type": ["number", "string", "null"],
-                "description": "A number, from which `sum`, `min`, `max`, `avg`, `last` and \
-                    percentiles are computed. It may be in quotes."
+                "description": "The number from which `sum`, `min`, `max`, `avg`, `last` and \
+                    percentiles are computed. Numeric strings are accepted."
             },
             "weight": {"type": ["number", "string", "null"], "description":
-                "How many events this one stands for, from 0.000001 to 1,000,000; 1 by default. \
-                 `count` is the sum of the weights, and `sum`, `avg` and percentiles respect \
-                 them."},
+                "How many events this event represents, from 0.000001 to 1,000,000. Defaults to 1. \
+                 `count` is the sum of the weights, and `sum`, `avg` and percentiles are \
+                 weighted."},
             "schema_version": text(
-                "Version of the event's schema. By default it is that of the `Schema-Version` \
+                "Version of the event's schema. Defaults to the value of the `Schema-Version` \
                  header."
             ),
             "properties": {
@@ -465,15 +473,16 @@ fn sql_answer() -> Value {
             "columns": {"type": "array", "items": columns, "description": "The columns, in order."},
             "rows": {
                 "type": "array",
-                "description": "One list for each row, with a value for each column. Times are \
-                    written as RFC 3339.",
+                "description": "One array per row, with one value per column. Times are in RFC \
+                    3339 format.",
                 "items": {"type": "array", "items": {}}
             },
             "row_count": {"type": "integer", "minimum": 0, "description": "Number of rows."},
             "is_truncated": {
                 "type": "boolean",
                 "description":
-                    "Whether there are more rows than `max_rows`, or than an answer can have."
+                    "Whether rows were omitted because the result exceeded `max_rows` or the \
+                     maximum response size."
             },
             "took_ms": {
                 "type": "integer",
@@ -481,20 +490,21 @@ fn sql_answer() -> Value {
                 "description": "Duration of the statement, in milliseconds."
             },
             "receipt": {
-                "type": "object", "description": "What the answer covers.",
+                "type": "object", "description": "What the result covers.",
                 "required": ["complete", "shards", "watermark", "sources", "counted"],
                 "properties": {
                     "complete": {
                         "type": "boolean",
                         "description":
-                            "Whether the answer includes every write that was acknowledged before."
+                            "Whether the result includes every write acknowledged before the \
+                             request."
                     },
                     "shards": {"$ref": "#/components/schemas/ShardsAnswered"},
                     "watermark": {
                         "type": ["string", "null"],
                         "format": "date-time",
-                        "description": "Event time up to which all events that arrived in time are \
-                            included. Null if no table was read."
+                        "description": "Event time up to which all on-time events are included. \
+                            Null if no table was read."
                     },
                     "sources": {
                         "type": "array",

@@ -39,27 +39,27 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "string", "minLength": 1, "examples": ["page_view"]}),
         ),
         "agg" => (
-            "What to compute. `count`: the sum of the events' weights, which is their number \
-             unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, \
-             `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the \
-             field `value`, or from another one as in `sum(properties.amount)`, which the answer \
-             calls `sum`, too. They are null if no event has a value; `sum`, `avg` and \
-             percentiles respect weights. Percentiles interpolate linearly between the closest \
-             ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. \
-             `people`: the number of distinct people, including those without a `user_id`; who \
-             gets one later still counts once. It cannot be combined with others. \
-             `unique(properties.account)`: the number of distinct values.",
+            "The aggregates to compute. `count`: the sum of the event weights, which equals the \
+             number of events unless they have a `weight`. `events`: the number of stored events. \
+             `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed \
+             from the `value` field, or from another field, as in `sum(properties.amount)`, which \
+             is still named `sum` in the result. These are null if no event has a value. `sum`, \
+             `avg` and percentiles are weighted. Percentiles interpolate linearly between the \
+             closest ranks, each accurate to within 1%. `users` and `sessions`: the number of \
+             distinct ids. `people`: the number of distinct people, including anonymous ones; a \
+             person who gets a `user_id` later still counts once. `people` cannot be combined with \
+             other aggregates. `unique(properties.account)`: the number of distinct values.",
             json!({"type": "array", "items": {"type": "string", "pattern": AGGREGATE_OF_FIELD_PATTERN}, "minItems": 1, "maxItems": AGGREGATES_MAX,
                    "default": ["count"], "examples": [["count", "users"]]}),
         ),
         "formula" => (
-            "A formula, instead of `metric` and `agg`, such as `signup_completed / \
-             signup_started`. It is computed for each step and group. The name of a metric stands \
-             for the number of its events; `users(m)` or `sum(m, properties.amount)` for another \
-             aggregate, and `m{country:DE}` for events that match a filter. Allowed are `+ - * \
-             /`, numbers and parentheses. Names with characters other than letters, digits, `_` \
-             and `.` need quotation marks. Rows also contain the values that the formula uses. \
-             The result is null if the divisor is 0 or a value is unknown.",
+            "A formula to use instead of `metric` and `agg`, such as \
+             `signup_completed / signup_started`. It is computed for each step and group. A metric \
+             name evaluates to its event count. Use `users(m)` or `sum(m, properties.amount)` for \
+             other aggregates, and `m{country:DE}` to filter events. Formulas support `+ - * /`, \
+             numbers and parentheses. Quote names that contain characters other than letters, \
+             digits, `_` and `.`. Rows also contain the values that the formula uses. The result \
+             is null if a divisor is 0 or a value is unknown.",
             json!({
                 "type": "string",
                 "minLength": 1,
@@ -68,28 +68,28 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "name" => (
-            "Name of the value of the `formula` in rows.",
+            "Name of the `formula` value in each row.",
             json!({"type": "string", "default": "value", "examples": ["conversion"]}),
         ),
         "unit" => (
-            "Unit of the value of the `formula`, for the headings of tables. `%` multiplies the \
-             value by 100.",
+            "Unit of the `formula` value, shown in table headings. `%` multiplies the value by \
+             100.",
             json!({"type": "string", "examples": ["%"]}),
         ),
         "running" => (
-            "`total`: running total; each row includes all earlier steps of the range, and users \
-             who come again count once. A number n: moving average over n steps, up to and \
-             including that of the row. Both need a `step`. In a formula, they apply to the \
+            "`total`: a running total, in which each row includes all earlier steps in the range \
+             and returning users count once. A number n: a moving average over n steps, ending \
+             with the row's own step. Both require `step`. With a formula, they apply to the \
              metrics that it uses.",
             json!({
                 "type": "string", "pattern": "^(total|[0-9]{1,3})$", "examples": ["total", "7"]
             }),
         ),
         "range" => (
-            "Time range that ends now, including the current minute: a whole number of `s`, `m`, \
-             `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, \
-             `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which \
-             leaves out the current day. Use either `range` or `from`.",
+            "A time range that ends now and includes the current minute, given as a whole number \
+             of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: \
+             `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or \
+             `last_7_full_days`, which excludes the current day. Use either `range` or `from`.",
             json!({"type": "string", "pattern": RANGE_PATTERN, "examples": ["24h"]}),
         ),
         "from" => (
@@ -98,14 +98,14 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "string", "examples": ["2026-01-01T00:00:00Z"]}),
         ),
         "to" => (
-            "End of the time range, exclusive, written like `from`; now by default.",
+            "End of the time range, exclusive, in the same format as `from`. Defaults to now.",
             json!({"type": "string", "examples": ["2026-01-02"]}),
         ),
         "step" => (
-            "Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the \
-             whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks \
-             that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct \
-             users.",
+            "Size of each time step, aligned to the time zone `tz`. `none`: one value for the \
+             whole range. `auto`: a size that gives at most a few hundred steps. `1w`: weeks that \
+             begin on `week_start`. `1mo`: calendar months. Distinct users are counted separately \
+             for each step.",
             json!({
                 "type": "string",
                 "enum": ["none", "auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"],
@@ -113,9 +113,9 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "group_by" => (
-            "Dimensions to group by. `event` is one, and so is every property of the events. If \
-             no metric counts by it, the events themselves are read, for as long as they are \
-             stored (`retention.raw`). Write a comma in a name as `\\,`.",
+            "Dimensions to group by, including `event` and any event property. If no metric has \
+             the dimension, the query reads raw events, which works only within their retention \
+             period (`retention.raw`). Escape a comma in a name as `\\,`.",
             json!({
                 "type": "array",
                 "items": {"type": "string", "minLength": 1},
@@ -124,19 +124,19 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "top" => (
-            "Number of groups in the answer: those with the highest value of the first aggregate \
-             over the whole range, each with all its steps. All other groups are combined into \
-             one, which is called `Other` (or differently if there is a real group of that name) \
-             and has `rest` in its rows.",
+            "Number of groups to return, ranked by the first aggregate over the whole range. Each \
+             group is returned with all of its steps. The remaining groups are combined into one \
+             named `Other` (or another name if a real group has that one), and its rows are marked \
+             with `rest`.",
             json!({"type": "integer", "minimum": 1, "maximum": GROUPS_APART_MAX, "examples": [5]}),
         ),
         "filter" => (
-            "Only events that match. `dimension:value`; `dimension:a|b` for one of several \
-             values; `!dimension:value` for all others; `dimension:` for events without it; \
-             `dimension:\"\"` for the empty text. `path*=price` matches texts that contain it, \
-             `path^=/docs` those that begin with it, `path$=.html` those that end with it, and \
-             `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: \
-             `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special \
+            "Includes only matching events. `dimension:value` matches one value, `dimension:a|b` \
+             any of several values, `!dimension:value` all other values, `dimension:` events \
+             without the dimension, and `dimension:\"\"` the empty string. `path*=price` matches a \
+             substring, `path^=/docs` a prefix, `path$=.html` a suffix, and `path~=^/blog/[0-9]+$` \
+             a regular expression. Put `(?i)` before the values to ignore case: \
+             `path*=(?i)price|cost`. The dimensions are the same as for `group_by`. Escape special \
              characters as `\\|`, `\\:`, `\\,` and `\\\"`. Repeatable; all filters must match.",
             json!({
                 "type": "array",
@@ -146,20 +146,20 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "order" => (
-            "Order of the rows; `-` is descending. `value` means the first aggregate. Rows with \
-             the same value are in order of time, then of group.",
+            "Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the \
+             first aggregate. Ties are sorted by time, then by group.",
             json!({
                 "type": "string", "enum": ["time", "-time", "value", "-value"], "default": "time"
             }),
         ),
         "limit" => (
-            "Maximum number of rows. If there are more, the answer has a `cursor`. In tables \
-             (`format`) and with `top`, the default is all rows.",
+            "Maximum number of rows. If there are more, the response includes a `cursor`. With \
+             tabular formats (`format`) or `top`, all rows are returned by default.",
             json!({"type": "integer", "minimum": 1, "maximum": ROWS_MAX, "default": ROWS_DEFAULT}),
         ),
         "cursor" => (
-            "The `cursor` of the last answer, to get the next page. All other parameters must be \
-             the same.",
+            "The `cursor` from the previous response, to fetch the next page. All other parameters \
+             must be the same.",
             json!({"type": "string"}),
         ),
         "tz" => (
@@ -177,11 +177,11 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "compare" => (
-            "Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: \
-             the period just before the range. `day`, `week`, `month`, `year`, or a length such \
-             as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of \
-             the earlier range. A period that is not over is compared with the same part of the \
-             earlier one.",
+            "Adds values from an earlier period to each row, using the calendar in `tz`. \
+             `previous`: the period immediately before the range. `day`, `week`, `month`, `year`, \
+             or a duration such as `28d`, `4w` or `3mo`: the range shifted back by that amount. A \
+             date or time: the start of the earlier range. A period still in progress is compared \
+             with the same portion of the earlier period.",
             json!({
                 "type": "string",
                 "pattern": COMPARE_PATTERN,
@@ -189,35 +189,36 @@ pub fn described(name: &str) -> (&'static str, Value) {
             }),
         ),
         "partial" => (
-            "What to do if a shard does not answer: `fail`, or `allow` an answer from the other \
-             shards, with `complete: false` in its receipt.",
+            "What to do if a shard does not respond. `fail`: return an error. `allow`: return a \
+             partial result from the other shards, with `complete: false` in the receipt.",
             json!({"type": "string", "enum": ["fail", "allow"], "default": "fail"}),
         ),
         "token" => (
-            "The `token` from the response to a write. The answer then includes that write, or \
-             the query fails with `write_not_visible`.",
+            "The `token` from a write response. The result is guaranteed to include that write; \
+             otherwise, the query fails with `write_not_visible`.",
             json!({"type": "string", "maxLength": TOKEN_CHARS_MAX}),
         ),
         "cache" => (
-            "Whether the answer may come from the cache. `cache_age_ms` in the receipt says how \
-             old it is.",
+            "Whether the result may be served from the cache. `cache_age_ms` in the receipt gives \
+             its age.",
             json!({"type": "string", "enum": ["off", "on"], "default": "off"}),
         ),
         "exact" => (
-            "`1` counts distinct `users` exactly, instead of estimating large numbers. This reads \
-             the events themselves, for as long as they are stored (`retention.raw`). Such an \
-             answer has no further pages: `limit` cuts it off.",
+            "Set to `1` to count distinct `users` exactly instead of estimating large counts. This \
+             reads raw events, so it works only within their retention period (`retention.raw`). \
+             The result is not paginated: it is truncated at `limit`.",
             json!({"type": "string", "enum": ["0", "1"], "default": "0"}),
         ),
         "as_of" => (
-            "Answer as of an earlier moment, without events that arrived later. Written like \
-             `from`; a `range` ends there. This reads the events themselves, for as long as they \
-             are stored (`retention.raw`). If some are gone, the receipt says `complete: false`.",
+            "Returns the result as of an earlier time, excluding events that arrived later. Uses \
+             the same format as `from`, and a `range` ends at this time. This reads raw events, so \
+             it works only within their retention period (`retention.raw`). If some have expired, \
+             the receipt has `complete: false`.",
             json!({"type": "string", "examples": ["2026-01-02T09:00:00Z"]}),
         ),
         "fill" => (
-            "Whether steps without events get a row: `none`, rows with counts and sums of 0 \
-             (`zero`), or rows with `null`.",
+            "How to fill steps that have no events. `none`: omit them. `zero`: return rows with \
+             counts and sums of 0. `null`: return rows with null values.",
             json!({"type": "string", "enum": ["none", "zero", "null"], "default": "none"}),
         ),
         "timeout_ms" => (
@@ -225,9 +226,10 @@ pub fn described(name: &str) -> (&'static str, Value) {
             json!({"type": "integer", "minimum": 1, "maximum": QUERY_TIMEOUT_MS_MAX}),
         ),
         "format" => (
-            "`json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local \
-             times for spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt \
-             and cursor are in headers; Arrow also has them in the metadata of the schema.",
+            "Response format: `json`; `csv` (RFC 4180); `sheet`, which is CSV for spreadsheets, \
+             with a byte order mark and local times; or `arrow`, an Arrow IPC stream. For formats \
+             other than JSON, the receipt and cursor are returned in headers. Arrow also includes \
+             them in the schema metadata.",
             json!({"type": "string", "enum": ["json", "csv", "sheet", "arrow"], "default": "json"}),
         ),
         _ => ("", json!({})),
@@ -332,16 +334,16 @@ parameters! {
     ReadyParameters: vec![parameter(
         ParameterIn::Query,
         "copies",
-        "`all`: the node is only ready when its replicas have caught up, too. Use this to restart one node \
-         after another.",
+        "With `all`, the node is ready only once its replicas have also caught up. Use this for \
+         rolling restarts.",
         false,
         json!({"type": "string", "enum": ["all"]}),
     )];
     SqlParameters: vec![parameter(
         ParameterIn::Query,
         "format",
-        "Format of the answer; the `Accept` header can say it, too. For CSV and Arrow, the receipt \
-         is in a header.",
+        "Response format. It can also be set with the `Accept` header. For CSV and Arrow, the \
+         receipt is returned in a header.",
         false,
         json!({"type": "string", "enum": ["json", "csv", "arrow"], "default": "json"}),
     )];
@@ -355,15 +357,16 @@ parameters! {
     VersionParameters: vec![parameter(
         ParameterIn::Query,
         "version",
-        "Number of an earlier version. By default the newest is returned.",
+        "An earlier version to return. Defaults to the newest version.",
         false,
         json!({"type": "integer", "minimum": 1}),
     )];
     TailParameters: vec![parameter(
         ParameterIn::Query,
         "filter",
-        "Only events that match; written as in a query. Possible dimensions are `event`, `source`, \
-         `device_type`, `country_code`, `user_id`, `anonymous_id` and `session_id`.",
+        "Includes only matching events, using the query filter syntax. The supported dimensions \
+         are `event`, `source`, `device_type`, `country_code`, `user_id`, `anonymous_id` and \
+         `session_id`.",
         false,
         json!({
             "type": "array",
@@ -394,7 +397,7 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
             }),
         ),
         "time" => (
-            "The time of the evaluation: unix seconds or RFC 3339; now by default.",
+            "Evaluation time: unix seconds or RFC 3339. Defaults to now.",
             json!({"type": "string", "examples": ["2026-01-01T12:00:00Z"]}),
         ),
         "start" => (
@@ -422,7 +425,7 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
                 "examples": [["page_view"]]
             }),
         ),
-        "metric" => ("Name of a metric; all by default.", json!({"type": "string"})),
+        "metric" => ("Name of a metric. Defaults to all metrics.", json!({"type": "string"})),
         _ => ("Maximum number of results; 0 means all.", json!({"type": "integer", "minimum": 0})),
     };
     let one = |name: &&str| {
@@ -433,18 +436,18 @@ fn prometheus(names: &[&str], required: &[&str]) -> Vec<Parameter> {
 }
 
 fn live() -> Vec<Parameter> {
-    let query = "The query string of a `GET /v1/query`, URL-encoded as a whole. Repeatable; the \
-                 messages name a query by its position, from 0.";
+    let query = "The query string of a `GET /v1/query` request, URL-encoded as a whole. \
+                 Repeatable; messages identify a query by its zero-based position.";
     let queries = json!({
         "type": "array", "maxItems": LIVE_QUERIES_MAX,
         "items": {"type": "string", "minLength": 1},
         "examples": [["metric=page_view&range=1h&step=1m"]],
     });
-    let id = "The `id` of the last message that the client received, if it cannot send the header \
-              `Last-Event-ID`.";
-    let named = "A built-in query: what would follow `/v1/named/`, URL-encoded as a whole. \
-                 Repeatable; positions continue after those of `query`. `active_users` also has \
-                 the current number, in a row without a time.";
+    let id = "The `id` of the last message received, for clients that cannot send the \
+              `Last-Event-ID` header.";
+    let named = "A built-in query: the part of its URL after `/v1/named/`, URL-encoded as a whole. \
+                 Repeatable; these are numbered after the `query` parameters. `active_users` also \
+                 includes the current value, in a row without a time.";
     let names = json!({
         "type": "array", "maxItems": LIVE_QUERIES_MAX,
         "items": {"type": "string", "minLength": 1}, "examples": [["signup_funnel?range=24h"]],
@@ -457,9 +460,9 @@ fn live() -> Vec<Parameter> {
 }
 
 fn numbers() -> Vec<Parameter> {
-    let name = "Name of a metric, of which the answer then has one number, or one for each group, \
-                largest first. A plural stands for its singular. Without `name`, the answer has \
-                the node's own metrics in the format of Prometheus.";
+    let name = "Name of a metric. The response contains a single value, or one value per group, \
+                largest first. Plural names resolve to their singular form. Without `name`, the \
+                response contains the node's own metrics in Prometheus format.";
     let mut all = vec![parameter(
         ParameterIn::Query,
         "name",
@@ -490,8 +493,8 @@ fn numbers() -> Vec<Parameter> {
             schema["default"] = json!("-value");
         }
         if name == "step" {
-            description = "Adds one row for each step of time, in order of time. Steps without \
-                           events have one, too, up to the current step.";
+            description = "Returns one row per time step, in chronological order. Steps without \
+                           events are included, up to the current step.";
         }
         all.push(parameter(ParameterIn::Query, name, description, false, schema));
     }
@@ -512,8 +515,8 @@ fn events() -> Vec<Parameter> {
                  Use either `range` or `from`."
             }
             "filter" => {
-                "Only events that match; written as in a query. Every property and id can be used: \
-                 `user_id:ada`, `plan:pro`. Repeatable."
+                "Includes only matching events, using the query filter syntax. Any property or id \
+                 can be used, such as `user_id:ada` or `plan:pro`. Repeatable."
             }
             "user" => {
                 schema =
@@ -524,7 +527,7 @@ fn events() -> Vec<Parameter> {
                 schema = json!({
                     "type": "string", "maxLength": SEARCH_BYTES_MAX, "examples": ["timeout"]
                 });
-                "Only events that contain this text anywhere, in upper or lower case."
+                "Only events that contain this text anywhere (case-insensitive)."
             }
             "limit" => {
                 schema = json!({
@@ -549,7 +552,12 @@ fn daily() -> Vec<Parameter> {
     let text =
         |name, description, schema| parameter(ParameterIn::Query, name, description, false, schema);
     vec![
-        text("source", "Only events of this source.", json!({"type": "string", "default": "web"})),
+        text(
+            "source",
+            "Only events from this \
+            source.",
+            json!({"type": "string", "default": "web"}),
+        ),
         text(
             "start",
             "First day, in UTC.",
@@ -562,8 +570,8 @@ fn daily() -> Vec<Parameter> {
         ),
         text(
             "limit",
-            "Maximum number of rows. If there are more, the `Tallymesh-Cursor` header has the \
-             cursor for them.",
+            "Maximum number of rows. If there are more, the `Tallymesh-Cursor` header contains the \
+             cursor for the next page.",
             limit,
         ),
         text("cursor", described("cursor").0, json!({"type": "string"})),
@@ -588,7 +596,7 @@ fn list() -> Vec<Parameter> {
         parameter(
             ParameterIn::Query,
             "cursor",
-            "The `cursor` of the last page, to get the next one.",
+            "The `cursor` from the previous page, to fetch the next page.",
             false,
             json!({"type": "string", "pattern": "^[0-9]{1,19}$"}),
         ),
@@ -601,9 +609,9 @@ fn ingest_headers() -> Vec<Parameter> {
     };
     let version =
         json!({"type": "string", "maxLength": DIMENSION_BYTES_MAX, "examples": ["1.0.0"]});
-    let sent_at = "Time of the client's clock when it sent the request, in epoch milliseconds. If \
-                   it differs from the node's clock by a minute or more, the times of all events \
-                   are corrected by the difference.";
+    let sent_at = "The client's clock time when it sent the request, in epoch milliseconds. If it \
+                   differs from the node's clock by a minute or more, all event times are adjusted \
+                   by the difference.";
     vec![
         parameter(
             ParameterIn::Query,
@@ -621,14 +629,14 @@ fn ingest_headers() -> Vec<Parameter> {
         ),
         header(
             "Idempotency-Key",
-            "A unique key of this request, so that it is safe to repeat. Events without an id get \
-             one made of this key and their position.",
+            "A unique key that makes the request safe to retry. Events without an id get one \
+             derived from this key and their position.",
             json!({"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX}),
         ),
         header(
             "Import-Label",
-            "A label for an import. The events get it as their property `import_label`, and the \
-             whole import can be deleted by it.",
+            "A label for an import. It is added to each event as the `import_label` property, and \
+             can be used to delete the whole import.",
             json!({
                 "type": "string",
                 "minLength": 1,
@@ -638,8 +646,8 @@ fn ingest_headers() -> Vec<Parameter> {
         ),
         header(
             "Schema-Version",
-            "Schema version of all events without `schema_version`. `X-Schema-Version` means the \
-             same.",
+            "Schema version for events that have no `schema_version`. `X-Schema-Version` is an \
+             alias.",
             version,
         ),
     ]

@@ -117,14 +117,14 @@ impl IntoResponses for PrometheusProblems {
             ("413", "`bad_data`: the body is too large."),
             (
                 "422",
-                "`execution`: something in the expression is not supported or cannot be computed; \
-                 the error names it.",
+                "`execution`: part of the expression is not supported or cannot be evaluated; the \
+                 error says which part.",
             ),
             ("500", "`internal`: an error in the node."),
             (
                 "503",
-                "`timeout` or `unavailable`: a shard did not answer, or the node or this client \
-                 has too many requests. `canceled`: somebody cancelled the query.",
+                "`timeout` or `unavailable`: a shard did not respond, or the node or this client \
+                 has too many requests. `canceled`: the query was cancelled.",
             ),
         ] {
             let content = ContentBuilder::new()

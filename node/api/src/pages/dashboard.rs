@@ -1,5 +1,5 @@
-//! The dashboard at `/`: static files, embedded in the binary. All pages of the single-page
-//! application are `index.html`.
+//! Serves the dashboard at `/` from static files that are embedded in the binary. It is a
+//! single-page application, so the path of every page returns `index.html`.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -135,7 +135,7 @@ fn framed_policy(origins: &[String]) -> HeaderValue {
 
 /// Open the dashboard
 ///
-/// A web application. Its pages are `/dashboards`, `/explore`, `/cluster`, `/audit`,
+/// Serves the web application. Its pages are `/dashboards`, `/explore`, `/cluster`, `/audit`,
 /// `/dead-letters`, `/schemas` and `/keys`.
 #[utoipa::path(
     get, path = "/", operation_id = "get_dashboard", tag = "pages",

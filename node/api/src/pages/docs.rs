@@ -60,7 +60,8 @@ pub fn page() -> &'static str {
 
 /// Get the API documentation
 ///
-/// An HTML page. The `type` of an error links to the explanation of its code here.
+/// Returns an HTML page. The `type` of each error links to the explanation of its code on this
+/// page.
 #[utoipa::path(
     get,
     path = "/docs",

@@ -22,23 +22,22 @@ use crate::{AppState, access, routes_with};
 #[openapi(
     info(
         title = "Tallymesh",
-        description = "Counts product events as they arrive, each exactly once, and answers queries about them. \
-         Every answer has a receipt that says how complete, fresh and exact the numbers are. Times \
-         in requests are RFC 3339 or epoch milliseconds, times in answers RFC 3339 in UTC. Errors \
-         follow RFC 9457. New operations, parameters, fields and error codes may be added at any \
-         time; existing ones only change with a new version in the path.",
+        description = "Counts product events exactly once as they arrive, and answers queries \
+         about them. Every query result includes a receipt that describes how complete, fresh and \
+         accurate it is. Times in requests are RFC 3339 or epoch milliseconds; times in responses \
+         are RFC 3339 in UTC. Errors follow RFC 9457. New operations, parameters, fields and error \
+         codes may be added at any time. Existing ones change only with a new version in the path.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     tags(
         (
             name = "ingest",
-            description = "Send events. A response with status 2xx means that they are durable and \
-                can be queried."
+            description = "Send events. A 2xx response means that they are durable and queryable."
         ),
         (
             name = "query",
             description =
-                "Query metrics, events and the behaviour of people. Every answer has a receipt."
+                "Query metrics, events and user behaviour. Every result includes a receipt."
         ),
         (
             name = "catalogue",
@@ -46,37 +45,36 @@ use crate::{AppState, access, routes_with};
         ),
         (
             name = "dead letters",
-            description = "Rejected events. They are stored, and can be sent again."
+            description = "Rejected events, which are stored and can be retried."
         ),
         (
             name = "dashboards",
-            description = "Dashboards, which are documents with versions, and annotations that \
-                every chart shows."
+            description = "Versioned dashboards, and annotations that appear on every chart."
         ),
         (
             name = "alerts",
-            description = "Rules that are checked every minute, their incidents, and the channels \
-                that are notified."
+            description = "Alert rules that are evaluated every minute, their incidents, and \
+                notification channels."
         ),
         (name = "keys", description = "API keys and tenants."),
         (
             name = "tables",
-            description = "A read-only REST catalogue of Apache Iceberg, through which DuckDB, \
-                ClickHouse, Spark and Python read all data as tables."
+            description = "A read-only Apache Iceberg REST catalogue that lets DuckDB, ClickHouse, \
+                Spark and Python read all data as tables."
         ),
         (
             name = "operations",
-            description = "The state of the node and its cluster, and changes to the cluster."
+            description = "Monitor the node and its cluster, and make changes to the cluster."
         ),
         (
             name = "legacy",
-            description = "Simple lists of numbers, for dashboards that were built for an older \
-                API of this form. Receipt and cursor are in headers."
+            description = "Flat lists of values, for dashboards built against the legacy API. The \
+                receipt and cursor are returned in headers."
         ),
         (
             name = "prometheus",
-            description = "PromQL for the same data, with answers and errors in the format of \
-                Prometheus, for Grafana and promtool."
+            description = "Query the same data with PromQL. Responses and errors use the \
+                Prometheus format, for Grafana and promtool."
         ),
         (
             name = "pages",
@@ -123,8 +121,8 @@ pub fn document() -> &'static Value {
 
 /// Get the OpenAPI document
 ///
-/// The description of this API in OpenAPI 3.1, for programs and code generators. `/docs` shows the
-/// same for people.
+/// Returns the OpenAPI 3.1 description of this API, for tools and code generators. `/docs` is the
+/// human-readable version.
 #[utoipa::path(
     get,
     path = "/openapi.json",
@@ -141,8 +139,8 @@ async fn get_document() -> impl IntoResponse {
 fn finished(mut document: Value) -> Value {
     document["components"]["headers"] = json!({
         "RequestId": {
-            "description": "Identifies the request in answers, logs and dead letters. It is the \
-                client's own `X-Request-Id`, or a generated one.",
+            "description": "Identifies the request in responses, logs and dead letters. Taken from \
+                the client's `X-Request-Id` header, or generated.",
             "schema": {
                 "type": "string", "minLength": 1, "maxLength": crate::limits::REQUEST_ID_BYTES_MAX
             },
@@ -152,11 +150,12 @@ fn finished(mut document: Value) -> Value {
             "schema": {"type": "integer", "minimum": 1}
         },
         "Receipt": {
-            "description": "The receipt of the answer as JSON, if the body cannot contain it.",
+            "description": "The receipt as JSON, for response formats that cannot include it in \
+                the body.",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Receipt"}}},
         },
         "Cursor": {
-            "description": "Cursor for the next page. Absent on the last one.",
+            "description": "Cursor for the next page. Absent on the last page.",
             "schema": {"type": "string"}
         },
     });
@@ -167,15 +166,15 @@ fn finished(mut document: Value) -> Value {
         "key": {
             "type": "http",
             "scheme": "bearer",
-            "description": "An API key, as `tallymesh keys create` prints it. As long as there are \
-                no keys, requests from the node's own machine need none."
+            "description": "An API key, as printed by `tallymesh keys create`. Until the first key \
+                is created, requests from the node's own machine do not need one."
         },
         "key_in_address": {
             "type": "apiKey",
             "in": "query",
             "name": "key",
-            "description": "The same key, for clients that cannot set headers, such as beacons, \
-                event sources and WebSockets."
+            "description": "An API key passed in the URL, for clients that cannot set headers, \
+                such as beacons, event sources and WebSockets."
         },
     });
     let paths = document["paths"].as_object_mut().into_iter().flatten();

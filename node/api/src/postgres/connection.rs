@@ -1,4 +1,4 @@
-//! A session: handles client messages in order.
+//! Runs the session of one PostgreSQL client, and handles its messages in order.
 
 mod extended;
 mod portal;

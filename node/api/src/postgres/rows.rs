@@ -1,5 +1,5 @@
-//! A result on its way from the SQL process, which writes it in wire format. Rows are only counted
-//! here.
+//! Receives the rows of a result from the SQL process, to be forwarded to the client. That process
+//! has already written them in PostgreSQL's wire format, so they are counted here but not decoded.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;

@@ -1,5 +1,5 @@
-//! Connection startup: TLS if the node has a certificate, then authentication with an API key as
-//! password.
+//! Starts a PostgreSQL connection: negotiates TLS if the node has a certificate, then authenticates
+//! the client. If there are API keys, the password must be one of them.
 
 use std::collections::BTreeMap;
 use std::io;

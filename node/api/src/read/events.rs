@@ -1,4 +1,4 @@
-//! `GET /v1/events`: lists the raw events that make up a count.
+//! `GET /v1/events`: lists raw events, for example those that make up a count.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -16,11 +16,11 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_events))
 }
 
-/// Get the events behind a number
+/// List raw events
 ///
-/// Returns single events, newest first. `metric`, the time range and `filter` select exactly the
-/// events that `/v1/query` counts; `filter` also takes properties and ids. If much has to be read,
-/// a page may end before it is full, and its `cursor` continues there.
+/// Returns individual events, newest first. `metric`, the time range and `filter` select exactly
+/// the events that `/v1/query` counts; `filter` also accepts properties and ids. If there is a lot
+/// of data to scan, a page may be returned before it is full. Use its `cursor` to continue.
 #[utoipa::path(
     get, path = "/v1/events", operation_id = "get_events", tag = "query", params(EventsParameters),
     responses(

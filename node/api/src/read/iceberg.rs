@@ -38,8 +38,8 @@ const ENDPOINTS: [&str; 6] = [
 
 /// Get the catalogue's configuration
 ///
-/// The first request of Iceberg clients. They need the URL of the node with the path `/iceberg`;
-/// `tallymesh lake url` prints it.
+/// The first request that an Iceberg client makes. Configure clients with the node's URL and the
+/// path `/iceberg`, as printed by `tallymesh lake url`.
 #[utoipa::path(
     get,
     path = "/iceberg/v1/config",
@@ -48,7 +48,7 @@ const ENDPOINTS: [&str; 6] = [
     responses(
         (
             status = 200,
-            description = "Access to the files, and the supported endpoints.",
+            description = "File access settings and the supported endpoints.",
             body = Object
         ),
         PageProblems
@@ -68,7 +68,7 @@ async fn get_config(State(app): State<AppState>) -> Json<Value> {
 
 /// List namespaces
 ///
-/// There is one namespace, the tenant of the key. It has no others below it.
+/// There is a single namespace: the key's tenant. It has no child namespaces.
 #[utoipa::path(
     get,
     path = "/iceberg/v1/namespaces",
@@ -138,7 +138,7 @@ async fn list_tables(
 
 /// List views
 ///
-/// Always empty, but some clients ask for it.
+/// Always returns an empty list. Provided because some clients request it.
 #[utoipa::path(
     get,
     path = "/iceberg/v1/namespaces/{namespace}/views",
@@ -156,9 +156,10 @@ async fn list_views(
 
 /// Get a table
 ///
-/// Returns the metadata of a table, with the locations of its files, which clients read themselves.
-/// The table includes everything up to a minute or two ago, each event once. If nobody asked for it
-/// recently, it is written first. That takes some seconds, or fails with 503; then try again.
+/// Returns a table's metadata, including the locations of its files, which clients read directly.
+/// The table contains each event once and is current to within a minute or two. If it has not been
+/// requested recently, it is written first. This takes a few seconds and may fail with status 503,
+/// in which case you should retry.
 #[utoipa::path(
     get,
     path = "/iceberg/v1/namespaces/{namespace}/tables/{table}",

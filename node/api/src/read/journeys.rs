@@ -1,5 +1,5 @@
-//! Queries that follow people: funnels (`/v1/funnel`, `/v1/funnel/explain`), sessions, retention
-//! and paths.
+//! Handlers for journey queries, which follow people from event to event: funnels (`/v1/funnel`,
+//! `/v1/funnel/explain`), sessions, retention and paths.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -30,11 +30,11 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// Get a funnel
 ///
-/// How many people did one event after another, within a `window` after the first. Each person
-/// counts once, with the attempt that led furthest. What somebody did anonymously counts for the
-/// user as soon as one event has both ids. People who still have time are `open`, not lost. Funnels
-/// are computed from the events themselves, for as long as these are stored (`retention.raw`), so
-/// nothing has to be defined in advance.
+/// Returns how many people completed a sequence of events within `window` of the first event. Each
+/// person counts once, based on the attempt that got furthest. Anonymous activity is attributed to
+/// a user as soon as one event has both ids. People who still have time to convert are counted as
+/// `open`, not as dropped. Funnels are computed from raw events, within their retention period
+/// (`retention.raw`), so nothing has to be defined in advance.
 #[utoipa::path(
     get, path = "/v1/funnel", operation_id = "get_funnel", tag = "query", params(FunnelParameters),
     responses(
@@ -55,8 +55,8 @@ async fn get_funnel(
 
 /// Explain where people left a funnel
 ///
-/// For one person (`user`), or for the last people who left the funnel at a step (`at`, `state`):
-/// their events, how far they came, and a sentence that says why they came no further.
+/// Explains the outcome for one person (`user`), or for the most recent people to leave the funnel
+/// at a step (`at`, `state`). Returns their events, how far they got, and why they got no further.
 #[utoipa::path(
     get,
     path = "/v1/funnel/explain",
@@ -66,7 +66,7 @@ async fn get_funnel(
     responses(
         (
             status = 200,
-            description = "The people, beginning with those who entered last.",
+            description = "The people, most recent entrants first.",
             body = Explained
         ),
         QueryProblems
@@ -81,9 +81,9 @@ async fn explain_funnel(
 
 /// Count sessions
 ///
-/// A session consists of somebody's events without a pause longer than `gap`. Nothing else ends it,
-/// and it counts for the step of time in which it began. With `by=id`, the ids that clients sent
-/// decide instead.
+/// A session is a sequence of one person's events with no pause longer than `gap`. Nothing else
+/// ends a session, and it is counted in the time step in which it began. With `by=id`, sessions are
+/// defined by the session ids that clients sent instead.
 #[utoipa::path(
     get,
     path = "/v1/sessions",
@@ -93,7 +93,7 @@ async fn explain_funnel(
     responses(
         (
             status = 200,
-            description = "Sessions in order of time, then by size of the group.",
+            description = "Sessions sorted by time, then by group size.",
             body = SessionsAnswer
         ),
         QueryProblems
@@ -108,9 +108,9 @@ async fn get_sessions(
 
 /// Get retention
 ///
-/// Groups people by the period in which they first did `start`, and returns how many of them did
-/// `return` in each following period. Periods that are not over are marked, and do not count for
-/// the mean.
+/// Groups people into cohorts by the period of their first `start` event, and returns how many had
+/// a `return` event in each subsequent period. Periods still in progress are marked as incomplete
+/// and excluded from the mean.
 #[utoipa::path(
     get,
     path = "/v1/retention",
@@ -118,7 +118,7 @@ async fn get_sessions(
     tag = "query",
     params(RetentionParameters),
     responses(
-        (status = 200, description = "People who came back, by cohort.", body = RetentionAnswer),
+        (status = 200, description = "Retention by cohort.", body = RetentionAnswer),
         QueryProblems
     ))]
 async fn get_retention(
@@ -131,8 +131,8 @@ async fn get_retention(
 
 /// Get paths
 ///
-/// What people do next, beginning with their first `start`. Repetitions of the same step count as
-/// one. Each column includes everybody, so that the numbers add up.
+/// Returns what people did next, starting from their first `start` event. Repeats of the same step
+/// count as one. Every column includes everyone, so the counts add up.
 #[utoipa::path(
     get, path = "/v1/paths", operation_id = "get_paths", tag = "query", params(PathParameters),
     responses(

@@ -70,7 +70,7 @@ pub(crate) async fn numbers(
         }
     }
     let said = QueryParams::from_pairs(pairs)?;
-    let (prepared, answer) = match question(&said, app.now_ms()) {
+    let (prepared, answer) = match parse_query(&said, app.now_ms()) {
         Ok(query) => run_singular_too(app, caller, query).await,
         Err(problem) => Err(problem),
     }
@@ -150,7 +150,7 @@ fn with_filters(
 /// Parses a query and applies the defaults of this API. All rows are returned: without a `step` the
 /// largest come first, and with a `step` empty steps are included. Line charts need complete steps,
 /// so `range` ends with the current step.
-fn question(said: &QueryParams, now_ms: i64) -> Result<MetricQuery, Problem> {
+fn parse_query(said: &QueryParams, now_ms: i64) -> Result<MetricQuery, Problem> {
     let mut query = MetricQuery::parse(said)?;
     if said.get("limit").is_none() {
         query.limit = ROWS_MAX;
@@ -234,7 +234,7 @@ fn list(rows: &impl Serialize, answer: Answer) -> Response {
     response
 }
 
-/// Events and users of one day and event name.
+/// Event and user counts for one day and event name.
 #[derive(Serialize, ToSchema)]
 struct DailyRow {
     /// The day, in UTC.
@@ -250,7 +250,7 @@ struct DailyRow {
 
 /// Get users and events by day
 ///
-/// Numbers of one source for each day (UTC) and event name. `start` and `end` are inclusive.
+/// Returns counts for one source, by day (UTC) and event name. `start` and `end` are inclusive.
 #[utoipa::path(
     get,
     path = "/api/metrics/daily",
@@ -260,7 +260,7 @@ struct DailyRow {
     responses(
         (
             status = 200,
-            description = "Rows in order of day, then event name.",
+            description = "Rows sorted by day, then by event name.",
             body = Vec<DailyRow>
         ),
         QueryProblems

@@ -164,7 +164,7 @@ fn subscribe(
     )
 }
 
-/// A message of the stream.
+/// A message in the stream.
 #[derive(utoipa::ToSchema)]
 #[expect(
     dead_code,
@@ -182,21 +182,21 @@ struct LiveEvent {
 
 /// Watch queries
 ///
-/// A stream with the answers of several queries and their changes, within a second, as server-sent
-/// events. `event: snapshot` has a complete answer: `{"query": i, "answer": {…}}`, where `i` is the
-/// position of the query. `event: delta` has
-/// `{"query": i, "changed": […], "removed": […], "cursor": …, "receipt": {…}}`, with complete new
-/// or changed rows, and the time and group of removed ones. Time and group identify a row; the
-/// order is that of the query. `event: problem` has `{"query": i, "problem": {…}}`: there is no
-/// newer answer until the next message about this query. `event: heartbeat` is sent if nothing else
-/// happens. A client that reconnects with the last `id` gets the changes since then, or a snapshot
-/// if they are no longer known. A slow client gets several changes in one message.
+/// Streams the results of several queries as server-sent events, with updates delivered within a
+/// second. `event: snapshot` contains a complete result: `{"query": i, "answer": {…}}`, where `i`
+/// is the position of the query. `event: delta` contains `{"query": i, "changed": […], "removed":
+/// […], "cursor": …, "receipt": {…}}`, with new or changed rows in full, and the time and group of
+/// removed rows. A row is identified by its time and group, and rows follow the query's sort order.
+/// `event: problem` contains `{"query": i, "problem": {…}}` and means that no newer result is
+/// available until the next message for that query. `event: heartbeat` is sent when the stream is
+/// idle. A client that reconnects with the last `id` receives the changes since then, or a snapshot
+/// if they are no longer available. For slow clients, several changes are merged into one message.
 #[utoipa::path(
     get, path = "/v1/live", operation_id = "watch_answers", tag = "query", params(LiveParameters),
     responses(
         (
             status = 200,
-            description = "An endless stream of messages.",
+            description = "A continuous stream of messages.",
             body = LiveEvent,
             content_type = "text/event-stream"
         ),

@@ -113,7 +113,7 @@ impl NamedQuery {
     }
 }
 
-/// The answer to a built-in query.
+/// The result of a built-in query.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct NamedAnswer {
     /// Name of the query.
@@ -129,7 +129,7 @@ pub(crate) struct NamedAnswer {
     receipt: Receipt,
 }
 
-/// The current value: the fields of a row, with a receipt of its own.
+/// The current value: the fields of a row, with its own receipt.
 #[derive(Serialize, ToSchema)]
 struct Now {
     #[serde(flatten)]
@@ -140,16 +140,16 @@ struct Now {
 
 /// Run a named query
 ///
-/// Most named queries are SQL. `/v1/named` lists their parameters, and with `format=csv` they
-/// return a table. `Cache-Control` says how long the answer may be reused.
+/// Most named queries are written in SQL. `/v1/named` lists their parameters, and with `format=csv`
+/// they return a table. `Cache-Control` indicates how long the response may be cached.
 ///
-/// The built-in queries have a form of their own. `active_users`: distinct sessions of the last 5
-/// minutes, and of each minute of the range. `signup_funnel`: started and completed sign-ups by
-/// hour, and their ratio. `top_features`: the ten features with the most users. `error_rate`:
-/// errors and all events by minute, and their ratio.
+/// The built-in queries have their own response format. `active_users`: distinct sessions in the
+/// last 5 minutes and in each minute of the range. `signup_funnel`: started and completed sign-ups
+/// by hour, and their ratio. `top_features`: the ten features with the most users. `error_rate`:
+/// errors and total events by minute, and their ratio.
 ///
-/// Their `ETag` depends only on the numbers, and is the same on every node. With `cache=on`, a CDN
-/// may reuse the answer for as long as `Cache-Control` says.
+/// Their `ETag` depends only on the values and is the same on every node. With `cache=on`, a CDN
+/// may cache the response for as long as `Cache-Control` allows.
 #[utoipa::path(
     get,
     path = "/v1/named/{query}",
@@ -161,12 +161,12 @@ struct Now {
     responses(
         (
             status = 200,
-            description = "The answer.",
+            description = "The result.",
             content((NamedQueryAnswer = "application/json"), (String = "text/csv"))
         ),
         (
             status = 304,
-            description = "The numbers have not changed since the version in `If-None-Match`."
+            description = "The result has not changed since the version in `If-None-Match`."
         ),
         NamedProblems,
     ),

@@ -48,14 +48,14 @@ pub fn router() -> OpenApiRouter<AppState> {
         .merge(status::router())
 }
 
-/// Parameters in the body of a form, which can also be in the URL.
+/// Form-encoded query parameters. They can also be passed in the URL.
 #[derive(ToSchema)]
 #[schema(as = PrometheusQueryForm)]
 #[expect(dead_code, reason = "only the documentation needs it: forms are parsed by hand")]
 struct QueryForm {
     /// The PromQL expression.
     query: String,
-    /// Time of the evaluation, for `query`: unix seconds or RFC 3339; now by default.
+    /// Evaluation time, for `query`: unix seconds or RFC 3339. Defaults to now.
     #[schema(nullable = false)]
     time: Option<String>,
     /// Start of the time range, for `query_range`.
@@ -72,7 +72,7 @@ struct QueryForm {
     timeout: Option<String>,
 }
 
-/// Parameters of a lookup in the body of a form, which can also be in the URL.
+/// Form-encoded lookup parameters. They can also be passed in the URL.
 #[derive(ToSchema)]
 #[schema(as = PrometheusLookupForm)]
 #[expect(dead_code, reason = "only the documentation needs it: forms are parsed by hand")]
@@ -106,11 +106,11 @@ impl FromRequest<AppState> for FormParameters {
     }
 }
 
-/// Evaluate PromQL at one moment
+/// Run an instant PromQL query
 ///
-/// Metrics are event names and defined metrics, and each event is a sample. Ranges end with the
-/// last full minute. `increase` and `rate` count exactly, without extrapolation. A plain selector
-/// returns the events of the last 5 minutes.
+/// Metrics are event names and defined metrics, and each event is a sample. Ranges end at the last
+/// full minute. `increase` and `rate` are exact, with no extrapolation. A plain selector returns
+/// the events in the last 5 minutes.
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/query",
@@ -129,7 +129,7 @@ async fn get_query(
     instant(&app, &caller, &form).await
 }
 
-/// Evaluate PromQL at one moment (form)
+/// Run an instant PromQL query (form)
 #[utoipa::path(
     post,
     path = "/prometheus/api/v1/query",
@@ -152,10 +152,10 @@ async fn post_query(
     instant(&app, &caller, &form).await
 }
 
-/// Evaluate PromQL over time
+/// Run a PromQL range query
 ///
-/// Evaluates the expression at `start`, and at every `step` after it up to `end`. A plain selector
-/// returns the events of the step before each point.
+/// Evaluates the expression at `start` and then every `step` until `end`. A plain selector returns
+/// the events in the step preceding each point.
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/query_range",
@@ -175,7 +175,7 @@ async fn get_query_range(
     range(&app, &caller, &form).await
 }
 
-/// Evaluate PromQL over time (form)
+/// Run a PromQL range query (form)
 #[utoipa::path(
     post,
     path = "/prometheus/api/v1/query_range",
@@ -293,8 +293,8 @@ async fn labels_of(app: &App, caller: &Caller, form: &Form) -> Result<Response, 
 
 /// List label values
 ///
-/// The values that occur in events of the time range, by default the last day. For `__name__`,
-/// these are the metrics.
+/// Returns the label's values among the events in the time range, which defaults to the past day.
+/// For `__name__`, returns the metric names.
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/label/{name}/values",
@@ -319,7 +319,8 @@ async fn get_label_values(
 
 /// List series
 ///
-/// The label sets of all series with events in the time range, by default the last day.
+/// Returns the label sets of all series with events in the time range, which defaults to the past
+/// day.
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/series",
@@ -377,7 +378,7 @@ async fn series_of(app: &App, caller: &Caller, form: &Form) -> Result<Response, 
     success(form, series, notes).await
 }
 
-/// List metadata of metrics
+/// List metric metadata
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/metadata",

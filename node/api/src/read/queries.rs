@@ -18,37 +18,38 @@ pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(cancel))
 }
 
-/// Queries that are running or waiting.
+/// Running and queued queries.
 #[derive(Serialize, ToSchema)]
 struct RunningQueries {
     /// The queries, oldest first.
     data: Vec<RunningQuery>,
 }
 
-/// A query that is running or waiting for its turn.
+/// A running or queued query.
 #[derive(Serialize, ToSchema)]
 struct RunningQuery {
     /// Id for `DELETE /v1/queries/{id}`.
     id: String,
     /// Name of the node that received the query.
     node: String,
-    /// Kind of the query.
+    /// Type of query.
     kind: Kind,
     /// The query: a query string of `/v1/query`, a path such as `/v1/events?…`, a PromQL
     /// expression, or an SQL statement.
     question: String,
-    /// IP address of the client; for IPv6 its /64 network. Null for live queries, which several
+    /// IP address of the client, or its /64 network for IPv6. Null for live queries, which several
     /// clients may share.
     #[schema(required)]
     client: Option<String>,
     /// Time since the query arrived, in milliseconds.
     age_ms: u64,
-    /// Progress. Shards count once for each part of the query; 0 while it waits for its turn.
+    /// Progress of the query. Each shard is counted once per part of the query. The counts are 0
+    /// while the query is queued.
     shards: ShardsAnswered,
 }
 
-/// Kind of a query. `live` queries are evaluated again after every change, as long as somebody
-/// watches them.
+/// Type of query. `live` queries are re-evaluated after every change for as long as a client is
+/// subscribed.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = QueryKind)]
@@ -81,13 +82,13 @@ impl RunningQuery {
 
 /// List running queries
 ///
-/// The queries of all nodes that can be reached. Live queries are listed as long as somebody
-/// watches them.
+/// Returns the queries on all reachable nodes. Live queries are listed for as long as a client is
+/// subscribed.
 #[utoipa::path(get, path = "/v1/queries", operation_id = "list_queries", tag = "query",
     responses(
         (
             status = 200,
-            description = "Queries that are running or waiting for their turn.",
+            description = "Running and queued queries.",
             body = RunningQueries
         ),
         PageProblems
@@ -111,14 +112,14 @@ async fn list(
 /// The cancelled query.
 #[derive(Serialize, ToSchema)]
 struct CancelledQuery {
-    /// Its id.
+    /// Id of the query.
     id: String,
 }
 
 /// Cancel a query
 ///
-/// Stops the query on every shard. Its client gets the error `query_cancelled`. A live query ends
-/// for everybody who watches it.
+/// Stops the query on every shard. Its client receives a `query_cancelled` error. A live query ends
+/// for all of its subscribers.
 #[utoipa::path(delete, path = "/v1/queries/{id}", operation_id = "cancel_query", tag = "query",
     params(("id" = String, Path, description = "Id of the query, as in `GET /v1/queries`.")),
     responses(

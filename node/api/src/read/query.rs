@@ -1,4 +1,5 @@
-//! `/v1/query` and `/v1/metrics`: parses requests, and writes answers as JSON, CSV or Arrow.
+//! `/v1/query`: parses requests, and writes answers as JSON, CSV or Arrow. `/v1/metrics` is in the
+//! submodule `catalogue`.
 
 #[cfg(feature = "arrow")]
 mod arrow;
@@ -24,12 +25,12 @@ use tallymesh_protocol::query::request::{MetricQuery, QueryParams, ResponseForma
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::super::openapi::{
+use crate::caller::Caller;
+use crate::openapi::{
     ArrowStream, QueryAnswer, QueryBody, QueryBodyProblems, QueryParameters, QueryProblems,
 };
-use super::super::{AppState, HttpProblem, small_body};
-use crate::caller::Caller;
 use crate::request::{json, query_pairs};
+use crate::{AppState, HttpProblem, small_body};
 
 /// How many queries of one request run at the same time, so that one dashboard does not block all
 /// others.
@@ -50,12 +51,13 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// Run a query
 ///
-/// The answer includes every write that was acknowledged before, and its receipt says what it
-/// covers.
+/// The result includes every write acknowledged before the request, and its receipt describes what
+/// it covers.
 #[utoipa::path(
     get, path = "/v1/query", operation_id = "query", tag = "query", params(QueryParameters),
     responses(
-        (status = 200, description = "The rows, in order of time and then group, unless `order` says otherwise. Without `step` and `group_by` there is one row.",
+        (status = 200, description = "The rows, sorted by time and then by group unless `order` is \
+            set. Without `step` and `group_by`, there is a single row.",
             content(
                 (Answer = "application/json"),
                 (String = "text/csv"),
@@ -72,11 +74,11 @@ async fn get_query(
     respond(&app, &caller, &QueryParams::from_pairs(query_pairs(&uri)?)?).await
 }
 
-/// Run one query or several
+/// Run one or more queries
 ///
-/// The body has the same names as the query string; lists may be arrays. If there are several
-/// queries, each succeeds or fails on its own, and the answers are JSON. With
-/// `Accept: application/x-ndjson`, each result is sent on a line of its own as soon as it is ready:
+/// The body fields have the same names as the query string parameters, and lists may be arrays.
+/// With several queries, each succeeds or fails independently, and the results are JSON. With
+/// `Accept: application/x-ndjson`, each result is sent on its own line as soon as it is ready:
 /// `{"query": i, "answer": {…}}` or `{"query": i, "problem": {…}}`, where `i` is the position of
 /// the query.
 #[utoipa::path(
@@ -85,10 +87,10 @@ async fn get_query(
     operation_id = "post_query",
     tag = "query",
     request_body(
-        content = QueryBody, description = "One query, or several in a list called `queries`."
+        content = QueryBody, description = "One query, or several in a `queries` array."
     ),
     responses(
-        (status = 200, description = "The answer, or one result for each query.",
+        (status = 200, description = "The result, or one result per query.",
             content(
                 (QueryAnswer = "application/json"),
                 (String = "application/x-ndjson"),

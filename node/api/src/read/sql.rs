@@ -1,4 +1,5 @@
-//! `POST /v1/sql`: runs SQL statements.
+//! `POST /v1/sql` runs SQL statements. `GET /v1/sql/schema` describes the tables and functions that
+//! they can use.
 
 use std::collections::BTreeMap;
 
@@ -35,22 +36,22 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SqlBody {
-    /// The statement. It can only read.
+    /// The SQL statement. It must be read-only.
     #[schema(example = "select event, count(*) from events group by event", min_length = 1)]
     query: String,
-    /// Values for `$name` in the statement: texts, numbers, booleans, and lists of these. Times are
-    /// texts.
+    /// Values for `$name` placeholders in the statement: strings, numbers, booleans, or arrays of
+    /// these. Pass times as strings.
     #[serde(default)]
     #[schema(value_type = Object)]
     parameters: BTreeMap<String, Value>,
-    /// Settings of the statement. `{"metric_engine": false}` reads everything from files, even what
-    /// the metric engine could compute. `{"remote_aggregation": false}` has other nodes send their
-    /// files instead of aggregating them.
+    /// Settings for the statement. `{"metric_engine": false}` reads everything from files, even
+    /// what the metric engine could compute. `{"remote_aggregation": false}` makes other nodes send
+    /// their files instead of aggregating them.
     #[serde(default)]
     #[schema(value_type = Object)]
     settings: BTreeMap<String, Value>,
-    /// Maximum number of rows. If there are more, the answer has `is_truncated`. Without a maximum,
-    /// an incomplete table in CSV or Arrow is refused.
+    /// Maximum number of rows. If there are more, `is_truncated` is set in the response. If
+    /// omitted, a CSV or Arrow request fails rather than returning a truncated table.
     #[serde(default)]
     #[schema(minimum = 1, nullable = false)]
     max_rows: Option<usize>,
@@ -58,9 +59,9 @@ pub struct SqlBody {
 
 /// Run an SQL statement
 ///
-/// Statements use the dialect of PostgreSQL and can only read. There are the tables `events`,
-/// `rollups_1m`, `rollups_1h` and `rollups_1d`; `/v1/sql/schema` lists their columns, and the
-/// functions. The answer includes every write that was acknowledged before.
+/// Statements use the PostgreSQL dialect and are read-only. The tables are `events`, `rollups_1m`,
+/// `rollups_1h` and `rollups_1d`; `/v1/sql/schema` lists their columns and the available functions.
+/// The result includes every write acknowledged before the request.
 #[utoipa::path(
     post, path = "/v1/sql", operation_id = "post_sql", tag = "query", params(SqlParameters),
     request_body(
@@ -183,7 +184,8 @@ pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response 
 
 /// Get the SQL schema
 ///
-/// Lists tables with their columns, and functions, for completion in editors and for people.
+/// Lists the tables, their columns and the available functions, for reference and editor
+/// autocompletion.
 #[utoipa::path(get, path = "/v1/sql/schema", operation_id = "get_sql_schema", tag = "query",
     responses(
         (status = 200, description = "Tables and functions.", body = SqlTables), TableProblems

@@ -33,15 +33,15 @@ pub fn router() -> OpenApiRouter<AppState> {
 
 /// Watch incoming events
 ///
-/// A stream of accepted events, as server-sent events. `event: event` has one event as JSON.
-/// `event: lagged` with `{"missed": n}` says that n events were skipped, because the client was too
+/// Streams accepted events as server-sent events. `event: event` contains one event as JSON.
+/// `event: lagged` with `{"missed": n}` means that n events were skipped because the client was too
 /// slow.
 #[utoipa::path(
     get, path = "/v1/tail", operation_id = "watch_events", tag = "query", params(TailParameters),
     responses(
         (
             status = 200,
-            description = "An endless stream.",
+            description = "A continuous stream.",
             body = String,
             content_type = "text/event-stream"
         ),

@@ -260,7 +260,10 @@ impl ResponseForPanic for Panicked {
             .downcast_ref::<&str>()
             .map(|s| (*s).to_owned())
             .or_else(|| panic.downcast_ref::<String>().cloned());
-        tracing::error!(panic = what.as_deref().unwrap_or("unknown"), "a request ended in a panic");
+        tracing::error!(
+            error = what.as_deref().unwrap_or("unknown"),
+            "a request ended in a panic: this is a bug, please report it"
+        );
         self.0.panics.add(1);
         HttpProblem::from(Problem::new(
             ErrorCode::Internal,

@@ -1,6 +1,10 @@
-//! CORS (cross-origin requests from web pages). Any page may send events (`http.cors_origins`, see
-//! `write/ingest.rs`). A page that has a key may use it from any origin. Cookies are never read, so
-//! a page cannot act with the rights of its visitor.
+//! CORS (cross-origin requests) for web pages that have an API key. Such a page may use its key
+//! from any origin, unless the key is restricted to certain origins. Cookies are never read, so a
+//! page cannot act with the rights of its visitor.
+//!
+//! Routes that receive events or profiles have their own rules (`write/ingest.rs`):
+//! `http.cors_origins` lists the origins whose pages may send, and by default (`*`) all may. Where
+//! no key is required, only origins that it lists by name may read (`read.rs`).
 
 use axum::extract::Request;
 use axum::http::header::{
@@ -14,7 +18,8 @@ use axum::response::{IntoResponse, Response};
 const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, DELETE");
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("x-request-id,retry-after,etag,tallymesh-receipt,tallymesh-cursor");
-const VARIES: HeaderValue = HeaderValue::from_static(
+/// The `Vary` header, as the CORS layer of the routes for events sets it.
+pub const VARIES: HeaderValue = HeaderValue::from_static(
     "origin, access-control-request-method, access-control-request-headers",
 );
 /// Seconds for which browsers cache a preflight response.

@@ -1,5 +1,5 @@
-//! The byte stream of one connection. It replaces the HTTP library's empty error responses with
-//! problems, and closes connections whose client does not read.
+//! Wraps the byte stream of one connection. It replaces the HTTP library's empty error responses
+//! with problem documents (HTTP/1 only), and closes connections whose client does not read.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

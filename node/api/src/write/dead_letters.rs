@@ -1,4 +1,5 @@
-//! `GET /v1/dead-letters` and `POST /v1/dead-letters/retry`: events that were rejected.
+//! `GET /v1/dead-letters` lists the events that were rejected, and `POST /v1/dead-letters/retry`
+//! ingests them again.
 
 use axum::Json;
 use axum::body::Body;
@@ -33,12 +34,12 @@ const PARAMETERS: [&str; 2] = ["limit", "cursor"];
 struct Page {
     /// The dead letters, newest first.
     data: Vec<Shown>,
-    /// Cursor for the next page. Null on the last one.
+    /// Cursor for the next page. Null on the last page.
     #[schema(required)]
     cursor: Option<String>,
-    /// Number of all dead letters.
+    /// Total number of dead letters.
     total: u64,
-    /// Their size, in bytes.
+    /// Total size of the dead letters, in bytes.
     bytes: u64,
     /// Number of dead letters that were deleted to make room for newer ones.
     dropped: u64,
@@ -55,11 +56,11 @@ struct Shown {
     arrived: String,
     #[serde(flatten)]
     rejection: Rejection,
-    /// Id of the request that had the event.
+    /// Id of the request that contained the event.
     request_id: String,
-    /// Position of the event in the request, from 0.
+    /// Zero-based position of the event in the request.
     index: u32,
-    /// Whether `raw` is incomplete. Then the event cannot be sent again.
+    /// Whether `raw` was truncated. A truncated event cannot be retried.
     truncated: bool,
     /// The event as it was received.
     raw: String,
@@ -179,8 +180,8 @@ impl LetterId {
 
 /// Retry rejected events
 ///
-/// Processes the events again. Those that are accepted now are no longer dead letters. An event
-/// counts only once, even if it is sent again several times.
+/// Reprocesses the events. Accepted events are removed from the dead letters. Each event is counted
+/// only once, even if it is retried several times.
 #[utoipa::path(
     post,
     path = "/v1/dead-letters/retry",
@@ -188,7 +189,7 @@ impl LetterId {
     tag = "dead letters",
     request_body(
         content = Option<RetryRequest>,
-        description = "Which dead letters to send again. An empty body means all of them."
+        description = "Which dead letters to retry. An empty body retries all of them."
     ),
     responses(
         (status = 200, description = "How many events were accepted or rejected.", body = Retried),

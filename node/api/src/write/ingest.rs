@@ -26,6 +26,7 @@ use crate::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use crate::openapi::{CloudEvent, EventBody, IngestHeaders, IngestProblems};
 use crate::problem::method_not_allowed;
 use crate::request::query_pairs;
+use crate::server::cors::VARIES;
 use crate::visitors::Sender;
 use crate::{App, AppState, HttpProblem, RequestId, discard};
 
@@ -34,10 +35,7 @@ const IMPORT_LABEL: HeaderName = HeaderName::from_static("import-label");
 const SCHEMA_VERSION: [HeaderName; 2] =
     [HeaderName::from_static("schema-version"), HeaderName::from_static("x-schema-version")];
 pub const PATH: &str = "/v1/events";
-/// The same header values that the route's CORS layer sets.
-const VARIES: HeaderValue = HeaderValue::from_static(
-    "origin, access-control-request-method, access-control-request-headers",
-);
+/// The same header value that the route's CORS layer sets.
 const EXPOSED: HeaderValue = HeaderValue::from_static("x-request-id,retry-after");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// Start of the year 10000, in epoch milliseconds.
@@ -105,20 +103,22 @@ pub async fn answer_directly(
 
 /// Send events
 ///
-/// The body is a JSON array, one object, or one object per line. The response is sent when all
-/// events are durable and can be queried. After any error, it is safe to send the same request
-/// again, if the events have ids or the request has an `Idempotency-Key`.
+/// The body is a JSON array, a single object, or one object per line. The response is sent once all
+/// events are durable and queryable. After any error, the request is safe to retry if the events
+/// have ids or the request has an `Idempotency-Key`.
 #[utoipa::path(
     post, path = "/v1/events", operation_id = "send_events", tag = "ingest", params(IngestHeaders),
     request_body(content((EventBody = "application/json"), (String = "application/x-ndjson"), (String = "text/plain"), (CloudEvent = "application/cloudevents+json"),
             (Vec<CloudEvent> = "application/cloudevents-batch+json")),
-        description = "Events. `application/ndjson` and `application/jsonl` also mean one object per line. With \
-         `text/plain`, or without a content type, the format is detected. A CloudEvent may also be \
-         sent in binary mode, with its attributes in `ce-` headers and its data as JSON."),
+        description = "The events. `application/ndjson` and `application/jsonl` are also accepted \
+         for one object per line. With `text/plain` or no content type, the format is detected \
+         automatically. A CloudEvent may also be sent in binary mode, with its attributes in `ce-` \
+         headers and its data as JSON."),
     responses(
         (
             status = 200,
-            description = "Events were counted now or earlier. Rejected events are listed.",
+            description = "The events were counted, by this request or an earlier one. Any \
+                rejected events are listed.",
             body = Ack
         ),
         (status = 422, description = "Every event was rejected. The body says why.", body = Ack),
@@ -150,7 +150,7 @@ async fn post_events(
 
 /// Send events (alias)
 ///
-/// The same as `/v1/events`.
+/// Alias for `/v1/events`.
 #[utoipa::path(
     post,
     path = "/events",
@@ -168,7 +168,8 @@ async fn post_events(
     responses(
         (
             status = 200,
-            description = "Events were counted now or earlier. Rejected events are listed.",
+            description = "The events were counted, by this request or an earlier one. Any \
+                rejected events are listed.",
             body = Ack
         ),
         (status = 422, description = "Every event was rejected. The body says why.", body = Ack),

@@ -41,7 +41,7 @@ struct Profile {
     /// The properties.
     #[schema(value_type = BTreeMap<String, serde_json::Value>)]
     properties: BTreeMap<String, Box<RawValue>>,
-    /// When a property last changed. If the profile is sent back with this time, nothing changes.
+    /// When a property last changed. Sending the profile back with this timestamp has no effect.
     #[schema(format = DateTime)]
     timestamp: String,
 }
@@ -49,15 +49,16 @@ struct Profile {
 /// A deleted profile.
 #[derive(Serialize, ToSchema)]
 struct Forgotten {
-    /// Id of the user, as in the request. The cluster does not know whether there was a profile.
+    /// Id of the user, as given in the request. The response does not indicate whether a profile
+    /// existed.
     user_id: String,
 }
 
 /// Send profiles
 ///
-/// The body is a JSON object, a list, or one object per line. Properties are added to the existing
-/// profile; `null` removes one. The response is sent when everything is durable. Events that arrive
-/// afterwards are counted by the new profile.
+/// The body is a JSON object, an array, or one object per line. Properties are merged into the
+/// existing profile; `null` removes a property. The response is sent once all updates are durable.
+/// Events that arrive afterwards use the new profile.
 #[utoipa::path(
     post, path = "/v1/profiles", operation_id = "set_profiles", tag = "ingest",
     request_body(
@@ -92,15 +93,15 @@ async fn set_profiles(
     take(&app, caller, None, &uri, &headers, body).await
 }
 
-/// Send the profile of a user
+/// Update a user's profile
 ///
-/// Properties are added to the existing profile; `null` removes one.
+/// Properties are merged into the existing profile; `null` removes a property.
 #[utoipa::path(
     put,
     path = "/v1/profiles/{user}",
     operation_id = "set_profile",
     tag = "ingest",
-    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+    params(("user" = String, Path, description = "Id of the user, as in an event's `user_id`.")),
     request_body = ProfileBody,
     responses(
         (status = 200, description = "The profile was saved.", body = ProfilesAck),
@@ -159,13 +160,13 @@ async fn take(
     }
 }
 
-/// Get the profile of a user
+/// Get a user's profile
 #[utoipa::path(
     get,
     path = "/v1/profiles/{user}",
     operation_id = "get_profile",
     tag = "query",
-    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+    params(("user" = String, Path, description = "Id of the user, as in an event's `user_id`.")),
     responses((status = 200, description = "The profile.", body = Profile), ProfileProblems))]
 async fn get_profile(
     State(app): State<AppState>,
@@ -188,16 +189,16 @@ async fn get_profile(
     Ok(Json(Profile { user_id, properties, timestamp: rfc3339(known.newest_ms()) }))
 }
 
-/// Delete the profile of a user
+/// Delete a user's profile
 ///
-/// For 30 days, older values that arrive late cannot bring it back. What was counted stays, and
-/// events keep their values for as long as they are stored (`retention.raw`).
+/// For 30 days, late-arriving older values cannot recreate the profile. Existing counts are not
+/// affected, and raw events keep their profile values until they expire (`retention.raw`).
 #[utoipa::path(
     delete,
     path = "/v1/profiles/{user}",
     operation_id = "forget_profile",
     tag = "ingest",
-    params(("user" = String, Path, description = "Id of the user, as in `user_id` of events.")),
+    params(("user" = String, Path, description = "Id of the user, as in an event's `user_id`.")),
     responses(
         (status = 200, description = "The profile was deleted.", body = Forgotten), ProfileProblems
     ))]

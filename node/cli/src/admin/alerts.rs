@@ -14,7 +14,7 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Start with the rules for a kind of product (web-site, saas, shop, api):
+  Start from a template for your type of product (web-site, saas, shop, api):
     tallymesh alerts template shop > alerts.toml
     tallymesh alerts apply alerts.toml
 
@@ -24,7 +24,7 @@ Examples:
   Silence a rule during maintenance:
     tallymesh alerts silence purchases_dropped --for 2h --why \"we are moving\"
 
-  Find what the events of its last incident have in common:
+  Find what the events in a rule's latest incident have in common:
     tallymesh alerts cause purchases_dropped
 
   Send a test message to a channel:
@@ -44,15 +44,15 @@ enum Action {
     /// List rules and their state
     #[command(alias = "ls")]
     List(ListArgs),
-    /// List incidents, the newest first
+    /// List incidents, newest first
     Incidents(ListArgs),
-    /// Find what the events of a rule's last incident have in common
+    /// Find what the events in a rule's latest incident have in common
     Cause(CauseArgs),
-    /// Save the channels and rules of a file; others are kept
+    /// Create or update channels and rules from a file; any not in the file are kept
     Apply(ApplyArgs),
-    /// Test the rules of a file against the past, without notifying anybody
+    /// Test the rules in a file against historical data, without sending notifications
     Test(TestArgs),
-    /// Stop notifications of a rule for a while
+    /// Silence a rule's notifications
     Silence(SilenceArgs),
     /// Delete a rule
     Rm(NameArgs),
@@ -60,9 +60,9 @@ enum Action {
     Channels(ListArgs),
     /// Send a test message to a channel
     Try(NameArgs),
-    /// Print example rules for a kind of product
+    /// Print example rules for a type of product
     Template {
-        /// Kind of product
+        /// Type of product
         #[arg(value_parser = clap::builder::PossibleValuesParser::new(templates::names()))]
         name: String,
     },
@@ -95,8 +95,8 @@ struct CauseArgs {
 
 #[derive(Debug, clap::Args)]
 struct ApplyArgs {
-    /// TOML file with [[channels]] and [[alerts]]; - is standard input. Values such as env:NAME are
-    /// read from the environment
+    /// TOML file with [[channels]] and [[alerts]], or - for standard input. Values such as env:NAME
+    /// are read from the environment
     file: PathBuf,
     #[command(flatten)]
     server: ServerArgs,
@@ -104,7 +104,7 @@ struct ApplyArgs {
 
 #[derive(Debug, clap::Args)]
 struct TestArgs {
-    /// TOML file with [[alerts]]; - is standard input
+    /// TOML file with [[alerts]], or - for standard input
     file: PathBuf,
     /// Test only this rule
     #[arg(long, value_name = "NAME")]
@@ -125,16 +125,16 @@ struct TestArgs {
 struct SilenceArgs {
     /// Name of a rule, or '*' for all
     name: String,
-    /// How long, such as 2h [default: until it is lifted]
+    /// Duration of the silence, such as 2h [default: until lifted]
     #[arg(long = "for", value_name = "TIME")]
     lasts: Option<String>,
     /// Silence only groups with this value
     #[arg(long, value_name = "DIMENSION=VALUE")]
     label: Vec<String>,
-    /// Reason, for other people to read
+    /// Reason for the silence, shown to other users
     #[arg(long, value_name = "TEXT", default_value = "")]
     why: String,
-    /// End all silences of the rule
+    /// Lift all silences on the rule
     #[arg(long, conflicts_with_all = ["lasts", "label", "why"])]
     lift: bool,
     #[command(flatten)]

@@ -8,15 +8,14 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  In a deployment script; with an id, running it again replaces the \
-                        note:
+  Mark a release from a deployment script; rerunning with the same id replaces the note:
     tallymesh annotations add \"release 4.2\" --id release-4.2 --link \
                         https://example.com/releases/4.2
 
   With curl:
     curl localhost:7070/v1/annotations -d '{\"text\":\"release 4.2\"}'
 
-  A note for a period:
+  Annotate a time range:
     tallymesh annotations add \"moved the database\" --at 2026-01-01T12:00:00Z --until \
                         2026-01-01T12:40:00Z";
 
@@ -31,7 +30,7 @@ pub struct AnnotationsArgs {
 enum Action {
     /// Add a note, by default at the current time
     Add(AddArgs),
-    /// List notes by time
+    /// List notes in chronological order
     Ls(LsArgs),
     /// Delete a note
     Rm(RmArgs),
@@ -43,7 +42,7 @@ struct AddArgs {
     /// Time of the note: RFC 3339 or epoch milliseconds [default: now]
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// End of the period, if it is one
+    /// End time, for a note that covers a time range
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Link to more information

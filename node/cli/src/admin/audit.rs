@@ -1,5 +1,6 @@
-//! `tallymesh audit`: has all nodes compare their log, memory, files, replicas, history, tables and
-//! ClickHouse. With `--against`, it compares counts with one of the user's own tables.
+//! `tallymesh audit`: has all nodes compare the copies of their data in the log, memory, files,
+//! replicas, history, open tables and ClickHouse. With `--against`, it compares counts with one of
+//! the user's own tables.
 
 mod comparison;
 mod hints;
@@ -18,15 +19,15 @@ use crate::output::{Format, OutputArgs, Table, grouped, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Check the last 30 days. Exit code 0: everything agrees; 1: something differs; 3: no node \
-                        answers, or not everything could be compared:
+  Check the last 30 days. Exits with 0 if everything matches, 1 if there are differences, and 3 if \
+                        no node responds or the comparison is incomplete:
     tallymesh audit
 
   Check one quarter, for scripts:
     tallymesh audit --from 2026-01-01 --to 2026-04-01 -o json
 
-  Compare with your own table in ClickHouse, day by day, before you switch. The SELECT returns the \
-                        columns `date`, `event` and `count`:
+  Compare with your own table in ClickHouse, day by day, before you switch. The SELECT must return \
+                        the columns `date`, `event` and `count`:
     TALLYMESH_AGAINST_PASSWORD=... tallymesh audit --range 14d \\
       --against 'clickhouse://reader@db.example.com:8123/shop SELECT toDate(time) AS date, name AS \
                         event, count() AS count FROM events GROUP BY date, event'";
@@ -34,7 +35,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct AuditArgs {
-    /// Compare the last days, such as 14d [default: 30d]
+    /// How far back to compare, such as 14d [default: 30d]
     #[arg(long, conflicts_with = "from")]
     range: Option<String>,
     /// Start of the range: RFC 3339, or a date

@@ -25,7 +25,7 @@ Examples:
   Keep three replicas of every shard:
     tallymesh cluster settings replication=3
 
-  Replace a node that is lost for good; recover if most replicas are lost:
+  Remove a permanently lost node, or recover from losing a majority of replicas:
     tallymesh cluster remove n3
     tallymesh cluster recover --help
 
@@ -51,15 +51,15 @@ enum Action {
     Actors(actors::ActorsArgs),
     /// Move all shards off a node
     Drain(moves::DrainArgs),
-    /// Transfer the leadership of a shard to a node
+    /// Transfer leadership of a shard to a node
     Move(moves::MoveArgs),
     /// Show the moves that would balance the cluster
     Rebalance(moves::RebalanceArgs),
-    /// Show the settings that all nodes share, or change them
+    /// Show or change cluster-wide settings
     Settings(settings::SettingsArgs),
-    /// Remove a node that is drained or lost for good
+    /// Remove a drained or permanently lost node
     Remove(lost_nodes::RemoveArgs),
-    /// Continue after the loss of most replicas: the last resort
+    /// Recover from losing a majority of replicas (last resort)
     Recover(lost_nodes::RecoverArgs),
     /// Create a private CA, a certificate for each node, and a cookie
     Certs(certs::CertsArgs),

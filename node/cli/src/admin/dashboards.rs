@@ -13,15 +13,14 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Export all dashboards, each to a file with its name:
+  Export all dashboards, each to a file named after it:
     tallymesh dashboards export --dir dashboards/
 
   Show what the files would change, then apply them:
     tallymesh dashboards apply dashboards/ --dry-run
     tallymesh dashboards apply dashboards/
 
-Changes that people made on the page are not overwritten. Export them first, so that the files \
-                        have them.";
+Changes made in the web UI are not overwritten. Export them first to include them in the files.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -37,7 +36,7 @@ enum Action {
     Ls(LsArgs),
     /// Print a dashboard, or write dashboards to files
     Export(ExportArgs),
-    /// Create and change dashboards from files
+    /// Create or update dashboards from files
     Apply(ApplyArgs),
     /// Delete a dashboard and its earlier versions
     Rm(RmArgs),
@@ -55,7 +54,7 @@ struct LsArgs {
 struct ExportArgs {
     /// Names of the dashboards [default: all]
     names: Vec<String>,
-    /// Directory for the files; it is created if necessary
+    /// Output directory; created if it does not exist
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -64,14 +63,14 @@ struct ExportArgs {
 
 #[derive(Debug, clap::Args)]
 struct ApplyArgs {
-    /// Files ending in .json, or directories that contain them; the file name is the name of the
-    /// dashboard
+    /// Files ending in .json, or directories that contain them; each dashboard is named after its
+    /// file
     #[arg(required = true)]
     paths: Vec<PathBuf>,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
-    /// Overwrite changes that people made on the page
+    /// Overwrite changes made in the web UI
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! `tallymesh health`: reports as an exit code whether a node accepts writes. Containers need it,
-//! because they have no `curl`.
+//! `tallymesh health`: reports as an exit code whether a node accepts writes. It is meant for
+//! health checks in containers, which have no `curl`.
 
 use reqwest::Method;
 
@@ -8,7 +8,8 @@ use crate::output::print_text;
 
 const EXAMPLES: &str = "\
 Examples:
-  Exit code 0: the node accepts writes; 1: it does not, with the reason; 3: it does not answer:
+  Exits with 0 if the node accepts writes, 1 (with the reason) if it does not, and 3 if it does \
+                        not respond:
     tallymesh health
 
   In a container's health check:

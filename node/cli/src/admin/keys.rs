@@ -12,15 +12,17 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Create the first key, on the machine of a node; from then on every client needs one:
+  Create the first key (run this on a node's host); from then on, every client needs a key:
     tallymesh keys create --admin
     export TALLYMESH_KEY=tm_a_...
 
-  For the website of a shop, which may only send certain events:
-    tallymesh keys create --name shop --scope ingest --origin https://shop.example --event page_view,purchase
+  For a shop's website, restricted to sending certain events:
+    tallymesh keys create --name shop --scope ingest --origin https://shop.example --event \
+                        page_view,purchase
 
   For a chart on a public page, restricted to one metric and one country:
-    tallymesh keys create --scope query --metric page_view --filter country_code:GB --origin https://shop.example
+    tallymesh keys create --scope query --metric page_view --filter country_code:GB --origin \
+                        https://shop.example
 
   For Prometheus and Grafana:
     tallymesh keys create --name grafana --scope query
@@ -43,7 +45,7 @@ enum Action {
     Create(Box<CreateArgs>),
     /// List keys
     Ls(LsArgs),
-    /// Revoke a key, so that all nodes refuse it
+    /// Revoke a key, so that all nodes reject it
     Revoke(RevokeArgs),
     /// Create a replacement for a key
     Rotate(RotateArgs),
@@ -54,10 +56,10 @@ struct CreateArgs {
     /// Description of the key
     #[arg(long, value_name = "TEXT", default_value = "")]
     name: String,
-    /// Give it all permissions: the same as --scope admin
+    /// Grant all permissions; same as --scope admin
     #[arg(long, conflicts_with = "scope")]
     admin: bool,
-    /// Its permissions
+    /// Permissions to grant
     #[arg(
         long,
         value_name = "SCOPE,...",
@@ -66,32 +68,33 @@ struct CreateArgs {
         value_parser = ["ingest", "query", "sql", "admin"]
     )]
     scope: Vec<String>,
-    /// Tenant whose data it gives access to [default: that of your own key]
+    /// Tenant whose data the key can access [default: your own key's tenant]
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
-    /// How long it is valid, such as 90d [default: forever]
+    /// How long the key is valid, such as 90d [default: forever]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// Events that it may send, comma-separated [default: all]
+    /// Events the key may send, comma-separated [default: all]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     event: Vec<String>,
-    /// Metrics that it may query, comma-separated [default: all]
+    /// Metrics the key may query, comma-separated [default: all]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     metric: Vec<String>,
-    /// Restrict it to these ready-made queries: active_users, signup_funnel, top_features,
-    /// error_rate; or dashboard:NAME for what that dashboard shows
+    /// Restrict the key to these named queries (your own, or the built-in active_users,
+    /// signup_funnel, top_features, error_rate), or to a dashboard's data with dashboard:NAME
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     query: Vec<String>,
-    /// Filter added to all its queries; repeatable
+    /// Filter applied to every query made with the key; repeatable
     #[arg(long, value_name = "DIMENSION:VALUE")]
     filter: Vec<String>,
-    /// Websites that may use it, such as https://shop.example
+    /// Origins allowed to use the key, such as https://shop.example
     #[arg(long, value_name = "ORIGIN,...", value_delimiter = ',')]
     origin: Vec<String>,
-    /// Maximum requests per second, at each node [default: unlimited]
+    /// Maximum requests per second, per node [default: unlimited]
     #[arg(long, value_name = "N")]
     rate: Option<u32>,
-    /// Also accept tokens signed with the matching private key (Ed25519, PEM): docs/keys.md
+    /// Public key (Ed25519, PEM); tokens signed with the matching private key are also accepted.
+    /// See docs/keys.md
     #[arg(long, value_name = "FILE")]
     public_key: Option<PathBuf>,
     #[command(flatten)]

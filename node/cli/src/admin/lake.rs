@@ -12,10 +12,10 @@ Examples:
                         be uploaded:
     tallymesh lake status
 
-  Print what to type in DuckDB, ClickHouse or Python to read the open tables:
+  Print the commands for reading the open (Iceberg) tables from DuckDB, ClickHouse or Python:
     tallymesh lake url
 
-  Print the bytes waiting to be uploaded, for scripts:
+  Print the number of bytes waiting to be uploaded, for scripts:
     tallymesh lake status -o json | jq .backlog_bytes";
 
 #[derive(Debug, clap::Args)]
@@ -26,9 +26,9 @@ pub struct LakeArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show size, rows and age of each tier, and the open tables
+    /// Show the size, row count and age of each storage tier, and the open (Iceberg) tables
     Status(StatusArgs),
-    /// Print commands for DuckDB, ClickHouse and Python to read the open tables
+    /// Print commands for reading the open (Iceberg) tables from DuckDB, ClickHouse and Python
     Url(UrlArgs),
 }
 

@@ -17,8 +17,8 @@ Examples:
   List metrics with their owners and uses:
     tallymesh metrics ls
 
-  An example of metrics.toml. An entry without `event` describes the metric that each event name \
-                        has automatically:
+  A sample metrics.toml. An entry without `event` describes the automatic metric for the event of \
+                        that name:
     [[metrics]]
     name = \"revenue\"
     event = [\"purchase\"]
@@ -43,7 +43,7 @@ pub struct MetricsArgs {
 enum Action {
     /// List metrics and their descriptions
     Ls(LsArgs),
-    /// Create and change metrics as a file defines them
+    /// Create or update metrics from a file
     Apply(ApplyArgs),
 }
 
@@ -57,7 +57,7 @@ struct LsArgs {
 
 #[derive(Debug, clap::Args)]
 struct ApplyArgs {
-    /// TOML file with `[[metrics]]`, as in cluster.toml; - is standard input
+    /// TOML file with `[[metrics]]`, as in cluster.toml, or - for standard input
     file: PathBuf,
     /// Only show what would change
     #[arg(long)]

@@ -15,13 +15,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(300);
 
 const EXAMPLES: &str = "\
 Examples:
-  After you have corrected the definition of a metric, show which days can be recomputed:
+  After fixing a metric's definition, show which days can be recomputed:
     tallymesh replay --metric sales --dry-run
 
-  Recompute March. Answers change all at once, when everything is ready:
+  Recompute March. Query results switch over all at once when the replay finishes:
     tallymesh replay --metric sales --from 2026-03-01 --to 2026-04-01
 
-  Start in the background; show the progress; cancel:
+  Start a replay in the background, check its progress, or cancel it:
     tallymesh replay --metric sales --detach
     tallymesh replay --metric sales --status
     tallymesh replay --metric sales --cancel";
@@ -47,7 +47,7 @@ pub struct ReplayArgs {
     /// Show the progress of the latest replay
     #[arg(long, conflicts_with_all = ["from", "dry_run", "detach", "cancel"])]
     status: bool,
-    /// Cancel the replay, if it is not complete
+    /// Cancel the replay if it has not finished
     #[arg(long, conflicts_with_all = ["from", "dry_run", "detach"])]
     cancel: bool,
     #[command(flatten)]

@@ -14,15 +14,15 @@ Examples:
   List events with their schemas, and how many violate them:
     tallymesh schemas ls
 
-  Derive a schema from recent events, and observe it without rejecting anything:
+  Derive a schema from recent events, and track violations without rejecting anything:
     tallymesh schemas suggest purchase > purchase.json
     tallymesh schemas set purchase.json
 
-  Show what would be refused, then enforce the schema:
+  Show what would be rejected, then enforce the schema:
     tallymesh schemas mode purchase enforce --dry-run
     tallymesh schemas mode purchase enforce
 
-  Refused events are kept. After you have fixed the schema or the sender, count them:
+  Rejected events are kept. After fixing the schema or the sender, retry them:
     tallymesh dead-letters retry --event purchase";
 
 #[derive(Debug, clap::Args)]
@@ -34,15 +34,15 @@ pub struct SchemasArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// List schemas, and events without one
+    /// List schemas, and events that have no schema
     Ls(LsArgs),
-    /// Print a schema derived from the events of the last day
+    /// Print a schema derived from the past day's events
     Suggest(SuggestArgs),
     /// Register a schema from a file
     Set(SetArgs),
     /// Set what happens to events that violate the schema
     Mode(ModeArgs),
-    /// Remove all schemas of an event
+    /// Remove all schemas for an event
     Rm(RmArgs),
 }
 
@@ -63,9 +63,9 @@ struct SuggestArgs {
 
 #[derive(Debug, clap::Args)]
 struct SetArgs {
-    /// JSON file, as `suggest` prints it; - is standard input
+    /// JSON file in the format printed by `suggest`, or - for standard input
     file: PathBuf,
-    /// Only test it with the samples of the last day
+    /// Only test the schema against the past day's sampled events
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -80,7 +80,7 @@ struct ModeArgs {
     /// observe: count violations; warn: also report them to the sender; enforce: reject the events
     #[arg(value_parser = ["observe", "warn", "enforce"])]
     mode: String,
-    /// Only test it with the samples of the last day
+    /// Only test the schema against the past day's sampled events
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

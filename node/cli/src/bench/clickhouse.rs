@@ -1,5 +1,5 @@
-//! Measures the export to ClickHouse: its cost, its delay, and the duration of an audit that
-//! compares all rows. Each run measures one of these.
+//! Measures the export to ClickHouse: its speed, its CPU cost, its delay, or the duration of an
+//! audit that compares all rows. Each run measures one of these.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tallymesh_storage::clock::{Clock, SystemClock};
 use tokio::time::Instant;
 
 use super::{
-    CliError, Plan, SEALED_WITHIN, SETTLE_LATENESS, ServerUnderTest, StreamArgs, Table, row,
+    CliError, Plan, SEALED_WITHIN, SHORT_LATENESS, ServerUnderTest, StreamArgs, Table, row,
     run_load,
 };
 use crate::client::{Client, ServerArgs};
@@ -29,7 +29,7 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(600);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The default range of an audit, in days.
 const AUDITED_DAYS: i64 = 30;
-/// The lateness set by [`SETTLE_LATENESS`].
+/// The lateness set by [`SHORT_LATENESS`].
 const LATENESS_MS: i64 = 2_000;
 /// Number of events in the hour whose arrival in ClickHouse is measured.
 const CLOSING_EVENTS: u64 = 100_000;
@@ -38,16 +38,16 @@ const CLOSING_EVENTS: u64 = 100_000;
 enum Figure {
     /// Time to write a million windows to an empty database
     Windows,
-    /// Share of the export in the CPU time of ingest, at a steady rate
+    /// The export's share of ingest CPU time, at a steady rate
     Flushing,
     /// Delay until a closed hour is complete in ClickHouse; waits for the end of the current hour
     Closing,
-    /// Duration of an audit of 30 days
+    /// Time to audit 30 days of data
     Audit,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples (`ops/clickhouse/README.md` explains how to start a ClickHouse):
+#[command(after_help = "Examples (`ops/clickhouse/README.md` explains how to start ClickHouse):
     \
                         tallymesh bench clickhouse windows --server http://127.0.0.1:8123 --events \
                         3000000 --set clickhouse.minutes=true
@@ -60,16 +60,16 @@ enum Figure {
 pub struct ClickHouseArgs {
     #[arg(value_enum)]
     figure: Figure,
-    /// URL of ClickHouse's HTTP port; the database `tallymesh_bench` there is dropped
+    /// URL of ClickHouse's HTTP interface; its `tallymesh_bench` database will be dropped
     #[arg(long, value_name = "URL")]
     server: String,
     #[command(flatten)]
     stream: StreamArgs,
-    /// For `flushing`: events per second, all in an open hour; first without ClickHouse, then with
-    /// it
+    /// For `flushing`: events per second, all within an hour that is still open; runs first without
+    /// ClickHouse, then with it
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 200_000.0)]
     offer: f64,
-    /// For `flushing`: duration of each part
+    /// For `flushing`: duration of each phase, in seconds
     #[arg(
         long,
         value_name = "S",
@@ -77,8 +77,8 @@ pub struct ClickHouseArgs {
         value_parser = clap::value_parser!(u64).range(10..=3_000)
     )]
     seconds: u64,
-    /// For `flushing`: how often open windows are written. The share stays the same if events
-    /// arrive ten times as fast and are written ten times as often
+    /// For `flushing`: how often open windows are written, in seconds. The export's CPU share stays
+    /// the same if events arrive ten times as fast and are written ten times as often
     #[arg(
         long,
         value_name = "S",
@@ -171,7 +171,7 @@ async fn windows(
     server: &Server,
     table: &mut Table,
 ) -> Result<(), CliError> {
-    let node = args.start(None, args.stream.data_dir.clone(), &[SETTLE_LATENESS]).await?;
+    let node = args.start(None, args.stream.data_dir.clone(), &[SHORT_LATENESS]).await?;
     let bodies =
         args.stream.bodies(args.stream.seed, args.stream.events, args.stream.end_ms()).await?;
     run_load(node.address(), bodies, args.stream.plan()).await?;
@@ -179,7 +179,7 @@ async fn windows(
     let ingest = node.usage().cpu_seconds;
     let data_dir = node.kill();
     eprintln!("Writing all of it to ClickHouse ...");
-    let node = args.start(Some(server), Some(data_dir.clone()), &[SETTLE_LATENESS]).await?;
+    let node = args.start(Some(server), Some(data_dir.clone()), &[SHORT_LATENESS]).await?;
     let (began, before) = (Instant::now(), node.usage().cpu_seconds);
     let rows = all_written(&node).await?;
     let (took, cpu) = (began.elapsed().as_secs_f64(), node.usage().cpu_seconds - before);
@@ -265,7 +265,7 @@ async fn closing(
     // With an interval this long, the hour is written only when it ends.
     let (clock, node) = (
         SystemClock::new(),
-        args.start(Some(server), None, &[SETTLE_LATENESS, "clickhouse.open_every=1d"]).await?,
+        args.start(Some(server), None, &[SHORT_LATENESS, "clickhouse.open_every=1d"]).await?,
     );
     let end_ms = Grain::Hour.ceil(clock.wall_ms() + 1);
     // The events are spread over the whole hour, so some are in the future.
@@ -302,7 +302,7 @@ async fn closing(
 
 /// Measures an audit, with events on each of the days that it compares.
 async fn audit(args: &ClickHouseArgs, server: &Server, table: &mut Table) -> Result<(), CliError> {
-    let node = args.start(Some(server), None, &[SETTLE_LATENESS]).await?;
+    let node = args.start(Some(server), None, &[SHORT_LATENESS]).await?;
     let events = (args.stream.events / AUDITED_DAYS as u64).max(1);
     eprintln!("Sending {events} events for each of {AUDITED_DAYS} days ...");
     let StreamArgs { seed, stream, batch, .. } = args.stream;

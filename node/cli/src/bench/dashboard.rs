@@ -16,11 +16,10 @@ use crate::traffic::bench::dashboard::{self, Dashboards};
     tallymesh bench dashboard --stream dense --events 1000000 --offer 300000 --queries 1600 \
                         --seconds 60")]
 pub struct DashboardArgs {
-    /// Events in the node before, up to the present, which are then sent again and again with other
-    /// ids
+    /// Events to preload, ending at the current time; they are then resent repeatedly with new ids
     #[command(flatten)]
     stream: StreamArgs,
-    /// Events per second meanwhile
+    /// Events per second to send while the queries run
     #[arg(long, value_name = "EVENTS_PER_S")]
     offer: f64,
     /// Queries per second, with cache=on

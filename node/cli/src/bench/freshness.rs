@@ -10,10 +10,10 @@ use crate::traffic::bench::freshness;
 #[command(after_help = "Examples:
   tallymesh bench freshness --events 1000000 --repeat 1000")]
 pub struct FreshnessArgs {
-    /// Events in the node before the measurement
+    /// Events to preload before the measurement
     #[command(flatten)]
     stream: StreamArgs,
-    /// Number of events that are sent and looked for
+    /// Number of events to send and then query for
     #[arg(
         long,
         value_name = "N",

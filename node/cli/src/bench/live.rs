@@ -32,7 +32,7 @@ const MIB: f64 = (1 << 20) as f64;
     tallymesh bench live --subscribers 10000 --idle-seconds 60 --watching 1000 --offer 1000 \
                         --seconds 30")]
 pub struct LiveArgs {
-    /// Number of streams that are open while nothing happens
+    /// Number of streams to keep open during the idle phase
     #[arg(
         long,
         value_name = "N",
@@ -40,7 +40,7 @@ pub struct LiveArgs {
         value_parser = clap::value_parser!(u32).range(0..=100_000)
     )]
     subscribers: u32,
-    /// How long nothing happens, in seconds
+    /// Duration of the idle phase, in seconds
     #[arg(
         long,
         value_name = "S",
@@ -56,10 +56,11 @@ pub struct LiveArgs {
         value_parser = clap::value_parser!(u32).range(0..=100_000)
     )]
     watching: u32,
-    /// Events per second meanwhile, in ten requests per second
+    /// Events per second to send while streams are watching, in ten requests per second
     #[arg(long, value_name = "EVENTS_PER_S", default_value_t = 1_000.0)]
     offer: f64,
-    /// Duration of each of the four parts: none, one, all, and again one watching
+    /// Duration in seconds of each of the four phases: no streams watching, one, all, then one
+    /// again
     #[arg(
         long,
         value_name = "S",
@@ -67,7 +68,7 @@ pub struct LiveArgs {
         value_parser = clap::value_parser!(u64).range(1..=86_400)
     )]
     seconds: u64,
-    /// Override a setting of the started node; repeatable
+    /// Override a setting on the node under test; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
     #[command(flatten)]

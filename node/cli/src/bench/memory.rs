@@ -13,10 +13,10 @@ use crate::output::OutputArgs;
   Half an hour, with 30 million events in the same half a million windows:
     tallymesh bench memory --stream dense --events 3000000 --rounds 10 --offer 16667")]
 pub struct MemoryArgs {
-    /// Events of one round
+    /// Events to send in each round
     #[command(flatten)]
     stream: StreamArgs,
-    /// Number of rounds, each with other event ids
+    /// Number of rounds, each with new event ids
     #[arg(
         long,
         value_name = "N",

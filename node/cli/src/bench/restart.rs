@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::{CliError, SETTLE_LATENESS, ServerUnderTest, StreamArgs, Table, row, run_load};
+use super::{CliError, SHORT_LATENESS, ServerUnderTest, StreamArgs, Table, row, run_load};
 use crate::output::OutputArgs;
 use crate::traffic::bench::load::Connection;
 
@@ -18,7 +18,7 @@ pub struct RestartArgs {
 }
 
 pub async fn run(args: RestartArgs) -> Result<(), CliError> {
-    let mut settings = vec![SETTLE_LATENESS.to_owned()];
+    let mut settings = vec![SHORT_LATENESS.to_owned()];
     settings.extend(args.stream.set.iter().cloned());
     let server = ServerUnderTest::start(args.stream.data_dir.clone(), &settings).await?;
     let bodies =

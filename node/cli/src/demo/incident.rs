@@ -1,6 +1,6 @@
-//! The incident in the demo's product, for users to discover: starting three hours before the
-//! demo's first start, verification mails to one provider are lost. That time is stored with the
-//! data, so that resent events stay the same. An alert rule, which is created once, detects the
+//! Stages an incident in the demo's sample product, for users to discover. From three hours before
+//! the demo's first start, verification mails to one provider are lost. That time is stored with
+//! the data, so that resent events stay the same. An alert rule, which is created once, detects the
 //! incident.
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! `tallymesh events`: shows the events behind a number. `tallymesh user`: shows the events of one
-//! user.
+//! `tallymesh events` lists raw events, such as those that make up a count. `tallymesh user` lists
+//! the events of one user.
 
 pub mod delete;
 
@@ -19,7 +19,7 @@ Examples:
   The latest purchases from Germany, with all properties:
     tallymesh events --metric purchase --filter country_code:DE
 
-  Errors of the last hour that mention `timeout`:
+  Errors from the last hour that mention `timeout`:
     tallymesh events -m error_occurred --range 1h --search timeout
 
   Events with a certain property, for scripts:
@@ -47,28 +47,28 @@ enum Action {
     GiveUp(GiveUpArgs),
 }
 
-/// Let a deletion or a replay continue without a file that cannot be read.
+/// Give up on an unreadable file so that a deletion or replay can continue.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "A deletion that waits for a file shows its name, and so does `tallymesh \
-                        health`. Try to bring the file back first: the deletion then continues \
-                        by itself.
+#[command(after_help = "When a deletion is blocked on a file, both the deletion and `tallymesh \
+                        health` show the file's name. Try to restore the file first; the deletion \
+                        then resumes automatically.
 
-The events in the file are lost for good: searches, funnels and later replays will not include \
-                        them. Counts stay.")]
+The events in the file are permanently lost: searches, funnels and later replays will not include \
+                        them. Existing counts are kept.")]
 pub struct GiveUpArgs {
-    /// Name of the file, as it was shown
+    /// Name of the file, as reported by the deletion or `tallymesh health`
     file: String,
     #[command(flatten)]
     server: ServerArgs,
 }
 
-/// Show the latest events of one user.
+/// Show a user's latest events.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   tallymesh user ada
   tallymesh user ada --filter event:purchase --range 90d -o csv > ada.csv")]
 pub struct UserArgs {
-    /// User id or anonymous id, as in the events
+    /// User id or anonymous id, as it appears in events
     id: String,
     #[command(flatten)]
     which: Which,
@@ -76,7 +76,7 @@ pub struct UserArgs {
 
 #[derive(Debug, clap::Args)]
 struct Which {
-    /// Time up to now: 15m, 24h, 7d, 4w [default: 30d]
+    /// How far back to look: 15m, 24h, 7d, 4w [default: 30d]
     #[arg(long, value_name = "SPAN", conflicts_with_all = ["from", "to"])]
     range: Option<String>,
     /// Start of the range: RFC 3339, epoch seconds or milliseconds, or a date
@@ -85,8 +85,8 @@ struct Which {
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
-    /// dimension:value, dimension:a|b, !dimension:value, dimension: (null); repeatable, and all
-    /// must match
+    /// Filter: dimension:value, dimension:a|b, !dimension:value, dimension: (null); repeatable, and
+    /// all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     /// Show only events that contain this text

@@ -17,19 +17,20 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text, printable
 
 const EXAMPLES: &str = "\
 Examples:
-  How many people sign up within a day of seeing the prices:
+  How many people sign up within a day of viewing the pricing page:
     tallymesh funnel 'page_view{page:/pricing}' signup_started signup_completed --window 1d
 
-  By country, for those who started last week:
+  By country, for people who started last week:
     tallymesh funnel signup_started signup_completed --range last_week --group-by country_code
 
   Who did not reach the second step, and why:
     tallymesh funnel signup_started signup_completed --at 2
 
-  Why a certain user did not complete it:
+  Why a specific user did not complete the funnel:
     tallymesh funnel signup_started signup_completed --user ada
 
-Each person counts once, with their best attempt. People who still have time do not count as lost.";
+Each person is counted once, by their furthest attempt. People whose conversion window is still \
+                        open are not counted as drop-offs.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -47,7 +48,7 @@ pub struct FunnelArgs {
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
-    /// Time zone of dates and time steps [default: UTC]
+    /// Time zone for dates and --step intervals [default: UTC]
     #[arg(long, value_name = "ZONE")]
     tz: Option<String>,
     /// Maximum time from the first step to the last: 30m, 1d, or session for steps within one
@@ -57,13 +58,14 @@ pub struct FunnelArgs {
     /// What to count: people, entries or sessions [default: people]
     #[arg(long, value_name = "WHAT")]
     count: Option<String>,
-    /// Maximum time between two consecutive steps
+    /// Maximum time between consecutive steps: one value for all, or one per pair, such as 10m,1h
     #[arg(long, value_name = "TIME")]
     step_window: Option<String>,
-    /// ordered, strict (no other events in between), or any
+    /// Required step order: ordered, strict (no other events in between), or any
     #[arg(long, value_name = "ORDER")]
     order: Option<String>,
-    /// Events that must not occur in between: refund, or refund@2-3 for between those two steps
+    /// Events that must not occur between steps: refund, or refund@2-3 for only between steps 2 and
+    /// 3
     #[arg(long, value_name = "EVENT")]
     exclude: Option<String>,
     /// Fields or properties to group by, comma-separated
@@ -75,16 +77,16 @@ pub struct FunnelArgs {
     /// Show results over time, by when people entered: 1h, 1d, 1w
     #[arg(long, value_name = "WIDTH")]
     step: Option<String>,
-    /// dimension:value, dimension:a|b, !dimension:value; repeatable, and all must match
+    /// Filter: dimension:value, dimension:a|b, !dimension:value; repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     /// Explain why this user did not get further
     #[arg(long, value_name = "ID", conflicts_with = "at")]
     user: Option<String>,
-    /// List the last people who did not reach this step
+    /// List the most recent people who did not reach this step
     #[arg(long, value_name = "NUMBER")]
     at: Option<u8>,
-    /// List only people with this result: dropped, open, excluded, reached
+    /// List only people with this outcome: dropped, open, excluded, reached
     #[arg(long, value_name = "STATE", requires = "at")]
     state: Option<String>,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! `tallymesh sessions`, `retention` and `paths`: sessions, returning people, and what people do
-//! next.
+//! `tallymesh sessions`, `retention` and `paths`: show sessions, how many people return, and what
+//! people do next.
 
 use std::io::IsTerminal;
 
@@ -11,10 +11,10 @@ use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
-/// Options that all three have.
+/// Options shared by `sessions`, `retention` and `paths`.
 #[derive(Debug, clap::Args)]
 struct When {
-    /// Time up to now in which people started: 24h, 7d, last_week [default: 7d]
+    /// When people started: 24h, 7d, last_week [default: 7d]
     #[arg(long, value_name = "SPAN", conflicts_with_all = ["from", "to"])]
     range: Option<String>,
     /// Start of the range: RFC 3339, epoch seconds or milliseconds, or a date
@@ -23,13 +23,13 @@ struct When {
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
-    /// Time zone of dates, days and weeks [default: UTC]
+    /// Time zone for dates, days and weeks [default: UTC]
     #[arg(long, value_name = "ZONE")]
     tz: Option<String>,
-    /// First day of weeks [default: monday]
+    /// First day of the week [default: monday]
     #[arg(long, value_name = "DAY")]
     week_start: Option<String>,
-    /// dimension:value, dimension:a|b, !dimension:value; repeatable, and all must match
+    /// Filter: dimension:value, dimension:a|b, !dimension:value; repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     #[command(flatten)]
@@ -59,19 +59,19 @@ impl When {
     }
 }
 
-/// Count sessions, their duration and their bounce rate.
+/// Show session counts, durations and bounce rates.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  Duration of sessions by referrer:
+  Session duration by referrer:
     tallymesh sessions --group-by referrer --range 24h
 
-  Sessions by day, if a session ends after an hour without events:
+  Sessions per day, with a one-hour inactivity timeout:
     tallymesh sessions --step 1d --gap 1h")]
 pub struct SessionsArgs {
     /// Maximum time between two events of a session [default: 30m]
     #[arg(long, value_name = "TIME")]
     gap: Option<String>,
-    /// What ends a session: a pause (gap), or another session_id (id) [default: gap]
+    /// What ends a session: inactivity (gap), or a different session_id (id) [default: gap]
     #[arg(long, value_name = "gap|id")]
     by: Option<String>,
     /// Fields or properties of the first event to group by, comma-separated
@@ -90,10 +90,10 @@ pub struct SessionsArgs {
   How many people are active in the weeks after they signed up:
     tallymesh retention signup_completed --period week --range 8w
 
-  How many use a feature again, in days since each person's first use:
+  How many people use a feature again, by days since each person's first use:
     tallymesh retention feature_used --return feature_used --clock rolling")]
 pub struct RetentionArgs {
-    /// The event with which people start
+    /// The event that puts people in a cohort
     #[arg(value_name = "EVENT")]
     start: String,
     /// The event that counts as coming back [default: any event]
@@ -105,14 +105,14 @@ pub struct RetentionArgs {
     /// Number of periods after the first [default: 7]
     #[arg(long, value_name = "NUMBER")]
     periods: Option<String>,
-    /// Which starts count: first in the range, every one (once per period), or only the first ever
-    /// [default: first]
+    /// Which of a person's start events count: the first in the range, every one (once per period),
+    /// or only their first ever [default: first]
     #[arg(long, value_name = "first|every|ever")]
     cohort: Option<String>,
-    /// on: people who came back in that period; from: in that period or later
+    /// Count people who came back in that exact period (on), or in that period or later (from)
     #[arg(long, value_name = "MODE")]
     mode: Option<String>,
-    /// calendar: calendar periods; rolling: periods since each person's own start
+    /// Use calendar periods (calendar), or periods measured from each person's start (rolling)
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
     #[command(flatten)]
@@ -122,13 +122,13 @@ pub struct RetentionArgs {
 /// Show what people do next.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  Pages that people visit after the prices:
+  Pages that people visit after the pricing page:
     tallymesh paths 'page_view{page:/pricing}' --by page
 
-  The first three steps of all people:
+  The first three steps, across all people:
     tallymesh paths --depth 3")]
 pub struct PathsArgs {
-    /// The event with which paths begin [default: any]
+    /// The event that paths start from [default: any]
     #[arg(value_name = "EVENT")]
     start: Option<String>,
     /// Field or property that distinguishes the steps [default: event]
@@ -137,7 +137,7 @@ pub struct PathsArgs {
     /// Number of steps [default: 5]
     #[arg(long, value_name = "NUMBER")]
     depth: Option<String>,
-    /// Number of distinct values in each step; others are combined [default: 8]
+    /// Number of distinct values in each step; the rest are grouped together [default: 8]
     #[arg(long, value_name = "NUMBER")]
     top: Option<String>,
     #[command(flatten)]

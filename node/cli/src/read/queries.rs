@@ -8,7 +8,7 @@ use crate::output::{Format, OutputArgs, Table, print_json, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  List running queries, the oldest first:
+  List running queries, oldest first:
     tallymesh queries ls
 
   Cancel one:
@@ -23,7 +23,7 @@ pub struct QueriesArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// List the running queries of all nodes
+    /// List running queries on all nodes
     Ls(LsArgs),
     /// Cancel a query; its client gets an error
     Cancel(CancelArgs),

@@ -18,7 +18,7 @@ use crate::output::{Format, OutputArgs, Table, print_text};
 
 const EXAMPLES: &str = "\
 Examples:
-  Page views of the last 24 hours:
+  Page views in the last 24 hours:
     tallymesh query --metric page_view
 
   The ten countries with the most users this week:
@@ -30,28 +30,28 @@ Examples:
                         device_type:mobile --compare week
 
   Users by week, with weeks that begin on Sunday; and this month compared with the same part of \
-                        the last one:
+                        last month:
     tallymesh query --metric page_view --agg users --range last_8_full_weeks --step 1w \
                         --week-start sunday
     tallymesh query --metric page_view --range this_month --compare previous
 
-  Conversion of sign-ups by country, in percent:
+  Sign-up conversion rate by country, as a percentage:
     tallymesh query --formula 'signup_completed / signup_started' --name conversion --unit % \
                         --group-by country_code --order=-value
 
-  Views from sources that contain web, in upper or lower case, as a moving average of seven days:
+  Views from sources containing 'web' (case-insensitive), as a seven-day moving average:
     tallymesh query --metric page_view --filter 'source*=(?i)web' --range last_30_full_days --step \
                         1d --running 7
 
-  The five largest countries by hour, with all others as one group:
+  The top five countries by hour, with the rest grouped together:
     tallymesh query --metric page_view --range 24h --step 1h --group-by country_code --top 5
 
   A report as it looked at nine this morning, without events that arrived later:
     tallymesh query --metric purchase --agg count,sum --from 2026-01-01 --to 2026-01-02 --as-of \
                         2026-01-02T09:00:00Z
 
-  Sign-ups by a property that no metric has, computed from raw events; then with a metric for it, \
-                        which is fast:
+  Sign-ups by a property that is not a dimension of any metric, computed from raw events; then \
+                        saved as a metric so that the query is fast:
     tallymesh query --metric signup_completed --group-by plan
     tallymesh query --metric signup_completed --group-by plan --keep signups_by_plan
 
@@ -85,8 +85,8 @@ pub struct QueryArgs {
     /// Unit of the formula's value; % multiplies it by 100
     #[arg(long, value_name = "UNIT", requires = "formula")]
     unit: Option<String>,
-    /// Time up to now: 15m, 24h, 7d, 4w; or today, yesterday, this_week, last_month, this_year,
-    /// last_7_full_days ... [default: 24h]
+    /// Time range: the last 15m, 24h, 7d, 4w; or today, yesterday, this_week, last_month,
+    /// this_year, last_7_full_days ... [default: 24h]
     #[arg(long, value_name = "SPAN", conflicts_with_all = ["from", "to"])]
     range: Option<String>,
     /// Start of the range: RFC 3339, epoch seconds or milliseconds, or a date
@@ -95,58 +95,58 @@ pub struct QueryArgs {
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
-    /// One row for each 1m, 5m, 15m, 1h, 1d, 1w, 1mo or auto [default: a single row for the whole
-    /// range]
+    /// Time interval per row: 1m, 5m, 15m, 1h, 1d, 1w, 1mo or auto [default: a single row for the
+    /// whole range]
     #[arg(long, value_name = "STEP")]
     step: Option<String>,
-    /// total for a running total, or a number of steps for a moving average
+    /// Use `total` for a running total, or a number of steps for a moving average
     #[arg(long, value_name = "HOW", requires = "step")]
     running: Option<String>,
-    /// Dimensions, comma-separated: source, device_type, country_code, event, or those of the
-    /// metric
+    /// Dimensions to group by, comma-separated: source, device_type, country_code, event, or the
+    /// metric's own dimensions
     #[arg(long, value_name = "LIST")]
     group_by: Option<String>,
-    /// Show only the N largest groups, and all others as one
+    /// Show only the N largest groups, and combine the rest into one
     #[arg(long, value_name = "N", requires = "group_by")]
     top: Option<String>,
-    /// dimension:value, dimension:a|b, !dimension:value, dimension: (null), 'dimension:""' (empty
-    /// text); 'path*=a' contains, 'path^=a' starts with, 'path$=a' ends with, 'path~=^a+$' matches,
-    /// 'path*=(?i)a' ignores case; repeatable, and all must match
+    /// Filter: dimension:value, dimension:a|b, !dimension:value, dimension: (null), 'dimension:""'
+    /// (empty text); 'path*=a' contains, 'path^=a' starts with, 'path$=a' ends with, 'path~=^a+$'
+    /// matches, 'path*=(?i)a' ignores case; repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
-    /// time, -time, value or -value (the first aggregate) [default: time]
+    /// Sort order: time, -time, value or -value, where value is the first aggregate [default: time]
     #[arg(long, value_name = "ORDER", allow_hyphen_values = true)]
     order: Option<String>,
     /// Maximum number of rows [default: 1000; all with --top or -o csv]
     #[arg(long, value_name = "ROWS")]
     limit: Option<String>,
-    /// Time zone of steps and dates, such as Europe/Berlin [default: UTC]
+    /// Time zone for steps and dates, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "ZONE")]
     tz: Option<String>,
     /// First day of the week [default: monday]
     #[arg(long, value_name = "DAY")]
     week_start: Option<String>,
-    /// Show the answer as it was at this time, without events that arrived later
+    /// Show the result as it was at this time, without events that arrived later
     #[arg(long, value_name = "TIME")]
     as_of: Option<String>,
-    /// Compare with an earlier range: previous, day, week, month, year, 28d, or the date on which
-    /// it begins, in the time zone of --tz
+    /// Compare with an earlier range: previous, day, week, month, year, 28d, or its start date in
+    /// the --tz time zone
     #[arg(long, value_name = "WHAT")]
     compare: Option<String>,
-    /// Rows for steps without events: none, zero or null
+    /// How to fill steps that have no events: none, zero or null
     #[arg(long, value_name = "HOW")]
     fill: Option<String>,
-    /// What to do if a shard does not answer: fail or allow
+    /// What to do if a shard does not respond: fail, or allow partial results
     #[arg(long, value_name = "HOW")]
     partial: Option<String>,
-    /// Continue after a page, with the cursor that it returned
+    /// Fetch the next page, using the cursor returned with the previous one
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
     /// Timeout in milliseconds
     #[arg(long, value_name = "MS")]
     timeout_ms: Option<String>,
-    /// Define a metric for this query, and compute its past from raw events; without a name, one is
-    /// chosen
+    /// Define a metric for this query and backfill it from raw events; a name is generated if you
+    /// omit it
     #[arg(
         long,
         value_name = "METRIC",

@@ -43,11 +43,11 @@ pub struct SqlArgs {
     /// terminal]
     #[arg(value_name = "SQL")]
     text: Option<String>,
-    /// Value of $name in the statements: name=7 is a number, name=true a boolean, name='7' and
-    /// anything else text; repeatable
+    /// Value for $name in the statements: name=7 is a number, name=true is a boolean, and name='7'
+    /// or anything else is text; repeatable
     #[arg(long, value_name = "NAME=VALUE", value_parser = parameter)]
     param: Vec<(String, Value)>,
-    /// Maximum number of rows [default: 1000 on a terminal, else as many as the node allows]
+    /// Maximum number of rows [default: 1000 on a terminal, otherwise as many as the node allows]
     #[arg(long, value_name = "ROWS")]
     max_rows: Option<u64>,
     #[command(flatten)]

@@ -36,10 +36,10 @@ enum TailFormat {
   tallymesh tail -o json | jq .properties
   tallymesh tail -o csv --count 1000 > events.csv
 
-Events that arrive faster than they can be shown are skipped, and their number is reported.")]
+Events that arrive faster than they can be shown are skipped, and the number skipped is reported.")]
 pub struct TailArgs {
-    /// `dimension:value`, `dimension:a|b`, `!dimension:value`, `dimension:` for null; repeatable,
-    /// and all must match
+    /// Filter: `dimension:value`, `dimension:a|b`, `!dimension:value`, `dimension:` for null;
+    /// repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     /// Stop after this many events

@@ -12,10 +12,10 @@ const RAW_CHARS_MAX: usize = 60;
 /// List or retry rejected events.
 const EXAMPLES: &str = "\
 Examples:
-  List rejected events with the reasons:
+  List rejected events and why they were rejected:
     tallymesh dead-letters ls --limit 20
 
-  After you have fixed the cause, retry all events, or those of one name:
+  After fixing the cause, retry all events, or only events with a given name:
     tallymesh dead-letters retry
     tallymesh dead-letters retry --event purchase";
 
@@ -28,10 +28,10 @@ pub struct DeadLettersArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// List rejected events with the reasons
+    /// List rejected events and why they were rejected
     Ls(LsArgs),
-    /// Retry rejected events, for example after a definition changed; those that succeed are
-    /// removed
+    /// Retry rejected events, for example after changing a definition; accepted events are removed
+    /// from the list
     Retry(RetryArgs),
 }
 
@@ -40,7 +40,7 @@ struct LsArgs {
     /// Maximum number of events
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
-    /// Continue after a page, with the cursor that it returned
+    /// Fetch the next page, using the cursor returned with the previous one
     #[arg(long)]
     cursor: Option<String>,
     #[command(flatten)]
@@ -53,7 +53,7 @@ struct LsArgs {
 struct RetryArgs {
     /// Ids of the events [default: all]
     ids: Vec<String>,
-    /// Retry only events of this name
+    /// Retry only events with this name
     #[arg(long, value_name = "NAME", conflicts_with = "ids")]
     event: Option<String>,
     #[command(flatten)]

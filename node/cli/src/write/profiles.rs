@@ -31,7 +31,7 @@ Examples:
     tallymesh profiles get ada
     tallymesh profiles rm ada
 
-  Define a metric that counts by these properties:
+  Define a metric with these properties as dimensions:
     curl localhost:7070/v1/definitions -H 'content-type: application/json' \\
       -d '{\"name\":\"purchases\", \"event\":[\"purchase\"], \
                         \"dimensions\":[\"user.plan\",\"user.country\"]}'";
@@ -45,7 +45,7 @@ pub struct ProfilesArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Set properties of users from a table; properties that are not in it stay
+    /// Set user properties from a CSV file; properties not in the file are kept
     Load(LoadArgs),
     /// Show the profile of a user
     Get(GetArgs),
@@ -55,12 +55,12 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct LoadArgs {
-    /// CSV file with a header, plain or compressed with gzip or zstd; - is standard input
+    /// CSV file with a header, plain or compressed with gzip or zstd, or - for standard input
     file: PathBuf,
-    /// Column with the user id, as in the events [default: user_id, or else id]
+    /// Column containing the user id used in events [default: user_id, falling back to id]
     #[arg(long, value_name = "COLUMN")]
     user: Option<String>,
-    /// Ignore empty cells [default: they remove the property]
+    /// Ignore empty cells [default: an empty cell removes the property]
     #[arg(long)]
     keep_empty: bool,
     /// How long to retry while the node is unreachable or busy, in seconds
@@ -74,7 +74,7 @@ struct LoadArgs {
 
 #[derive(Debug, clap::Args)]
 struct GetArgs {
-    /// User id, as in the events
+    /// User id, as it appears in events
     user: String,
     #[command(flatten)]
     server: ServerArgs,
@@ -84,7 +84,7 @@ struct GetArgs {
 
 #[derive(Debug, clap::Args)]
 struct RmArgs {
-    /// User id, as in the events
+    /// User id, as it appears in events
     user: String,
     #[command(flatten)]
     server: ServerArgs,

@@ -45,39 +45,39 @@ const BATCHES_PER_SECOND: f64 = 5.0;
                         order_id
   zstdcat day.ndjson.zst | tallymesh seed --file -
 
-The time of an event is in `timestamp`, `@timestamp`, `event_time`, `event_timestamp` or \
-                        `occurred_at`; --time-field sets another field.
+An event's time is read from `timestamp`, `@timestamp`, `event_time`, `event_timestamp` or \
+                        `occurred_at`; use --time-field to choose a different field.
 
-You can send a file again, and no line is counted twice, also if lines were added at the end or \
-                        removed at the beginning. This works within `dedup.horizon` (24 hours by \
-                        default). A line without an id is identified by its text. If the text \
-                        was changed, the line counts as a new event, and its old version still \
-                        counts, too. The report says how many lines were counted before, and \
-                        where the new ones are. With --id-field, lines are identified by a field \
-                        that does not change, and only their first version counts.")]
+You can resend a file within `dedup.horizon` (24 hours by default) without any line being counted \
+                        twice, even if lines were appended or removed from the beginning. A line \
+                        without an id is identified by its text, so an edited line is counted as a \
+                        new event in addition to its old version. The report shows how many lines \
+                        had already been counted and where the new ones are. With --id-field, \
+                        lines are identified by a stable field instead, and only the first version \
+                        of each is counted.")]
 pub struct SeedArgs {
     #[command(flatten)]
     server: ServerArgs,
     /// Number of events [default: 50000, or the whole file]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// NDJSON file to send instead of generated events; gzip and zstd are recognised, and - is
-    /// standard input
+    /// NDJSON file to send instead of generated events; gzip and zstd are detected automatically.
+    /// Use - for standard input
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Field with the time of each event, for example `date` or `properties.created`; lines without
     /// it are not sent
     #[arg(long, value_name = "FIELD", requires = "file")]
     time_field: Option<String>,
-    /// Time zone of times without an offset, for example `UTC` or `Europe/Berlin` [default: such
-    /// events are rejected]
+    /// Time zone for timestamps without an offset, for example `UTC` or `Europe/Berlin` [default:
+    /// such events are rejected]
     #[arg(long, value_name = "ZONE", requires = "file", value_parser = zone)]
     time_zone: Option<TimeZone>,
     /// Field with the id of each event [default: event_id; without one, the id is derived from the
     /// line]
     #[arg(long, value_name = "FIELD", requires = "file")]
     id_field: Option<String>,
-    /// Count events without a time as of now, even if another field looks like one
+    /// Use the current time for events without a timestamp, even if another field looks like one
     #[arg(long, requires = "file", conflicts_with = "time_field")]
     as_of_now: bool,
     /// Spread generated events over the last N days
@@ -92,10 +92,10 @@ pub struct SeedArgs {
     /// The `source` of all generated events
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     source: Option<String>,
-    /// Seed of the random generator, to generate the same events again
+    /// Random seed, for generating the same events again
     #[arg(long, value_name = "N", conflicts_with = "file")]
     seed: Option<u64>,
-    /// Label for these events, with which you can delete them:
+    /// Label these events so that you can delete them later with
     /// `tallymesh events delete --import NAME`
     #[arg(long, value_name = "NAME")]
     import: Option<String>,

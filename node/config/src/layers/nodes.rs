@@ -1,5 +1,5 @@
-//! `[[nodes]]`: one file that describes all nodes of a cluster. Every node is started with the same
-//! file and its own `--node`, and finds its addresses and its peers there.
+//! Reads `[[nodes]]`, which lets one file describe all nodes of a cluster. Every node is started
+//! with the same file and its own `--node`, and finds its addresses and its peers there.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `[auth]`: the admin key, and who may connect without any key.
+//! `[auth]`: the admin key, and whether anybody may connect without a key.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
-//! Vector matching: finds the series of both sides that belong together. As in Prometheus, this
-//! is decided at every point on its own, so duplicates only count where both sides have values.
+//! Vector matching: finds the series on the two sides of a binary operator that belong together. As
+//! in Prometheus, this is decided for each point in time separately, so duplicate series only
+//! matter where both sides have values.
 
 use std::collections::BTreeMap;
 

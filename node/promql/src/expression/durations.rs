@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_as_it_is_written_passes() {
+    fn check_accepts_durations_in_range_and_ignores_other_text() {
         for text in [
             "rate(a[5m])",
             "a[4294967295s]",

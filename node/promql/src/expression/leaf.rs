@@ -1,5 +1,5 @@
-//! A selector, together with the operations that the shards can apply to it. Each leaf is one query
-//! to them.
+//! A leaf of a planned expression: a selector, together with the operations that the shards can
+//! apply to it. Each leaf is one query to the shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 

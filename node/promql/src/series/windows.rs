@@ -1,4 +1,5 @@
-//! Determines the time range for each point of a leaf.
+//! Determines which time range the shards read for each point at which a selector is evaluated, and
+//! aligns it with the stored windows.
 
 use tallymesh_protocol::query::plan::nearest_kept;
 use tallymesh_protocol::query::request::TimeRange;

@@ -19,14 +19,15 @@ use crate::config::Secret;
 use crate::config::mail::{DefaultMail, check as check_mail};
 pub use destination::DeliveryError;
 
-/// A channel as it is configured. Secrets are never returned; a change that omits them keeps them.
+/// The configuration of a notification channel. Secrets are never returned. If an update omits
+/// them, they keep their current values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Channel {
-    /// An incoming webhook of Slack, or of a compatible service (Mattermost, Discord with
+    /// An incoming webhook for Slack or a compatible service (Mattermost, or Discord with
     /// `/slack`).
     Slack {
-        /// Address of the webhook.
+        /// URL of the webhook.
         #[serde(default)]
         #[schema(
             value_type = String,
@@ -35,30 +36,31 @@ pub enum Channel {
         )]
         url: Secret,
     },
-    /// A service in PagerDuty, through its Events API v2.
+    /// A PagerDuty service, using the Events API v2.
     PagerDuty {
         /// The integration key of the service.
         #[serde(default)]
         #[schema(value_type = String, required = false)]
         key: Secret,
-        /// Address of the API. For accounts in the EU:
-        /// `https://events.eu.pagerduty.com/v2/enqueue`.
+        /// URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`.
         #[serde(default = "pagerduty::address")]
         #[schema(default = "https://events.pagerduty.com/v2/enqueue")]
         url: String,
     },
-    /// Any URL. It receives the format of Prometheus' Alertmanager with some additional fields.
+    /// A generic webhook. The payload uses the Prometheus Alertmanager format, with some additional
+    /// fields.
     Webhook {
         /// The URL.
         #[serde(default)]
         #[schema(value_type = String, required = false, example = "https://example.com/alerts")]
         url: Secret,
-        /// Key for the signature in `X-Tallymesh-Signature`.
+        /// Secret used to compute the signature in `X-Tallymesh-Signature`.
         #[serde(default, skip_serializing_if = "is_none")]
         #[schema(value_type = String, required = false)]
         secret: Secret,
     },
-    /// E-mail through an SMTP server. Without one, `alerts.mail_server` of the cluster is used.
+    /// Email sent through an SMTP server. If no server is set, the cluster's `alerts.mail_server`
+    /// is used.
     Email {
         /// `smtp://user:password@host:587`. In passwords, write `#`, `/`, `?` and `%` as `%23`,
         /// `%2F`, `%3F` and `%25`. Add `?tls=off` for a server in your own network that does not
@@ -74,7 +76,7 @@ pub enum Channel {
         #[serde(default)]
         #[schema(required = false, example = "Tallymesh <alerts@example.com>")]
         from: String,
-        /// Addresses of the recipients.
+        /// Recipient addresses.
         #[serde(deserialize_with = "one_or_several")]
         #[schema(example = json!(["ops@example.com"]))]
         to: Vec<String>,

@@ -1,5 +1,6 @@
-//! Rules about the cluster itself. Each node evaluates conditions about itself, and the one node
-//! that is assigned to the rule evaluates conditions about the whole cluster.
+//! Evaluates alert rules about the cluster itself. Each node checks the conditions that concern it,
+//! such as its free disk space. Conditions about the whole cluster, such as nodes that are down,
+//! are checked by the one node that is assigned to the rule.
 
 use std::collections::HashMap;
 

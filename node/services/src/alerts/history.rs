@@ -1,5 +1,5 @@
-//! Finds the earliest time at which a rule that compares with the past can be judged. That depends
-//! on the first events of its metrics.
+//! Finds out from when a rule has enough history to be evaluated, if it compares with the past.
+//! That depends on when the first events of its metrics occurred.
 
 use tallymesh_protocol::alert::Terms;
 use tallymesh_protocol::error::{ErrorCode, Problem};

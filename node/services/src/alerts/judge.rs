@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::read::{Minutes, minutes_per_read, read};
-use super::{RULES, delivery, fleet, history, question, rule, silences, standing, unusual};
+use super::{RULES, delivery, describe_query, fleet, history, rule, silences, standing, unusual};
 use crate::App;
 use crate::limits::{ALERT_RULES_AT_ONCE, ALERT_RULES_PROPOSED, ALERT_TIMEOUT};
 use crate::query::Run;
@@ -206,7 +206,10 @@ async fn write_down(app: &App, news: &[Judged]) -> bool {
         if let Err(why) =
             app.router.decide(MetaCommand::Alerts(AlertsChange::Judged(some.to_vec()))).await
         {
-            tracing::warn!(why, "cannot store the states of alert rules; evaluating them again");
+            tracing::warn!(
+                error = why,
+                "cannot store the states of alert rules; evaluating them again"
+            );
             return false;
         }
     }
@@ -354,7 +357,7 @@ async fn judge_range(
 ) -> Result<Standing, String> {
     let (terms, caller) = (terms.clone(), Caller::node(tenant.clone()));
     let judging =
-        app.queries.start(&caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
+        app.queries.start(&caller, describe_query(&terms), ALERT_TIMEOUT, move |run| async move {
             let (is_new, mut before) = (before.judged_ms == 0, before);
             before.ends_unknown(to_ms);
             let young = before.unjudged.clone().filter(|unjudged| unjudged.is_young);

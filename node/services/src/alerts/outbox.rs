@@ -1,6 +1,6 @@
-//! Sends alert messages. Before a message is sent, the sender is recorded, and afterwards the
-//! result. If the node fails in between, another one sends the message again under the same id, by
-//! which most channels recognize the duplicate.
+//! Sends alert messages. The node records that it is about to send a message, and afterwards
+//! records the result. If the node fails in between, another one sends the message again under the
+//! same id, by which most channels recognize the duplicate.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -39,7 +39,9 @@ pub async fn run(app: Arc<App>, mut context: Context) {
                 // certificates.
                 let made = Notifier::of(&app.config.alerts);
                 notifier = made
-                    .inspect_err(|why| tracing::error!(why, "this node cannot send alert messages"))
+                    .inspect_err(|why| {
+                        tracing::error!(error = why, "this node cannot send alert messages")
+                    })
                     .ok();
             }
             if let Some(notifier) = &notifier {
@@ -174,7 +176,7 @@ async fn send_one(
         tracing::warn!(
             tenant = %intent.tenant,
             channel = intent.channel,
-            why,
+            error = why,
             "cannot deliver an alert message; giving up"
         );
     }

@@ -1,4 +1,5 @@
-//! Reads the metrics for a rule. All minutes of all time ranges are read in one query.
+//! Reads the values that an alert rule needs. The minutes to be evaluated and their time ranges are
+//! read together, rather than with one query for each.
 
 mod conversion;
 

@@ -8,7 +8,7 @@ use tallymesh_protocol::query::plan::minutes_from;
 use tallymesh_protocol::time::{Grain, HOUR_MS, MINUTE_MS};
 
 use super::read::{Minutes, kept_of, minutes_per_read, read};
-use super::{history, question, unusual};
+use super::{describe_query, history, unusual};
 use crate::App;
 use crate::limits::{
     ALERT_TIMEOUT, ALERT_TRIAL_GROUPS_MAX, ALERT_TRIAL_INCIDENTS_MAX, ALERT_TRIAL_STEPS,
@@ -71,7 +71,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
         None => caller.clone(),
     };
     let trying =
-        app.queries.start(caller, question(&terms), ALERT_TIMEOUT, move |run| async move {
+        app.queries.start(caller, describe_query(&terms), ALERT_TIMEOUT, move |run| async move {
             // A trial of a single minute only checks whether the rule can be evaluated, so any
             // limit will do.
             let mut limit = (range_ms <= MINUTE_MS).then_some(f64::MAX);

@@ -37,7 +37,11 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Option<NodeAudit> {
     };
     read()
         .inspect_err(|why| {
-            tracing::warn!("cannot read the result of the last audit: {}: {why}", path.display())
+            tracing::warn!(
+                path = %path.display(),
+                error = %why,
+                "cannot read the result of the last audit"
+            )
         })
         .ok()
 }

@@ -1,5 +1,6 @@
 //! Restores a backup into a data directory, as a new cluster that does not interfere with the old
-//! one. It stores its history elsewhere, ClickHouse refuses its id until it is configured, and its
+//! one. The new cluster stores its history in a different place. It has a new id, so it cannot
+//! export to the ClickHouse database of the old cluster, and needs one of its own. By default, its
 //! alerts are silenced.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! Encrypts backups. Each object is encrypted with AES-256-GCM under a key that is derived from the
-//! backup key and the object's name, so objects cannot be exchanged for one another. Names of
-//! pieces are derived from the key as well. So they reveal nothing about the content, and
-//! unencrypted objects are never mistaken for parts of an encrypted backup.
+//! backup key and the object's name, so objects cannot be exchanged for one another. The names of
+//! pieces (the parts into which files are split) are derived from the key as well. So they reveal
+//! nothing about the content, and unencrypted objects are never mistaken for parts of an encrypted
+//! backup.
 
 use std::sync::Arc;
 

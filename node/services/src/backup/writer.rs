@@ -105,7 +105,8 @@ impl<'a> BackupWriter<'a> {
                 // Without the previous backup, all files are read again, but existing pieces are
                 // not written again.
                 Err(why) => tracing::warn!(
-                    "cannot read the previous backup, so this one reads all files again: {why}"
+                    error = %why,
+                    "cannot read the previous backup, so this one reads all files again"
                 ),
             }
         }

@@ -1,4 +1,6 @@
-//! Compares shards with ClickHouse: by day, differing days by hour, and differing hours by metric.
+//! Finds where ClickHouse differs from the shards, so that the export can repair it. It compares
+//! days first, then the hours of days that differ, then the metrics of hours that differ. Windows
+//! that a shard no longer has are marked as deleted in ClickHouse.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,7 @@
-//! Tracks the deletion of events in ClickHouse. An insert by an earlier leader, or one that timed
-//! out, may arrive after the deletion. So ClickHouse is checked again at growing intervals, as long
-//! as the shard knows which events were deleted.
+//! Deletes events from ClickHouse after a shard has deleted them, and checks that they stay gone.
+//! An insert by an earlier leader, or one that timed out, may arrive after the deletion. So
+//! ClickHouse is checked again at growing intervals, as long as the shard knows which events were
+//! deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

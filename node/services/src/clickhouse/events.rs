@@ -103,7 +103,7 @@ impl Export {
             if *held != failure {
                 match &failure {
                     Some(failure) => {
-                        tracing::warn!("cannot export raw events to ClickHouse: {failure}")
+                        tracing::warn!(error = %failure, "cannot export raw events to ClickHouse")
                     }
                     None => tracing::info!("raw events are exported to ClickHouse again"),
                 }

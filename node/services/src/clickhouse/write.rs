@@ -1,4 +1,5 @@
-//! Writes batches of windows. While ClickHouse processes an insert, the next rows are read.
+//! Writes batches of windows to ClickHouse. While it processes one insert, the rows for the next
+//! are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Where replay requests are stored, for code that only needs to know that counts may have changed.
+//! Tells when a tenant's replay requests last changed, for code that only needs to know that counts
+//! may have changed. Also names the kind of document in which these requests are stored.
 
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::tenant::Tenant;

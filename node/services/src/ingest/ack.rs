@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 use super::AppendTotals;
 use crate::limits::REJECTIONS_SHOWN_MAX;
 
-/// Result of a request. `rejected` means that there were events, and every one was rejected.
+/// Result of a request. `rejected` means that the request contained events and all of them were
+/// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AckStatus {
@@ -21,25 +22,25 @@ pub enum AckStatus {
 /// A rejected event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Refusal {
-    /// Position in the array, or among the non-empty lines, from 0.
+    /// Zero-based position in the array or among the non-empty lines.
     pub index: u32,
     #[serde(flatten)]
     pub rejection: Rejection,
 }
 
-/// An event that was counted without a value that could not be read.
+/// An event that was counted after an unreadable value was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Repaired {
-    /// Position in the array, or among the non-empty lines, from 0.
+    /// Zero-based position in the array or among the non-empty lines.
     pub index: u32,
-    /// Which value was left out, and why.
+    /// Which value was dropped, and why.
     pub detail: &'static str,
 }
 
 /// An event that was counted although it does not match its schema.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SchemaWarning {
-    /// Position in the array, or among the non-empty lines, from 0.
+    /// Zero-based position in the array or among the non-empty lines.
     pub index: u32,
     #[serde(flatten)]
     pub difference: Difference,
@@ -73,7 +74,7 @@ impl Refusals {
     }
 }
 
-/// Whether the rejected events can be looked at later.
+/// Whether the rejected events were stored as dead letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LettersKept {
@@ -82,47 +83,47 @@ pub enum LettersKept {
     Lost,
 }
 
-/// The response to events.
+/// The response to an ingest request.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Ack {
     /// Whether any event was accepted.
     pub status: AckStatus,
     /// Number of events that were counted.
     pub count: u64,
-    /// Events that had been counted before, or occur twice in this batch.
+    /// Number of events that were already counted or are repeated within this batch.
     pub duplicates: u64,
-    /// Events without an id of their own.
+    /// Number of events that were sent without an id.
     pub generated_ids: u32,
-    /// Events without a timestamp, which count at the time of their arrival.
+    /// Number of events without a timestamp. They are counted at their arrival time.
     pub without_time: u32,
-    /// Newly counted events that are older than the deduplication horizon (`dedup.horizon`). If
-    /// they had been sent before, they count again. Omitted if there are none.
+    /// Number of newly counted events that are older than the deduplication horizon
+    /// (`dedup.horizon`). Any that were sent before are counted again. Omitted if there are none.
     #[serde(skip_serializing_if = "is_zero")]
     #[schema(required = false)]
     pub beyond_horizon: u64,
-    /// Events that were read and not counted: those of bots if these are excluded
-    /// (`visitors.bots`), and those left out by `sampling`. Omitted if there are none.
+    /// Number of events that were parsed but not counted: bot traffic, if it is excluded
+    /// (`visitors.bots`), and events dropped by `sampling`. Omitted if there are none.
     #[serde(skip_serializing_if = "is_zero_u32")]
     #[schema(required = false)]
     pub left_out: u32,
-    /// Events that were counted without the profiles of their users, because these were not
-    /// available in time. Omitted if there are none.
+    /// Number of events that were counted without their user's profile because it was not available
+    /// in time. Omitted if there are none.
     #[serde(skip_serializing_if = "is_zero_u32")]
     #[schema(required = false)]
     pub without_profile: u32,
-    /// Events that were counted without a value that could not be read (`NaN`, half a character,
-    /// text as `value`), the first 1 000 of them. Omitted if there are none.
+    /// Events that were counted after an unreadable value was dropped (`NaN`, an incomplete
+    /// character, a non-numeric `value`), up to the first 1,000. Omitted if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub repaired: Vec<Repaired>,
-    /// Differences from schemas in warn mode (`/v1/schemas`), the first 1 000 of them. Omitted if
+    /// Violations of schemas in `warn` mode (`/v1/schemas`), up to the first 1,000. Omitted if
     /// there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<SchemaWarning>,
-    /// Rejected events, at most the first 1,000.
+    /// The rejected events, up to the first 1,000.
     pub rejected: Vec<Refusal>,
-    /// Number of all rejected events. Absent if `rejected` lists them all.
+    /// Total number of rejected events. Absent if `rejected` lists them all.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub rejected_total: Option<u64>,
@@ -130,7 +131,7 @@ pub struct Ack {
     #[serde(skip_serializing_if = "is_all")]
     #[schema(required = false)]
     pub dead_letters: LettersKept,
-    /// Identifies this write, so that a later query can ask to see it (read your writes).
+    /// Identifies this write. Pass it to a later query to read your own writes.
     pub token: String,
 }
 

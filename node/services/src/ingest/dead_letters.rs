@@ -50,7 +50,12 @@ pub async fn store_rejected(
         Ok(()) => return LettersKept::All,
         Err(why) => why,
     };
-    tracing::error!(request_id, count, %why, "cannot store rejected events as dead letters");
+    tracing::error!(
+        request_id,
+        count,
+        error = %why,
+        "cannot store rejected events as dead letters"
+    );
     metrics.letters_lost.add(count as u64);
     LettersKept::Lost
 }

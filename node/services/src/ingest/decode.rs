@@ -1,5 +1,6 @@
-//! Streaming decoders for request bodies. They take encoded chunks and produce decoded blocks of
-//! bounded size, called windows.
+//! Decompresses request bodies as a stream. The decoders take encoded chunks and produce decoded
+//! blocks of bounded size. These blocks are called windows here, and have nothing to do with the
+//! time windows of metrics.
 //!
 //! The caller limits the encoded bytes when it receives them and the decoded bytes when it takes
 //! the windows, and may stop at any time. So a decompression bomb costs no more than the limit.

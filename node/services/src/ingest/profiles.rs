@@ -38,32 +38,32 @@ pub struct ProfilesRequest {
     pub user: Option<String>,
 }
 
-/// A profile update that was applied without one of its properties.
+/// A profile update that was applied with one of its properties dropped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ProfileRepaired {
-    /// Position in the array, or among the non-empty lines, from 0.
+    /// Zero-based position in the array or among the non-empty lines.
     pub index: u32,
-    /// Which property was left out, and why.
+    /// Which property was dropped, and why.
     pub detail: String,
 }
 
-/// The response to profile updates, similar to that for events.
+/// The response to a profile update request, similar to the ingest response.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ProfilesAck {
     /// Whether any profile was accepted.
     pub status: AckStatus,
-    /// Profiles that changed. Callers without read access get the number of all accepted updates
-    /// instead.
+    /// Number of profiles that changed. Callers without read access get the total number of
+    /// accepted updates instead.
     pub count: u64,
-    /// Updates that changed nothing.
+    /// Number of updates that changed nothing.
     pub duplicates: u64,
-    /// Properties that were left out, the first 1 000 of them. Omitted if there are none.
+    /// Properties that were dropped, up to the first 1,000. Omitted if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub repaired: Vec<ProfileRepaired>,
-    /// Rejected updates, the first 1 000 of them.
+    /// The rejected updates, up to the first 1,000.
     pub rejected: Vec<Refusal>,
-    /// Number of all rejected updates, if `rejected` does not list them all.
+    /// Total number of rejected updates, if `rejected` does not list them all.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub rejected_total: Option<u64>,

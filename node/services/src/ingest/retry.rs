@@ -27,20 +27,20 @@ pub enum Selection {
     Event(String),
 }
 
-/// The result of sending dead letters again.
+/// The result of retrying dead letters.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub struct Retried {
-    /// Dead letters that were processed.
+    /// Number of dead letters that were processed.
     pub retried: u64,
-    /// Newly counted events.
+    /// Number of newly counted events.
     pub accepted: u64,
-    /// Events that had been counted before.
+    /// Number of events that were already counted.
     pub duplicates: u64,
-    /// Events that were rejected again.
+    /// Number of events that were rejected again.
     pub still_rejected: u64,
-    /// Events that cannot be retried because only their beginning was stored.
+    /// Number of events that cannot be retried because they were truncated when stored.
     pub not_retryable: u64,
-    /// Why events were rejected again, for the first of them.
+    /// Why events were rejected again, for up to the first 1,000.
     pub rejected: Vec<RefusedAgain>,
 }
 

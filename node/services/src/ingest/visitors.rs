@@ -1,6 +1,6 @@
-//! Derives properties of visitors from requests that browsers send, where events do not have them:
-//! country, region and city from the IP address; device, system and browser from request headers.
-//! The address and the headers themselves are not stored.
+//! Adds properties of the visitor to events that browsers send without them, if `[visitors]`
+//! enables it. Country, region and city come from the IP address; device, system and browser from
+//! request headers. The address and the headers themselves are not stored.
 //!
 //! Requests from servers are ignored, because their address and headers say nothing about the
 //! people whose events they send.

@@ -1,5 +1,5 @@
-//! The audit layer `cold`: checks that the store still has the files that shards have moved to it.
-//! Each shard's leader does this.
+//! Checks that the store still has the files that shards have moved to it. Each shard's leader does
+//! this in an audit, which reports it as the layer `cold`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,5 +1,6 @@
-//! Which event properties have columns of their own in files of raw events. The nodes agree on a
-//! column before any file has it. The list is a document of each tenant, and only grows.
+//! Decides which event properties get columns of their own in files of raw events. The nodes agree
+//! on a column before any file has it. Each tenant's list of columns is a document in the metadata,
+//! and only grows.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::documents::{COLUMNS, CONFLICT, DocumentChange};

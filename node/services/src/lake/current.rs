@@ -1,5 +1,5 @@
-//! The current contents of tables, for this node's SQL queries: history files, and copies of the
-//! data that is not in files yet. Each shard determines both at a single log index, after all
+//! Provides the files that this node's SQL queries read for a table: history files, and copies of
+//! the data that is not in files yet. Each shard determines both at a single log index, after all
 //! writes that were acknowledged before the query. So no row is missing or duplicated.
 //!
 //! Copies of immutable data are reused by later queries and deleted when no longer needed.

@@ -79,7 +79,8 @@ async fn elsewhere(others: &dyn OtherCopies, kept: &KeptFile) -> Option<Bytes> {
     if found.is_some() {
         tracing::warn!(
             file = kept.file.name,
-            "a history file is damaged on this disk; read it from another node"
+            "a history file is damaged on this disk, so another node's copy was used; check the \
+             disk"
         );
     }
     found

@@ -1,6 +1,7 @@
-//! Keeps history within its share of the disk (`lake.disk_max`). If it takes more, the oldest raw
-//! events are deleted, then the oldest minute windows, then the oldest hour windows. So history
-//! never causes a node to refuse events.
+//! Keeps history within its share of the disk (`lake.disk_max`), so that it does not fill the disk
+//! and make the node refuse events. If it takes more, open tables on this disk are deleted first,
+//! because they can be written again. Then the oldest raw events go, then the oldest minute
+//! windows, then the oldest hour windows. The newest data is never deleted.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -151,12 +152,13 @@ impl DiskBudget {
         });
         let Some((grain, late_ms, before_ms)) = before else {
             tracing::warn!(
-                "disk limit exceeded (lake.disk_max), but no history is old enough to be deleted"
+                "disk limit exceeded (lake.disk_max), but no history is old enough to be deleted; \
+                 raise lake.disk_max or add disk space"
             );
             return;
         };
         let before = rfc3339(before_ms);
-        match router.give_up(grain, before_ms.saturating_add(late_ms)).await {
+        match router.evict_windows(grain, before_ms.saturating_add(late_ms)).await {
             Ok(()) => tracing::warn!(
                 grain = grain.as_str(),
                 before,
@@ -192,7 +194,7 @@ impl DiskBudget {
             return false;
         };
         let before = rfc3339(before_ms);
-        match router.give_up_raw(before_ms).await {
+        match router.evict_raw(before_ms).await {
             Ok(()) => tracing::warn!(
                 before,
                 "disk limit reached (lake.disk_max): deleting the oldest raw events"

@@ -26,8 +26,8 @@ enum Due {
     Leaves(LeavingRaw),
 }
 
-fn due(state: &ShardState, given_up_ms: Option<i64>, bytes_max: u64) -> Option<Due> {
-    let gone = given_up_ms.and_then(|before_ms| state.given_up_raw(before_ms));
+fn due(state: &ShardState, evicted_ms: Option<i64>, bytes_max: u64) -> Option<Due> {
+    let gone = evicted_ms.and_then(|before_ms| state.evicting_raw(before_ms));
     gone.map(Due::GoneBefore).or_else(|| state.leaving_raw(bytes_max).map(Due::Leaves))
 }
 
@@ -93,9 +93,9 @@ impl History {
         if !router.knows_raw() || now_ms < self.next_check(shard, RAW) {
             return false;
         }
-        let (given_up_ms, bytes_max) =
+        let (evicted_ms, bytes_max) =
             (router.agreed().state().evicted_raw_ms, self.shard_raw_bytes_max);
-        let leaving = match look(router, shard, move |state| due(state, given_up_ms, bytes_max))
+        let leaving = match look(router, shard, move |state| due(state, evicted_ms, bytes_max))
             .await
             .flatten()
         {

@@ -1,4 +1,5 @@
-//! Background work that should not compete with ingest for the CPU.
+//! Runs background work on a thread with low priority, so that it does not compete with ingest for
+//! the CPU.
 
 use tokio::sync::oneshot;
 

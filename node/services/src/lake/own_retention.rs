@@ -1,6 +1,6 @@
-//! In the shards that this node leads, deletes the windows and raw events of metrics and event
-//! names that have a shorter retention than the rest. Also removes from files the windows that a
-//! replay has replaced.
+//! Applies the retention of metrics and event names that are kept for less time than the rest:
+//! deletes their expired windows and raw events in the shards that this node leads. Also removes
+//! from files the windows that a replay has replaced.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::rewrite::rewrite;

@@ -1,9 +1,11 @@
 //! Verifies that all nodes use the same store, and that no other cluster uses it under their
-//! identities. Both matter because shards rely on the store and delete files there that none of
-//! them needs. If `lake.url` were a separate directory on each machine, only one copy of each file
-//! would exist. And a node started from a copy of another node's data directory would delete files
-//! that the original has added since. Therefore each node regularly writes a signature, a marker
-//! that identifies its process, to the store.
+//! identities. For this, each node regularly writes a signature to the store: a marker that
+//! identifies its process.
+//!
+//! Both checks matter because shards rely on the store, and delete files there that none of them
+//! needs. If `lake.url` were a separate directory on each machine, only one copy of each file would
+//! exist. And a node started from a copy of another node's data directory would delete files that
+//! the original has added since.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -356,7 +356,11 @@ impl Tables {
                 Err(error) => {
                     known.failures += 1;
                     if known.failures == LOGGED_AFTER_MS / error.retry_ms() {
-                        tracing::warn!(table = %name, "cannot update an open table: {}", error.why);
+                        tracing::warn!(
+                            table = %name,
+                            error = %error.why,
+                            "cannot update an open table"
+                        );
                     }
                     (known.next_ms, known.good_until_ms) =
                         (now_ms.saturating_add(error.retry_ms()), 0);

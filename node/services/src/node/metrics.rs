@@ -1,5 +1,5 @@
-//! Metrics of the node itself. Counters are atomics. Durations go into a sketch that covers two
-//! minutes, so that p99 is current.
+//! Metrics of the node itself. Counters are atomics. Durations go into a quantile sketch that
+//! covers only the last one to two minutes, so that the 99th percentile reflects the present.
 
 mod exposition;
 mod latency;

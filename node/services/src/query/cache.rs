@@ -4,11 +4,12 @@
 //! The tenant is part of the [`Key`], so an answer never reaches another tenant. Everything else
 //! that distinguishes two queries, or makes an answer outdated, is decided in this file alone.
 //!
-//! How late events affect an answer depends on its time range. If all its windows were *closed*,
-//! the key contains the shards' counters of late changes to its metrics on these days. Any late
-//! event then leads to another key, so cached answers are exact, apart from some seconds of delay
-//! for shards without a replica here. If the range is still *open*, events that arrive in time do
-//! not invalidate an answer, whose receipt says how old it is. After a late event it is served for
+//! How late events affect an answer depends on its time range. If all its windows were *closed*
+//! (their time and `windows.lateness` had passed), the cache key contains the shards' counters of
+//! late changes to the query's metrics on the days of that range. Any late event then leads to
+//! another key, so cached answers are exact, apart from some seconds of delay for shards without a
+//! replica here. If the range is still *open*, events that arrive in time do not invalidate an
+//! answer, whose receipt says how old it is. After a late event it is served for
 //! [`LATE_CHANGE_AGE_MAX`] at most.
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ struct Key {
     tenant: Tenant,
     /// Distinguishes different kinds of composite answers that are built on the same query.
     kind: &'static str,
-    question: String,
+    query_text: String,
     agreed: Versions,
     /// Number of late changes so far, for closed ranges.
     late_changes: Option<u64>,
@@ -105,7 +106,7 @@ impl CacheKey {
         Self {
             tenant,
             kind,
-            text: question_at(prepared),
+            text: query_text_at(prepared),
             agreed: Versions {
                 settings: agreed.state().settings_version,
                 definitions: agreed.settings().definitions_version,
@@ -118,12 +119,12 @@ impl CacheKey {
 
 /// Returns the query's text for the cache key. For calendar periods such as `yesterday`, it
 /// includes the start time, because they mean a different range after midnight.
-fn question_at(prepared: &PreparedQuery) -> String {
-    let question = prepared.query.question();
+fn query_text_at(prepared: &PreparedQuery) -> String {
+    let query_text = prepared.query.query_text();
     if matches!(prepared.query.period, Period::Calendar(_)) {
-        format!("{question}@{}", prepared.range.from_ms)
+        format!("{query_text}@{}", prepared.range.from_ms)
     } else {
-        question
+        query_text
     }
 }
 
@@ -184,7 +185,7 @@ impl AnswerCache {
         let kept = Cache::builder()
             .max_capacity(config.bytes_max.0)
             .weigher(|key: &Key, kept: &Arc<CachedAnswer>| {
-                kept.bytes.saturating_add(u32::try_from(key.question.len()).unwrap_or(u32::MAX))
+                kept.bytes.saturating_add(u32::try_from(key.query_text.len()).unwrap_or(u32::MAX))
             })
             .expire_after(PerEntryTtl)
             .build();
@@ -213,18 +214,18 @@ impl AnswerCache {
     /// Those of `evaluate`.
     pub async fn answer(
         &self,
-        question: CacheKey,
+        cache_key: CacheKey,
         late_changes: impl Fn(&[TimeRange]) -> u64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
         // Read the counters before the evaluation. Events that arrive during it may then invalidate
         // the answer unnecessarily, but are never missed.
-        let changes = late_changes(&question.ranges);
-        let CacheKey { tenant, kind, text, agreed, is_closed, .. } = question;
+        let changes = late_changes(&cache_key.ranges);
+        let CacheKey { tenant, kind, text, agreed, is_closed, .. } = cache_key;
         let key = Key {
             tenant,
             kind,
-            question: text,
+            query_text: text,
             agreed,
             late_changes: is_closed.then_some(changes),
         };

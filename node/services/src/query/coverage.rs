@@ -2,8 +2,9 @@
 //! thing. Clients need not know the metric's name, so a page can keep its query when the metric is
 //! added.
 //!
-//! A metric covers a time range if it has counted as many events as there are. The counts do not
-//! show whether older windows lack a dimension that was added later; the audit log does.
+//! A metric covers a time range if the number of events that it has counted there equals the number
+//! of events that exist. These numbers do not show whether older windows lack a dimension that was
+//! added later, so that is looked up in the audit log.
 
 use std::collections::HashMap;
 use std::sync::Arc;

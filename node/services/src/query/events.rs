@@ -1,5 +1,5 @@
-//! Lists the events behind a number. These queries have the same limits as other queries, and
-//! appear in the list of running queries.
+//! Lists raw events, such as those that make up a count. These queries have the same limits as
+//! other queries, and appear in the list of running queries.
 
 use std::fmt::Display;
 use std::sync::Arc;

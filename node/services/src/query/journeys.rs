@@ -1,5 +1,6 @@
-//! Funnels, and the machinery that they share with the other queries about people. These queries
-//! have the same limits as other queries, and appear in the list of running queries.
+//! Runs funnel queries, and has the code that they share with the other queries about people
+//! (sessions, retention, paths and counts of people). These queries have the same limits as other
+//! queries, and appear in the list of running queries.
 //!
 //! The rows of all people are gathered in this node's memory, so only [`CONCURRENCY`] such queries
 //! run at once. The rest wait without taking a query slot, so the slots stay free for metric

@@ -1,5 +1,5 @@
-//! Evaluates PromQL: plans an expression, queries the shards for each leaf, and computes the
-//! result.
+//! Evaluates PromQL: plans an expression, queries the shards for each selector in it (a leaf of the
+//! plan), and computes the result.
 
 mod instants;
 

@@ -1,4 +1,5 @@
-//! Checks whether an answer includes the write that a token names.
+//! Checks whether an answer includes an earlier write. The client names that write with the token
+//! from its acknowledgement.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};

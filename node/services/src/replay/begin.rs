@@ -115,7 +115,7 @@ pub async fn start(
         shards: Default::default(),
         back: None,
         waits: None,
-        given_up: Vec::new(),
+        lost_files: Vec::new(),
     };
     order::begin(router, &caller.author(), &caller.tenant, &order)
         .await

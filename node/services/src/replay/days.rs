@@ -51,7 +51,7 @@ fn slices(days: Days) -> ScanPlan {
     ScanPlan { buckets: slices.len() as u32, slices }
 }
 
-fn question(
+fn shard_query(
     tenant: &Tenant,
     metric: MetricSelector,
     filters: Vec<DimensionFilter>,
@@ -75,7 +75,7 @@ pub fn counted(tenant: &Tenant, names: &BTreeSet<String>, days: Days) -> ShardQu
     let values = names.iter().cloned().map(Some).collect();
     let of_names =
         DimensionFilter { dimension: DimensionRef::EventName, negated: false, values, like: None };
-    question(tenant, MetricSelector::All, vec![of_names], slices(days))
+    shard_query(tenant, MetricSelector::All, vec![of_names], slices(days))
 }
 
 /// A query for the number of stored events.
@@ -89,7 +89,7 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
         is_exact: false,
         as_of_ms: None,
     };
-    question(tenant, MetricSelector::Events(Box::new(read)), Vec::new(), plan)
+    shard_query(tenant, MetricSelector::Events(Box::new(read)), Vec::new(), plan)
 }
 
 /// Runs a query. Returns the number of events per bucket, and whether some events may be missing.

@@ -1,6 +1,6 @@
 //! Replay orders. An order is a job that says which windows to recompute, and records each shard's
-//! progress. It is stored as a document of the tenant, under the name of the metric, so every node
-//! can see it.
+//! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
+//! see it. The document has the name of the metric.
 
 use std::collections::BTreeMap;
 
@@ -72,8 +72,8 @@ pub struct Order {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<FileWait>,
     /// Unreadable files of raw events that an operator has declared lost.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub given_up: Vec<String>,
+    #[serde(default, rename = "given_up", skip_serializing_if = "Vec::is_empty")]
+    pub lost_files: Vec<String>,
 }
 
 /// Which events to delete, and which metrics to recompute without them.

@@ -1,4 +1,5 @@
-//! Reads the raw events of one shard and turns them into rows, on a thread of its own.
+//! Reads the raw events of one shard for a replay, and turns them into the rows from which new
+//! windows are built. This runs on a thread of its own.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -71,8 +71,8 @@ pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<us
     for (tenant, order) in &waiting {
         let now_ms = router.clock().wall_ms();
         let go_on = |order: &mut Order| {
-            if !order.given_up.iter().any(|known| known == file) {
-                order.given_up.push(file.to_owned());
+            if !order.lost_files.iter().any(|known| known == file) {
+                order.lost_files.push(file.to_owned());
             }
             if let Some(waits) = &mut order.waits {
                 (waits.times, waits.until_ms) = (0, now_ms);
@@ -120,7 +120,7 @@ mod tests {
             shards: [(0, share(Stage::Ready)), (1, share(Stage::Reading))].into(),
             back: None,
             waits: None,
-            given_up: Vec::new(),
+            lost_files: Vec::new(),
         };
         (Tenant::default(), order)
     }

@@ -143,7 +143,7 @@ impl Replays {
             %shard,
             order = order.definition.name,
             file,
-            why,
+            error = why,
             "cannot read a file for this replay; others go first until the next attempt"
         );
         let now_ms = self.router.clock().wall_ms();
@@ -410,10 +410,10 @@ impl Replays {
         }
     }
 
-    /// Makes the shard forget files that an operator gave up. Also checks the file that the order
-    /// waited for, before everything is read again.
+    /// Makes the shard forget files that an operator declared lost. Also checks the file that the
+    /// order waited for, before everything is read again.
     async fn look_for_files(&self, order: &Order, shard: ShardId) -> Result<(), ReplayError> {
-        for file in &order.given_up {
+        for file in &order.lost_files {
             let unread = |why| {
                 ReplayError::Unreadable(UnreadableFile { file: file.clone(), why, is_raw: true })
             };

@@ -1,5 +1,5 @@
-//! Limits for each client address: connections, concurrent queries, queries and ingested bytes per
-//! second, and invalid keys.
+//! Enforces limits for each client address: the number of connections and of concurrent queries,
+//! the rates of queries and of ingested bytes, and attempts with invalid keys.
 //!
 //! The table of addresses is bounded. Idle addresses whose token buckets are full are removed,
 //! which does not affect their limits. If the table is still full, new addresses share one entry.

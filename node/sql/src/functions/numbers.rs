@@ -1,6 +1,7 @@
-//! Compares text with numbers by its numeric value. Properties are text, so `price > 2` needs a
-//! cast. DataFusion would cast to the type of the number, and fail the whole query at the first
-//! `2.5` or `n/a`. Here, text that is not a number is null, and so matches nothing.
+//! Lets queries compare text with a number, by the text's numeric value. Properties are text, so
+//! `price > 2` needs a cast. DataFusion would cast to the type of the number, and fail the whole
+//! query at the first `2.5` or `n/a`. Here, text that is not a number is null, and so matches
+//! nothing.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;

@@ -1,5 +1,6 @@
-//! Limits the size of statements. This counts tokens in a loop, because walking a syntax tree is
-//! recursive: a few kilobytes of `1+1+…` would overflow the stack and crash the process.
+//! Limits the size of statements. It counts tokens in a loop instead of walking the syntax tree,
+//! because that is recursive: a few kilobytes of `1+1+…` would overflow the stack and crash the
+//! process.
 
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;

@@ -1,4 +1,5 @@
-//! The memory of one query.
+//! Limits the memory of one query and divides it among the steps of its plan. Also recognises when
+//! a query ran out of memory or disk, and has the settings for a second attempt with less memory.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Counts events without reading them. Windows store how many there were, and the sum of their
-//! values.
+//! Answers aggregates over the table `events` from windows, without reading the events. Windows
+//! store how many events there were, and the sum, minimum and maximum of their values.
 //!
 //! An aggregate over `events` is replaced by one over [`Tallies`]. This is the same table with
 //! additional columns: how many events a row stands for, and the sums of their values. Its rows

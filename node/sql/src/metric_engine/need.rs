@@ -1,5 +1,6 @@
-//! Determines which windows a query cannot distinguish. The shards may merge such windows into one
-//! row.
+//! Works out what a query needs from a table of windows: the columns and times that it groups or
+//! filters by, and the columns that it aggregates. The shards may merge windows that agree in all
+//! of the former into one row, because that does not change the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

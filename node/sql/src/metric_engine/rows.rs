@@ -1,4 +1,5 @@
-//! Converts the shards' answer for windows to rows of their table.
+//! Asks the shards for the sums that a query needs, and converts their answer to rows of the
+//! queried table.
 
 use std::sync::Arc;
 

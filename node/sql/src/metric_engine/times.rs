@@ -1,6 +1,8 @@
-//! Splits the time of a table's windows into ranges that a query cannot distinguish. This works for
-//! `date_trunc`, time zones and anything else, because the expressions are simply evaluated for
-//! each window.
+//! Works out the time ranges over which the shards may add up windows: for example, whole days if a
+//! query groups by day. The query's time expressions are evaluated for each window, and consecutive
+//! windows with equal results form one range. So this works for `date_trunc`, time zones and any
+//! other expression. For the table `events`, an expression must also be known to have the same
+//! value for all events of a window.
 
 use std::sync::Arc;
 

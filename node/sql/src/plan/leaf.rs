@@ -1,5 +1,6 @@
-//! A step of a plan that has no input. DataFusion's interface for steps is large, and a [`Source`]
-//! needs little of it.
+//! Turns a [`Source`] of rows into a step of a plan that has no input. DataFusion's interface for
+//! steps is large, so it is implemented once here, and each source only provides the little that
+//! differs.
 
 use std::fmt;
 use std::sync::Arc;

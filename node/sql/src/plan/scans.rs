@@ -1,4 +1,5 @@
-//! State that the scans of one query share with each other, with its `EXPLAIN` and with the engine.
+//! Records what the scans of one query read, for its limits and its `EXPLAIN`. Also notes whether a
+//! fragment failed, so that the engine can run the query again.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

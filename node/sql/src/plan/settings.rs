@@ -1,4 +1,5 @@
-//! The settings that a statement may have.
+//! The settings of a statement: `tallymesh.metric_engine` and `tallymesh.remote_aggregation`. Each
+//! can turn off an optimisation.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! `pg_catalog` and `information_schema`. Only tables, columns and types have rows; a hundred other
-//! tables are empty.
+//! The tables of `pg_catalog` and `information_schema`, about a hundred in all. Twenty have rows,
+//! mainly those that describe tables, columns and types; the others are empty.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Removes query parts over catalog tables that are always empty, such as indexes and constraints.
-//! They need no plan, so it does not matter that DataFusion could not plan many of them.
+//! Removes the parts of a query that read catalog tables which are always empty, such as those of
+//! indexes and constraints. These parts then need no plan, so it does not matter that DataFusion
+//! could not plan many of them.
 
 use std::ops::ControlFlow;
 

@@ -1,5 +1,6 @@
 //! Adapts expressions over a table to the columns that each file has. So a property is found
-//! wherever a file stores it, and the bounds of columns can exclude whole files.
+//! whether a file has it in a column of its own or in JSON, and files can be skipped by the minimum
+//! and maximum of their columns.
 
 use std::sync::Arc;
 

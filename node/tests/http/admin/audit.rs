@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::json;
 use tallymesh_node::config::units::Period;
 
-use super::super::harness::{TestNode, in_time, lines};
+use crate::http::harness::{TestNode, in_time, lines};
 
 /// Runs `tallymesh audit`. Returns its exit code and the table.
 async fn command(url: &str) -> (i32, String) {

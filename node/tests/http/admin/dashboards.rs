@@ -5,7 +5,7 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, ETAG, IF_MATCH};
 use serde_json::{Value, json};
 
-use super::super::harness::{Answer, TestNode, answer};
+use crate::http::harness::{Answer, TestNode, answer};
 
 const SHOP: &str = "/v1/dashboards/shop";
 

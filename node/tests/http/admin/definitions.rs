@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::super::harness::{TestNode, answer, gzip, in_time};
+use crate::http::harness::{TestNode, answer, gzip, in_time};
 
 async fn count(node: &TestNode, metric: &str) -> Value {
     node.get(&format!("/v1/query?metric={metric}&range=1h")).await.body["data"][0]["values"]

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 
-use super::super::harness::{TestNode, answer, in_time};
+use crate::http::harness::{TestNode, answer, in_time};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -44,7 +44,7 @@ async fn send(node: &TestNode, label: Option<&str>, events: &Value) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_with_wrong_times_is_taken_back_and_sent_again() {
     let (mut node, right) =
-        (TestNode::start_with(super::super::lake::crowded).await, TestNode::start().await);
+        (TestNode::start_with(crate::http::lake::crowded).await, TestNode::start().await);
     let now_ms = node.node().app().now_ms() / DAY_MS * DAY_MS;
     let sales = json!({
         "name": "sales",

@@ -11,7 +11,7 @@ use tallymesh_node::config::units::OrAuto;
 use tallymesh_node::config::{Config, Sources};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use super::super::harness::{Answer, TestNode, check, in_time};
+use crate::http::harness::{Answer, TestNode, check, in_time};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -383,7 +383,7 @@ async fn a_node_alone_that_gets_a_peer_port_keeps_what_it_agreed_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_leads_next_answers_from_the_same_files() {
-    use super::super::lake::{crowded, numbers, send};
+    use crate::http::lake::{crowded, numbers, send};
     // Without an object store, each node keeps the files of its own replicas.
     let mut nodes =
         fleet_with(|_| Machine::this_one(), |_, config: &mut Config| crowded(config)).await;

@@ -1,4 +1,5 @@
-//! A single node with a hanging or full disk: what it reports, and where.
+//! What a single node reports when its disk hangs or is nearly full, or its actors panic, and how
+//! it recovers. Also tests the exit codes of `tallymesh health`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_supervision::ActorState::Running;
 
-use super::super::harness::{TestNode, TightDisk, answer, check, in_time, lines};
+use crate::http::harness::{TestNode, TightDisk, answer, check, in_time, lines};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {

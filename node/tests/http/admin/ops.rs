@@ -3,7 +3,7 @@
 use serde_json::json;
 use tallymesh_node::config::units::{OrAuto, Period};
 
-use super::super::harness::{TestNode, in_time, lines};
+use crate::http::harness::{TestNode, in_time, lines};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_node_is_healthy_ready_and_shows_its_shards() {
@@ -90,7 +90,7 @@ async fn a_request_under_way_is_finished_before_the_node_goes() {
         .request(reqwest::Method::POST, "/v1/events")
         .header("content-type", "application/x-ndjson")
         .body(body);
-    let answered = tokio::spawn(super::super::harness::answer(request));
+    let answered = tokio::spawn(crate::http::harness::answer(request));
     feed.send(Ok(lines(0..10))).await.expect("reading");
     node.until("tallymesh_admission_held_bytes", |held| held > 0.0).await;
     let app = node.node().app().clone();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 use tallymesh_node::panel_metrics::PanelMetrics;
 
-use super::super::harness::{TestNode, answer, in_time};
+use crate::http::harness::{TestNode, answer, in_time};
 
 const NAMES: [&str; 2] = ["signup", "page_view"];
 
@@ -169,7 +169,7 @@ async fn a_corrected_metric_is_made_anew_where_raw_events_are_whole_and_nowhere_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn windows_that_left_for_files_are_made_anew_as_well() {
-    let mut node = TestNode::start_with(super::super::lake::crowded).await;
+    let mut node = TestNode::start_with(crate::http::lake::crowded).await;
     let definition = |name: &str, events: &[&str]| {
         json!({
             "name": name, "event": events, "dimensions": ["plan"], "value": "properties.amount"

@@ -6,7 +6,7 @@ use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use super::super::harness::{TestNode, in_time};
+use crate::http::harness::{TestNode, in_time};
 
 async fn setting(node: &TestNode, name: &str) -> Value {
     let settings = node.get("/v1/settings").await.body;

@@ -2,7 +2,7 @@
 
 use rustix::termios::LocalModes;
 
-use super::super::terminal::Session;
+use crate::http::terminal::Session;
 
 #[test]
 fn keys_kill_a_node_and_bring_it_back_and_the_terminal_is_given_back() {

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 
-use super::super::harness::{TestNode, TightDisk, answer, in_time, lines};
 use super::{NEW_YEAR_MS, crowded, files, flip, send};
+use crate::http::harness::{TestNode, TightDisk, answer, in_time, lines};
 
 /// Python with DuckDB, or `None` if the test run does not ask for it.
 fn duckdb() -> Option<PathBuf> {

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::super::harness::{TestNode, in_time};
+use crate::http::harness::{TestNode, in_time};
 
 pub struct Contract {
     document: Value,

@@ -12,8 +12,8 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::super::terminal::Session;
 use super::*;
+use crate::http::terminal::Session;
 
 /// A statement that is never answered.
 const SLOW: &str = "select slow";

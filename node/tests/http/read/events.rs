@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{Keep, Period};
 
-use super::super::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
 
 fn event(n: usize) -> Value {
     let (name, plan) = (["page_view", "purchase", "error_occurred"][n % 3], ["free", "pro"][n % 2]);

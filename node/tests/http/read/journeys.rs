@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-use super::super::harness::{TestNode, answer};
+use crate::http::harness::{TestNode, answer};
 
 const STEPS: [&str; 3] = ["page_view", "signup_started", "signup_completed"];
 

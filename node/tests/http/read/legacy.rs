@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_by_name_group_filter_and_name_fields_as_asked() {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use super::super::harness::{TestNode, in_time, lines};
+use crate::http::harness::{TestNode, in_time, lines};
 use stream::{LiveStream, live_path, rows};
 
 const HOUR: &str = "metric=page_view&range=1h";

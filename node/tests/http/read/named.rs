@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
 
-use super::super::harness::{Answer, TestNode, answer};
+use crate::http::harness::{Answer, TestNode, answer};
 
 fn by_feature(name: &str, event: &[&str], dimension: &str, filter: &[&str]) -> MetricDefinition {
     serde_json::from_value(json!({"name": name, "event": event, "dimensions": ["source", dimension], "filter": filter})).expect("valid")

@@ -12,8 +12,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
 
-use super::super::harness::{TestNode, in_time};
 use super::sql;
+use crate::http::harness::{TestNode, in_time};
 
 async fn node(change: impl FnOnce(&mut Config)) -> Option<TestNode> {
     let change = |config: &mut Config| {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 
-use super::super::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
 
 const MINUTES: i64 = 30;
 const COUNTRIES: [&str; 3] = ["DE", "US", ""];

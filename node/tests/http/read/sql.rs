@@ -12,9 +12,9 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::{Value, json};
 use tallymesh_node::config::Config;
 
-use super::super::harness::{Answer, TestNode, answer, in_time};
-use super::super::lake::{crowded, send};
-use super::super::openapi::contract::Contract;
+use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::lake::{crowded, send};
+use crate::http::openapi::contract::Contract;
 
 /// The SQL program, or `None` if it was not built.
 fn program() -> Option<PathBuf> {

@@ -4,7 +4,7 @@ use reqwest::Response;
 use serde_json::{Value, json};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, rfc3339};
 
-use super::super::harness::{TestNode, in_time};
+use crate::http::harness::{TestNode, in_time};
 
 /// Reads until `count` events have arrived; `None` if the stream ends before.
 async fn events(stream: &mut Response, count: usize) -> Option<Vec<Value>> {

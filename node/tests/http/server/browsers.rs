@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use reqwest::Method;
 use serde_json::json;
 
-use super::super::harness::{Answer, TestNode, answer};
+use crate::http::harness::{Answer, TestNode, answer};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_other_origins_may_send_events_but_not_read_numbers() {

@@ -8,7 +8,7 @@ use tallymesh_node::config::units::ByteSize;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::super::harness::{Answer, TestNode, answer, in_time, lines};
+use crate::http::harness::{Answer, TestNode, answer, in_time, lines};
 
 const QUERY: &str = "/v1/query?metric=*&range=1h";
 
@@ -71,7 +71,7 @@ async fn bytes_of_events_a_second_are_limited_for_each_client_as_unpacked() {
             .header("x-forwarded-for", "7.7.7.7")
             .header("content-encoding", "gzip")
             .header(CONTENT_TYPE, "application/x-ndjson")
-            .body(super::super::harness::gzip(lines(0..3_000).as_bytes())),
+            .body(crate::http::harness::gzip(lines(0..3_000).as_bytes())),
     );
     assert_eq!(packed.await.status, 200);
     assert_eq!(post_as(&node, "7.7.7.7", lines(0..1)).await.problem(), (429, "rate_limited"));

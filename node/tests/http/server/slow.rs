@@ -6,7 +6,7 @@ use tallymesh_node::config::units::{ByteSize, Period};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::super::harness::{TestNode, in_time, lines};
+use crate::http::harness::{TestNode, in_time, lines};
 
 const CLAIM: &str = "POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: \
                      application/x-ndjson\r\ncontent-length: 8000000\r\n\r\n";
@@ -103,7 +103,7 @@ async fn a_slow_client_is_let_finish_while_there_is_room() {
         .request(reqwest::Method::POST, "/v1/events")
         .header("content-type", "application/x-ndjson")
         .body(body);
-    let answered = tokio::spawn(super::super::harness::answer(request));
+    let answered = tokio::spawn(crate::http::harness::answer(request));
     for i in 0..8 {
         feed.send(Ok(lines(i..i + 1))).await.expect("reading");
         // This tests the timing: eight pieces take longer than a window of a busy node.

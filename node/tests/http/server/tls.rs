@@ -6,7 +6,7 @@ use reqwest::{Certificate, Version};
 use tallymesh_node::certs::CertsDir;
 use tallymesh_storage::clock::SystemClock;
 
-use super::super::harness::{TestNode, client, in_time};
+use crate::http::harness::{TestNode, client, in_time};
 use tallymesh_node::config::units::Period;
 
 const HOST: &str = "127.0.0.1";

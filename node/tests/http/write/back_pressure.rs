@@ -8,7 +8,7 @@ use tallymesh_node::config::units::{ByteSize, Period};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::super::harness::{TestNode, TightDisk, in_time, lines};
+use crate::http::harness::{TestNode, TightDisk, in_time, lines};
 
 async fn connect(node: &TestNode, text: &str) -> TcpStream {
     let mut stream = TcpStream::connect(node.node().address()).await.expect("connected");

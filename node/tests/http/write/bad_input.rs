@@ -5,7 +5,7 @@ use reqwest::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::super::harness::{TestNode, answer, gzip, in_time, lines, lz4, zstd};
+use crate::http::harness::{TestNode, answer, gzip, in_time, lines, lz4, zstd};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const NDJSON: (&str, &str) = ("content-type", "application/x-ndjson");

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tallymesh_protocol::definition::MetricDefinition;
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 async fn small_budget() -> TestNode {
     TestNode::start_with(|c| {

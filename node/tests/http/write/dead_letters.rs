@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 fn in_two_hours(node: &TestNode) -> String {
     tallymesh_protocol::time::rfc3339(node.machine.clock.wall_ms() + 2 * 3_600_000)

@@ -1,10 +1,10 @@
-//! Events from the past are counted on their own day. Answers report events without a time and
-//! events too old for duplicate detection.
+//! Events from the past are counted on their own day. The response reports events that have no
+//! time, and events that are too old for duplicate detection.
 
 use serde_json::json;
 use tallymesh_node::config::units::Period;
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_time_under_a_clear_name_is_read_and_a_missing_one_is_told() {

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 const EVENTS: u64 = 2_000;
 
@@ -73,7 +73,7 @@ async fn what_is_asked_for_later_holds_from_a_time_on_that_nobody_can_have_said_
     let at_ms = SystemClock::new().wall_ms();
     assert_eq!(node.post_ndjson(views(at_ms)).await.counts().1, EVENTS);
     node.set(json!({"hot_events.shards": "{ view = 4 }"})).await;
-    let cluster = super::super::harness::in_time("every shard agrees", async {
+    let cluster = crate::http::harness::in_time("every shard agrees", async {
         loop {
             let cluster = node.get("/v1/cluster").await.body;
             if cluster["hot_events"] != json!([]) {

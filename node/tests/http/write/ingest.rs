@@ -5,7 +5,7 @@ use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use serde_json::{Value, json};
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
-use super::super::harness::{TestNode, answer, gzip, lines, lz4, zstd};
+use crate::http::harness::{TestNode, answer, gzip, lines, lz4, zstd};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arrays_objects_and_lines_are_taken_on_both_paths() {

@@ -7,7 +7,7 @@ use reqwest::Method;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::super::harness::{TestNode, answer, in_time};
+use crate::http::harness::{TestNode, answer, in_time};
 
 const PRODUCE: i16 = 0;
 const METADATA: i16 = 3;

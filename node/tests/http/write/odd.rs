@@ -4,7 +4,7 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::super::harness::{Answer, TestNode, answer, gzip, lz4, zstd};
+use crate::http::harness::{Answer, TestNode, answer, gzip, lz4, zstd};
 
 async fn send(node: &TestNode, headers: &[(&str, &str)], body: impl Into<reqwest::Body>) -> Answer {
     let request = headers
@@ -122,7 +122,7 @@ async fn numbers_as_text_and_ids_as_numbers_count() {
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_bodies_are_known_without_their_header() {
     let node = TestNode::start().await;
-    let lines = super::super::harness::lines(0..3_000);
+    let lines = crate::http::harness::lines(0..3_000);
     for (i, packed) in [gzip(lines.as_bytes()), zstd(lines.as_bytes()), lz4(lines.as_bytes())]
         .into_iter()
         .enumerate()

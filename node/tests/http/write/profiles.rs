@@ -7,7 +7,7 @@ use reqwest::Method;
 use reqwest::header::ORIGIN;
 use serde_json::{Value, json};
 
-use super::super::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
 
 async fn put(node: &TestNode, user: &str, properties: Value) -> (u16, u64, u64, usize) {
     node.put_json(&format!("/v1/profiles/{user}"), &json!({ "properties": properties }))

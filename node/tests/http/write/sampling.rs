@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 const EVENTS: u32 = 5_000;
 

@@ -4,7 +4,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::super::harness::{Answer, TestNode, answer};
+use crate::http::harness::{Answer, TestNode, answer};
 
 async fn buy(node: &TestNode, id: &str, properties: Value) -> Answer {
     node.post_json(

@@ -1,4 +1,5 @@
-//! Visitors without an id are identified by address and browser.
+//! Events from browsers get a place from their address and a device from their headers. Also tests
+//! bots, changes of the location database, and proxies that are not configured.
 
 mod mmdb;
 
@@ -8,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::{Bots, Config};
 
-use super::super::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
 
 const CHROME: &str = "Mozilla/5.0 (Windows NT 10.0; Win64; x64) AppleWebKit/537.36 (KHTML, like \
                       Gecko) Chrome/139.0.0.0 Safari/537.36";

@@ -1,5 +1,5 @@
-//! Steps in any order: counts how many steps can each be matched to a distinct event within the
-//! window.
+//! Evaluates funnels whose steps may happen in any order. It counts how many steps a person did
+//! within the funnel's time window, using each event for at most one step.
 
 use std::ops::Range;
 

@@ -1,6 +1,7 @@
-//! Determines how far each entry into the funnel gets, by following it to the first event of each
-//! next step. A later entry never reaches a step sooner than an earlier entry, so one pass per step
-//! is enough for all entries.
+//! Evaluates funnels that count every entry (an event that matches the first step), instead of
+//! every person. From each entry it goes on to the earliest event of the next step, and so on. A
+//! later entry never reaches a step sooner than an earlier entry, so one pass per step is enough
+//! for all entries.
 
 use super::{End, Found, Funnel};
 use crate::Row;

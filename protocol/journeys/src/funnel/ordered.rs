@@ -1,4 +1,5 @@
-//! Finds sequences of events that match the steps in order.
+//! The general algorithm for funnels whose steps must happen in order. It finds the sequence of a
+//! person's events that gets furthest. `quick` is a shortcut for the common case.
 
 use std::collections::VecDeque;
 use std::ops::Range;

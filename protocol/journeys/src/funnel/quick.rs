@@ -1,6 +1,7 @@
-//! Scans a person's events from newest to oldest, and stops at the first entry that led to the last
-//! step, because no earlier entry can be better. This works for most people, whose events have a
-//! clear order.
+//! A shortcut for funnels whose steps must happen in order. It scans a person's events from newest
+//! to oldest, and stops at the first entry that led to the last step, because no earlier entry can
+//! be better. This works for most people. If the order of a person's events is in doubt, `ordered`
+//! is used instead.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Counts how far people got, by group and by the time of their entry.
+//! Adds up how far people got in a funnel, by group and by the time at which they entered it.
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;

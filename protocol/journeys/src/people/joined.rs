@@ -1,4 +1,5 @@
-//! Events from before a login: rows of a device or a session that belong to a user.
+//! Assigns events from before a login to the user who logged in. Such rows have only the id of a
+//! device or session (an "unnamed" id). A `Link` says which user that id belongs to.
 
 use std::sync::Arc;
 
@@ -31,7 +32,9 @@ impl Joined {
 struct Found {
     ids: Vec<(usize, Vec<u64>)>,
     rows: Vec<(u64, u64)>,
-    /// A filter for the unresolved ids of one part.
+    /// A Bloom filter with one hash function (`like`) over the ids of devices and sessions that
+    /// have rows in one part. If `has_unnamed[like(id)]` is false, the id has no rows and its links
+    /// are skipped. If it is true, the id may have rows, or may only share the slot with another.
     has_unnamed: Vec<bool>,
     /// The links of one part: id, time, user.
     links: Vec<(u64, i64, u64)>,

@@ -1,4 +1,5 @@
-//! The events of one person, in order, each stored in one word.
+//! Holds the events of one person in order of time. Each is packed into one `u64`, and is unpacked
+//! into a `Row` only when it is read.
 
 use super::{KIND_BITS, KINDS_MAX, Key};
 use crate::Row;

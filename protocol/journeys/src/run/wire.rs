@@ -1,7 +1,12 @@
-//! The wire format of a run, little-endian. First come nine words: the numbers of people, rows and
-//! links, the first and last moment, the bits of a kind and of a time, whether it has unnamed ids,
-//! and zero. Then come the numbers of people, rows and links of each part, with seven bits per
-//! byte. The people, the rows and the links follow.
+//! Encodes a run for sending it to another node, and decodes it.
+//!
+//! Layout, little-endian:
+//!
+//! - Nine `u64`: the numbers of people, rows and links; the times of the first and last event; how
+//!   many bits a row uses for its kind and for its time; whether the run has ids of devices or
+//!   sessions that may belong to a user; and zero.
+//! - For each part, its numbers of people, rows and links, with seven bits per byte (LEB128).
+//! - The people, the rows and the links.
 
 use super::{KeptLink, PADDING, PARTS, PERSON_BYTES, Run, TIME_BITS};
 use crate::varint;

@@ -1,9 +1,18 @@
-//! The condition `unusual`: detects whether the number of events differs from what is normal for
-//! that time of the week, without a configured limit.
+//! The alert condition `unusual`. It holds when there are far more or far fewer events than is
+//! normal for that time of the week. Nobody has to configure a limit: `unusual_from` chooses one
+//! from the rule's past.
 //!
-//! Each five-minute bucket is compared with the same and the neighbouring buckets of up to six
-//! previous weeks, scaled by the growth since then. Twice the square root of a count has a standard
-//! deviation of about 1, whatever its size, so one limit works for small and large numbers.
+//! Events are counted in buckets of five minutes. What is normal comes from the bucket at the same
+//! time, and its two neighbours, in each of up to six previous weeks. Their counts are scaled by
+//! how much traffic has grown since then. With fewer than three such weeks, the two previous days
+//! are used too. With less than a day of data, only a complete stop of events is detected.
+//!
+//! The last two buckets must both deviate in the same direction. An hour without any events also
+//! counts as a deviation, the more so the more events were expected.
+//!
+//! Large counts vary more by chance than small ones. So each count is replaced by twice its square
+//! root before it is compared (`steady`). The result has a standard deviation of about 1 whatever
+//! the count, so one limit works for small and large numbers.
 
 use jiff::Timestamp;
 

@@ -1,6 +1,6 @@
-//! Splits a JSON text that is an array of items, or a single item. If it is certain where an
-//! invalid item ends, only that item is rejected. If it is not certain, or if no item is valid
-//! JSON, the whole text is refused.
+//! Splits a JSON body into items. The body is an array of items, or a single item. An invalid item
+//! is rejected on its own if it is certain where it ends. If that is not certain, or if no item is
+//! valid JSON, the whole body is refused.
 
 use super::extent::{Extent, ends_for_sure};
 use super::{EventSink, Items, empty_body};

@@ -1,5 +1,5 @@
-//! The fields of an event: their names and positions in the text, and a fast path that turns them
-//! into a typed event in nearly all cases.
+//! Records where each field of an event is in its JSON text, and builds the `Event` from that. A
+//! fast path handles nearly all events; the others go through `rules`.
 
 pub(super) mod rules;
 

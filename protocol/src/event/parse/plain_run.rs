@@ -1,4 +1,5 @@
-//! Finds the end of a plain text run: the next quote, backslash or control character.
+//! Skips the ordinary characters in a JSON string: finds the next quote, backslash or control
+//! character.
 
 /// Length of the plain run that begins at `start`. It may extend to the end of `bytes`.
 #[inline]

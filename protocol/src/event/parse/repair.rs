@@ -1,5 +1,7 @@
-//! Repairs events with a single invalid value: the event is read without that value, and the sender
-//! is notified.
+//! Repairs events that would be rejected only because of an invalid value, and describes each
+//! repair for the sender. A `value` that is not a number is left out, `properties` that were sent
+//! as a string are read as the object in it, and `sanitize` replaces invalid characters and
+//! numbers. One event may get several repairs.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! The result of scanning a value: its type and position.
+//! A `Token` is what the scanner reports of a JSON value: its type, and its position in the text.
 
 use std::borrow::Cow;
 

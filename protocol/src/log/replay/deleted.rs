@@ -1,5 +1,6 @@
-//! Events that are deleted: their numbers among the raw events of a shard, and the ids by which
-//! deduplication would recognise them.
+//! Lists the events that a replay deletes, and encodes that list for the log. It has their numbers
+//! among the raw events of a shard, and their ids, which deduplication has to forget so that the
+//! events can be sent again.
 
 use serde::{Deserialize, Serialize};
 

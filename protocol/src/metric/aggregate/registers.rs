@@ -1,9 +1,11 @@
-//! The registers of a HyperLogLog sketch, one byte each. They are merged by maximum, which the
-//! processor does for 16 or more at a time.
+//! The registers of a HyperLogLog sketch, which estimates a distinct count. Each register is one
+//! byte. Two sketches are merged by taking the maximum of each register, which the processor does
+//! for 16 or more at a time.
 //!
-//! Registers, hash and estimate are those of Apache DataSketches (lgK [`HLL_LG_K`]), whose sketches
-//! windows store. We use the composite estimate, which depends on the registers alone, so the same
-//! identities give the same number in whatever order they were merged.
+//! Windows store sketches of Apache DataSketches (lgK [`HLL_LG_K`]), so the registers, the hash and
+//! the estimate here are the same as in that library. We use its composite estimate, which depends
+//! on the registers alone, so the same identities give the same number in whatever order they were
+//! merged.
 
 use datasketches::hll::HllSketch;
 

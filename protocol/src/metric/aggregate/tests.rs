@@ -1,5 +1,5 @@
-//! Checks the stated errors against the true values, for many random sets that are merged like
-//! windows, shards and answers.
+//! Checks that estimates are within the error margins that answers state. It uses many random sets,
+//! and merges them in the same way as windows, shards and answers do.
 
 use super::*;
 use crate::hash::text_hash;

@@ -1,4 +1,4 @@
-//! Decides whether an event matches a query, by its complete content.
+//! Decides whether a raw event matches a query, by its name, fields and properties.
 
 use std::borrow::Cow;
 

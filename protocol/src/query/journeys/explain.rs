@@ -229,7 +229,7 @@ impl PreparedFunnel {
     }
 }
 
-/// Ids of the person. Unknown ones are absent.
+/// The person's ids. Unknown ids are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PersonIds {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -243,7 +243,7 @@ pub struct PersonIds {
     pub session_id: Option<String>,
 }
 
-/// An event of the person.
+/// One of the person's events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainedEvent {
     /// Event time.
@@ -251,14 +251,15 @@ pub struct ExplainedEvent {
     pub timestamp: String,
     /// Name of the event.
     pub event: String,
-    /// Number of the funnel's step that the event fulfilled, from 1. Null if it fulfilled none.
+    /// The funnel step that the event completed, starting at 1. Null if it did not complete a step.
     #[schema(required)]
     pub step: Option<usize>,
 }
 
-/// How somebody's way through the funnel ended. `never_entered`: there was no first step within the
-/// range. `converted`: the last step was reached. `open`: there is still time for the next step.
-/// `excluded`: an excluded event came in between. `dropped`: the next step did not follow in time.
+/// A person's outcome in the funnel. `never_entered`: they did not complete the first step within
+/// the range. `converted`: they reached the last step. `open`: they still have time for the next
+/// step. `excluded`: an excluded event occurred between steps. `dropped`: they did not complete the
+/// next step in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PersonState {
@@ -270,25 +271,25 @@ pub enum PersonState {
     Dropped,
 }
 
-/// How far one person came in a funnel, and why no further.
+/// How far one person got in a funnel, and why they stopped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
-    /// Ids of the person.
+    /// The person's ids.
     pub person: PersonIds,
     /// Number of steps that the person reached.
     pub reached: usize,
-    /// How it ended.
+    /// The person's outcome in the funnel.
     pub state: PersonState,
-    /// Why the person came no further, as a sentence.
+    /// Human-readable explanation of why the person got no further.
     pub why: String,
-    /// Events of the person that concern the funnel, in order of time.
+    /// The person's events that are relevant to the funnel, in chronological order.
     pub events: Vec<ExplainedEvent>,
 }
 
-/// People and how far they came in a funnel.
+/// People and their progress through a funnel.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Explained {
-    /// The people. Those who entered last come first.
+    /// The people, most recent entrants first.
     pub data: Vec<Explanation>,
     pub receipt: JourneyReceipt,
 }

@@ -1,4 +1,5 @@
-//! Funnels: the query, the query as prepared at a certain time, and the answer.
+//! Parses a funnel query (`FunnelQuery`), prepares it for the current time (`PreparedFunnel`), and
+//! builds its answer (`FunnelAnswer`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -414,46 +415,48 @@ pub struct PreparedFunnel {
     pub touch: Touch,
 }
 
-/// A step of a funnel. People who reached the step before either reached this one too, or are
-/// counted as `dropped`, `open` or `excluded`.
+/// A funnel step. Everyone who reached the previous step either reached this one too or is counted
+/// as `dropped`, `open` or `excluded`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunnelStep {
-    /// The step as it was requested. With `order=any`, how many of them: `any 2 steps`.
+    /// The step as given in the request. With `order=any`, the number of steps completed, such as
+    /// `any 2 steps`.
     pub event: String,
-    /// Number of people who reached this step, or a later one. With `count=entries` or
-    /// `count=sessions`, the number of these.
+    /// Number of people who reached this step or a later one. With `count=entries` or
+    /// `count=sessions`, the number of entries or sessions.
     pub people: u64,
-    /// Their share of those who reached the step before, from 0 to 1. Null for the first step, and
-    /// if nobody reached the one before.
+    /// Conversion rate from the previous step, from 0 to 1. Null for the first step, or if no one
+    /// reached the previous step.
     #[schema(required)]
     pub from_previous: Option<f64>,
-    /// Median time since the step before, in seconds. Null if unknown.
+    /// Median time since the previous step, in seconds. Null if unknown.
     #[schema(required)]
     pub median_s: Option<f64>,
-    /// People who reached the step before, but did not reach this one in time.
+    /// Number of people who reached the previous step but did not reach this one in time.
     pub dropped: u64,
-    /// People who may still reach this step, because their time is not over.
+    /// Number of people who can still reach this step because their conversion window has not
+    /// ended.
     pub open: u64,
-    /// People who did not reach this step because of an excluded event (`exclude`).
+    /// Number of people who did not reach this step because of an excluded event (`exclude`).
     pub excluded: u64,
 }
 
-/// People who entered the funnel in one step of time.
+/// People who entered the funnel in one time step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunnelPoint {
-    /// Start of the step of time.
+    /// Start of the time step.
     #[schema(format = DateTime)]
     pub time: String,
     /// Number of people who reached each step of the funnel.
     pub people: Vec<u64>,
-    /// People who may still reach a further step.
+    /// Number of people who can still reach a later step.
     pub open: u64,
     /// Share of people who reached the last step, from 0 to 1. Null if nobody entered.
     #[schema(required)]
     pub conversion: Option<f64>,
 }
 
-/// How far the people of one group came.
+/// Funnel results for one group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunnelGroup {
     /// Value of each `group_by` dimension. Absent without `group_by`, and if the row combines all
@@ -468,14 +471,14 @@ pub struct FunnelGroup {
     /// Share of people who reached the last step, from 0 to 1. Null if nobody entered.
     #[schema(required)]
     pub conversion: Option<f64>,
-    /// The same, but only for people who entered so long ago that their time is over. Null if there
-    /// are none.
+    /// Like `conversion`, but only for people whose conversion window has ended. Null if there are
+    /// none.
     #[schema(required)]
     pub conversion_settled: Option<f64>,
-    /// The steps, in their order.
+    /// The steps, in order.
     pub steps: Vec<FunnelStep>,
-    /// Numbers by time of entry. Only with `step`. Somebody who entered in several steps of time is
-    /// counted in each.
+    /// Counts by entry time. Present only with `step`. A person who entered in several time steps
+    /// is counted in each.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub series: Option<Vec<FunnelPoint>>,
@@ -484,7 +487,7 @@ pub struct FunnelGroup {
 /// How many people reached each step of a funnel.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunnelAnswer {
-    /// The groups, largest first; only one without `group_by`.
+    /// The groups, largest first. Without `group_by`, there is a single group.
     pub data: Vec<FunnelGroup>,
     pub receipt: JourneyReceipt,
 }

@@ -1,4 +1,5 @@
-//! The query that is sent to each shard, and the merging of the shards' answers.
+//! Defines how a journey query asks each shard for rows (`ShardRowsQuery`), and collects the rows
+//! that the shards return (`Gathering`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Kinds of events: events with the same name and the same relevant values. Filters and groups are
-//! evaluated once per kind instead of once per event.
+//! Evaluates the filters and groups of a query once for each kind of event, instead of once per
+//! event. Events are of the same kind if they have the same name, and the same values in the
+//! default dimensions and in the properties that the query uses.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! Path analysis: what people do next. The answer has columns, each of which accounts for all
-//! people, and the links between them.
+//! Parses and answers queries about paths: what people do next. The answer has a column for each
+//! step of the path, which divides all people by what they did at that step. It also says how many
+//! went from each entry of a column to each entry of the next.
 
 use std::collections::BTreeMap;
 
@@ -70,8 +71,8 @@ pub struct PreparedPaths {
 /// What people did at one step of their path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PathNode {
-    /// The event, or the value of the field `by`. Null for people who did nothing more. `__other__`
-    /// combines everything beyond `top`.
+    /// The event name, or the value of the `by` field. Null for people whose path ended.
+    /// `__other__` combines everything beyond `top`.
     #[schema(required)]
     pub name: Option<String>,
     /// Number of people.
@@ -81,23 +82,23 @@ pub struct PathNode {
 /// How many people went from one node to another in the next column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PathLink {
-    /// Column of the first node, from 0.
+    /// Zero-based column of the source node.
     pub column: usize,
-    /// Name of the node in that column.
+    /// Name of the source node.
     #[schema(required)]
     pub from: Option<String>,
-    /// Name of the node in the next column. Null for people who did nothing more.
+    /// Name of the target node in the next column. Null for people whose path ended.
     #[schema(required)]
     pub to: Option<String>,
     /// Number of people.
     pub people: u64,
 }
 
-/// Paths of people, step by step.
+/// The paths that people took, step by step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PathsAnswer {
-    /// One list of nodes for each step, largest first. The numbers of each column add up to all
-    /// people.
+    /// One list of nodes per step, largest node first. The counts in each column add up to the
+    /// total number of people.
     pub columns: Vec<Vec<PathNode>>,
     /// The connections between neighbouring columns.
     pub links: Vec<PathLink>,

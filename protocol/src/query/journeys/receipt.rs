@@ -11,37 +11,38 @@ use crate::query::answer::{ShardsAnswered, incomplete};
 use crate::query::request::{Partial, TimeRange};
 use crate::time::rfc3339;
 
-/// What an answer about people covers, and how exact it is.
+/// What the result of a journey query covers, and how accurate it is.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JourneyReceipt {
-    /// Whether every shard answered, and all events of the range are still stored.
+    /// Whether every shard responded and all events in the range are still stored.
     pub complete: bool,
-    /// Start of the time range in which people entered. Later events of theirs also count, as long
-    /// as they have time for them.
+    /// Start of the time range in which people entered. Their later events also count, as long as
+    /// they fall within the time allowed.
     #[schema(format = DateTime)]
     pub from: String,
-    /// End of that range, exclusive.
+    /// End of the time range, exclusive.
     #[schema(format = DateTime)]
     pub to: String,
     pub shards: ShardsAnswered,
-    /// Events that arrived before this time may be missing, because raw events are only stored for
-    /// `retention.raw`. Null if none are missing.
+    /// Events that arrived before this time may be missing, because raw events are retained only
+    /// for `retention.raw`. Null if none are missing.
     #[schema(required, format = DateTime)]
     pub kept_since: Option<String>,
     /// Number of events that were evaluated.
     pub events: u64,
-    /// Events that cannot belong to anybody, because they have no `user_id`, `anonymous_id` or
-    /// `session_id`.
+    /// Number of events that cannot be attributed to a person because they have no `user_id`,
+    /// `anonymous_id` or `session_id`.
     pub nameless_events: u64,
-    /// Number of devices and sessions that were later recognised as those of a user. Their earlier
-    /// events count for that user.
+    /// Number of devices and sessions that were later linked to a user. Their earlier events are
+    /// attributed to that user.
     pub linked: u64,
     /// Number of people with so many events that only some were evaluated. These are usually
-    /// scripts, or ids that many people share.
+    /// scripts or shared ids.
     pub flagged_people: u64,
-    /// Smallest share of any of these events that sampling has kept (`sampling`); 1 means all.
+    /// Lowest sample rate (`sampling`) among the events involved. 1 means that all events were
+    /// kept.
     pub sampled: f64,
-    /// Set to n if only one person in n was evaluated, and the numbers were multiplied by n
+    /// The sampling factor n, if one in n people was evaluated and the counts were multiplied by n
     /// (`sample`). Absent otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -50,7 +51,7 @@ pub struct JourneyReceipt {
     pub scanned_bytes: u64,
     /// Where the events were read from: `raw` for the shards, `files` for history files.
     pub sources: Vec<String>,
-    /// Age of the cached answer, in milliseconds. Null if it was computed for this request.
+    /// Age of the cached result, in milliseconds. Null if it was computed for this request.
     #[schema(required)]
     pub cache_age_ms: Option<u64>,
     /// Duration of the query, in milliseconds.

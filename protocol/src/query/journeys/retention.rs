@@ -69,43 +69,42 @@ pub struct PreparedRetention {
     now_ms: i64,
 }
 
-/// How many people of a cohort came back in one period.
+/// How many people in a cohort returned in one period.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RetentionCell {
-    /// Number of people who came back.
+    /// Number of people who returned.
     pub people: u64,
-    /// Their share of the cohort, from 0 to 1. Null if the cohort is empty.
+    /// Share of the cohort that returned, from 0 to 1. Null if the cohort is empty.
     #[schema(required)]
     pub share: Option<f64>,
-    /// Whether the period is over for everybody in the cohort. Until then, more people may come
-    /// back.
+    /// Whether the period has ended for everyone in the cohort. Until then, more people may return.
     pub complete: bool,
 }
 
 /// People who started in the same period.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Cohort {
-    /// Start of that period.
+    /// Start of the cohort's period.
     #[schema(format = DateTime)]
     pub from: String,
     /// Size of the cohort.
     pub people: u64,
-    /// People who came back within that same period, such as those who signed up and bought
-    /// something on the same day.
+    /// People who returned within the starting period, for example by signing up and making a
+    /// purchase on the same day.
     #[serde(default)]
     #[schema(required)]
     pub same_period: RetentionCell,
-    /// The periods after that one.
+    /// The subsequent periods.
     pub periods: Vec<RetentionCell>,
 }
 
-/// How many people came back, by cohort.
+/// How many people returned, by cohort.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RetentionAnswer {
-    /// The cohorts, in order of time.
+    /// The cohorts, in chronological order.
     pub data: Vec<Cohort>,
-    /// Mean share of people who came back, for each period. Cohorts count by their size, and only
-    /// if the period is over for them. Null if it is over for none.
+    /// Mean retention rate for each period, weighted by cohort size. Only cohorts for which the
+    /// period has ended are included. Null if it has not ended for any cohort.
     pub mean: Vec<Option<f64>>,
     pub receipt: JourneyReceipt,
 }

@@ -1,5 +1,5 @@
-//! Transfers the runs of a shard that another node leads. The requesting node caches them, so only
-//! new runs are sent.
+//! Sends runs (the cached rows of a shard, sorted by person) from the node that leads the shard to
+//! the node that answers a query. That node caches them too, so only new runs are sent.
 //!
 //! Format, little-endian: magic `TMJN`, version `u8`, zero padding to 8, length of the head `u32`,
 //! zero padding to 16; the head as JSON; the new runs as written by [`Run::write`].

@@ -61,15 +61,15 @@ pub struct PreparedSessions {
     starts: Vec<i64>,
 }
 
-/// Sessions of one group in one step of time.
+/// Sessions for one group in one time step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SessionsRow {
     /// Start of the step in which the sessions began. Absent without `step`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, format = DateTime)]
     pub time: Option<String>,
-    /// Value of each `group_by` dimension in the first event of the sessions. Absent without
-    /// `group_by`, and if the row combines all groups beyond `top`.
+    /// Value of each `group_by` dimension, taken from the first event of each session. Absent
+    /// without `group_by`, or if the row combines all groups beyond `top`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub group: Option<BTreeMap<String, Option<String>>>,
@@ -79,26 +79,28 @@ pub struct SessionsRow {
     pub rest: bool,
     /// Number of sessions.
     pub sessions: u64,
-    /// Number of people who had them. Null with `by=id`.
+    /// Number of people with sessions. Null with `by=id`.
     #[schema(required)]
     pub people: Option<u64>,
-    /// Average number of events. Null without sessions.
+    /// Average number of events per session. Null if there are no sessions.
     #[schema(required)]
     pub events_per_session: Option<f64>,
-    /// Median duration in seconds, from the first event to the last. Null without sessions.
+    /// Median duration in seconds, from the first event to the last. Null if there are no sessions.
     #[schema(required)]
     pub median_duration_s: Option<f64>,
-    /// Share of the sessions with only one event, from 0 to 1. Null without sessions.
+    /// Share of sessions with only one event, from 0 to 1. Null if there are no sessions.
     #[schema(required)]
     pub bounce_rate: Option<f64>,
-    /// Sessions of more than 24 hours. They are usually machines, or pages that nobody closed.
+    /// Number of sessions longer than 24 hours. These are usually automated clients or pages left
+    /// open.
     pub long: u64,
 }
 
 /// Sessions by time and group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SessionsAnswer {
-    /// Rows in order of time, then by size of the group. All groups beyond `top` come last, as one.
+    /// Rows sorted by time, then by group size. Groups beyond `top` are combined into one, which
+    /// comes last.
     pub data: Vec<SessionsRow>,
     pub receipt: JourneyReceipt,
 }

@@ -1,7 +1,12 @@
-//! Encodes answers about journeys between nodes. Little-endian: magic `TMJR`, version `u8`, zeroes
-//! to 8, length of the head `u32`, zeroes to 16; the head as JSON; the rows (user `u64`, time
-//! `i64`, matching parts `u32`, group `u32`); the links (id `u64`, user `u64`, time `i64`); the
-//! cached rows ([`Run::write`]).
+//! Encodes a shard's answer to a journey query (`FoundRows`) for another node.
+//!
+//! Layout, little-endian:
+//!
+//! - Magic `TMJR`, version `u8`, zeroes to 8 bytes, length of the head `u32`, zeroes to 16 bytes.
+//! - The head, as JSON.
+//! - The rows: person `u64`, time `i64`, the parts of the query that it matches `u32`, group `u32`.
+//! - The links: id `u64`, user `u64`, time `i64`.
+//! - The cached rows ([`Run::write`]).
 //!
 //! Version 1 had no cached rows and numbered users differently. Answers in that version are
 //! refused.

@@ -1,4 +1,5 @@
-//! Plans the range for a comparison: where it is, and which part of it is compared with which step.
+//! Plans the earlier time range that a query is compared with, and decides which part of that range
+//! belongs to each step of the query.
 
 use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 

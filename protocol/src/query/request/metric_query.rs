@@ -1,6 +1,7 @@
-//! A parsed metric query: every parameter has its type and is within its limits. Names of
-//! dimensions are resolved later by [`super::Resolved`], and everything that depends on the current
-//! time by [`super::PreparedQuery`], so a query can be used again and again.
+//! Parses the parameters of a metric query into a `MetricQuery`, in which every parameter has its
+//! type and is within its limits. Names of dimensions are resolved later by `Resolved`, and
+//! everything that depends on the current time by `PreparedQuery`, so a query can be used again and
+//! again.
 
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@ use crate::time::rfc3339;
 impl MetricQuery {
     /// Returns the query string with every parameter that influences the answer, in a fixed order
     /// and without default values.
-    pub fn question(&self) -> String {
+    pub fn query_text(&self) -> String {
         let mut out = self.rows();
         let as_if_unsaid =
             if self.top.is_some() || self.formula.is_some() { ROWS_MAX } else { ROWS_DEFAULT };
@@ -126,7 +126,7 @@ impl MetricQuery {
 
 impl std::fmt::Display for MetricQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.question())
+        f.write_str(&self.query_text())
     }
 }
 

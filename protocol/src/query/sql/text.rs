@@ -1,4 +1,5 @@
-//! Distinguishes SQL from quoted text and comments.
+//! Finds the parameters in a SQL text, such as `$days`, and tells whether the text is blank. To do
+//! so, it recognises quoted text and comments.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Encodes data of variable length that only some cells have: sets and quantiles.
+//! Encodes the data of variable length that only some cells of an answer have: the sets of users
+//! and sessions for distinct counts, and the bins for quantiles.
 
 use rkyv::{Archive, Serialize};
 

@@ -1,4 +1,5 @@
-//! The body of a query: the slices of its plan as columns, and the rest as plain fields.
+//! Encodes the body of a query message. The time slices of its plan become columns, and everything
+//! else plain fields.
 
 use rkyv::{Archive, Serialize};
 

@@ -1,5 +1,5 @@
-//! Encodes the corrections for event weights in the cells. They are empty if every event has the
-//! weight 1.
+//! Encodes how the weights of events change the numbers in the cells of an answer. These columns
+//! are empty if every event has the weight 1.
 
 use rkyv::{Archive, Serialize};
 

@@ -18,9 +18,9 @@ use crate::limits::{
     SCHEMA_PATTERN_BYTES_MAX,
 };
 
-/// How an event differs from its schema. `version`: it names an unknown version. `missing`: a
+/// How an event violates its schema. `version`: it specifies an unknown version. `missing`: a
 /// required property is missing. `additional`: it has a property that the schema does not allow.
-/// The others are named after the violated rule.
+/// The other codes are named after the violated rule.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
 )]
@@ -45,9 +45,9 @@ pub enum DifferenceCode {
 pub struct Difference {
     /// Name of the property.
     pub field: String,
-    /// Kind of the difference.
+    /// Type of difference.
     pub code: DifferenceCode,
-    /// What is wrong, as a sentence.
+    /// Human-readable description of the problem.
     pub detail: String,
 }
 

@@ -27,23 +27,23 @@ pub struct Found {
     pub checked: u64,
     /// Number of events that differ.
     pub differing: u64,
-    /// Kinds of differences, most frequent first.
+    /// Types of differences, most frequent first.
     pub differences: Vec<Kind>,
 }
 
-/// Differences of the same field and kind.
+/// Differences of one type in one field.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 #[schema(as = SchemaDifference)]
 pub struct Kind {
     /// Name of the property.
     pub field: String,
-    /// Kind of the difference.
+    /// Type of difference.
     pub code: DifferenceCode,
-    /// An example, as a sentence.
+    /// A human-readable example.
     pub detail: String,
     /// Number of events with this difference.
     pub events: u64,
-    /// Sources that sent these events. Null stands for events without a source.
+    /// Sources that sent these events. Null represents events without a source.
     pub sources: Vec<Option<String>>,
 }
 

@@ -1,5 +1,6 @@
-//! Decides which schema may follow another. Consumers of events rely on the schema, so only a new
-//! major version may break it. This module does no I/O.
+//! Decides whether a new schema for an event name may follow the existing ones, and gives it a
+//! version if it has none. Consumers of events rely on the schema, so only a new major version may
+//! break it. This module does no I/O.
 
 use super::{Mode, Rule, Schema, Version};
 use crate::event::parse::Type;

@@ -50,9 +50,10 @@ pub fn outline(event: &Event<'_>) -> String {
 pub struct Field {
     /// Name of the property.
     pub name: String,
-    /// Share of the events with this property, from 0 to 1. Null does not count.
+    /// Share of events that have this property, from 0 to 1. Null values do not count.
     pub share: f64,
-    /// Types of the values, each with its share of these events, from 0 to 1.
+    /// The observed value types, each with its share of the events that have this property, from 0
+    /// to 1.
     pub types: BTreeMap<String, f64>,
     /// Up to three values, as JSON.
     pub examples: Vec<String>,

@@ -1,5 +1,5 @@
-// Validates the answers of a node: a shape that is not the documented one is an error to show, not
-// a number to draw.
+// The types of a node's answers, and their validation. An answer without the documented shape is
+// reported as an error, so that no wrong number is drawn.
 
 /** The time that a number is for. */
 export interface Covered {

@@ -1,4 +1,5 @@
-// Filters in the API's syntax: `country_code:DE|AT`, `!path^=/docs`, `path*=(?i)price`.
+// Writes and parses filters in the API's syntax: `country_code:DE|AT`, `!path^=/docs`,
+// `path*=(?i)price`.
 
 export type Likeness = "is" | "contains" | "begins" | "ends" | "matches";
 

@@ -1,5 +1,6 @@
-// A query in the API's terms. Its path is its identity: the cache key, the live subscription, and
-// the curl command that users copy.
+// The types of queries, and their encoding as URL paths. Equal queries have the same path, so it
+// serves as the cache key, as the name of the live subscription, and in the curl command that users
+// copy.
 
 export interface MetricQuery {
   /** Empty if there is a `formula`. */

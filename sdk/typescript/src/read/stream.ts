@@ -1,5 +1,5 @@
-// An event source that sends a key in a header. The browser's own cannot, and would need the key in
-// the URL.
+// A replacement for `EventSource` that sends the API key in a header. The browser's own cannot send
+// headers, and would need the key in the URL.
 import type { Stream } from "./live.js";
 
 export const CONNECTING = 0;

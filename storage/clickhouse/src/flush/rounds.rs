@@ -1,7 +1,8 @@
-//! Rounds of comparison. A round covers all windows of the shards, one month of one grain at a
-//! time, newest first. If a range is too large for ClickHouse, shorter ranges are used from then
-//! on. An interrupted round resumes where it stopped. Months whose files in ClickHouse have not
-//! changed are skipped in the next round.
+//! Schedules the comparison of ClickHouse with the shards, in rounds. A round covers all windows of
+//! the shards, one month of one grain at a time, newest first. If a range is too large for
+//! ClickHouse, shorter ranges are used from then on. An interrupted round resumes where it stopped.
+//! A month without differences is skipped in the next round, unless its files in ClickHouse have
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! The state of one shard: what waits to be written, and which changes may have been missed.
+//! What the export knows about one shard: which hours wait to be written to ClickHouse, and which
+//! changes may have been missed.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -228,7 +228,7 @@ fn late_keys_of_a_waiting_hour_are_limited() {
 fn a_failed_comparison_is_reported_and_continues_later() {
     let mut flusher = Flusher::new(Options { open_every_ms: 1, compare_every_ms: 1_000 });
     let stretch = |from_ms| Stretch { grain: Grain::Hour, from_ms, to_ms: from_ms + HOUR_MS };
-    flusher.step(Input::Leads(vec![ShardId(0)]), 0);
+    flusher.step(Input::LedShards(vec![ShardId(0)]), 0);
     flusher.step(Input::Progress(Ok(vec![(ShardId(0), Known::UpTo(5))])), 0);
     assert_eq!(flusher.status(3_000).overdue, None);
     let effects = flusher.step(Input::Tick, 1_000);
@@ -265,15 +265,15 @@ fn a_returning_shard_reports_no_state_before_its_position_is_known() {
         let changes = Changes { until, everything: false, closed_ms: HOUR_MS, hours };
         Input::Changed { shard: ShardId(0), since, changes: Some(changes) }
     };
-    flusher.step(Input::Leads(vec![ShardId(0)]), 0);
+    flusher.step(Input::LedShards(vec![ShardId(0)]), 0);
     flusher.step(Input::Progress(Ok(vec![(ShardId(0), Known::UpTo(5))])), 0);
     flusher.step(changed(5, 10, HOUR_MS), 0);
     flusher.step(changed(10, 12, 0), 1_000);
     let effects = flusher.step(Input::Tick, 3_000);
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Write(_))), "{effects:?}");
     // The open hour is forgotten, while the other one is being written.
-    flusher.step(Input::Leads(Vec::new()), 3_000);
-    flusher.step(Input::Leads(vec![ShardId(0)]), 3_000);
+    flusher.step(Input::LedShards(Vec::new()), 3_000);
+    flusher.step(Input::LedShards(vec![ShardId(0)]), 3_000);
     flusher.step(Input::Saved(Err(failure(true))), 3_000);
     let effects = flusher.step(Input::Tick, 4_000);
     assert!(effects.is_empty(), "{effects:?}");
@@ -282,7 +282,7 @@ fn a_returning_shard_reports_no_state_before_its_position_is_known() {
 #[test]
 fn replaced_windows_are_written_before_they_are_compared() {
     let mut flusher = Flusher::new(Options { open_every_ms: 600_000, compare_every_ms: 3_600_000 });
-    flusher.step(Input::Leads(vec![ShardId(0)]), 0);
+    flusher.step(Input::LedShards(vec![ShardId(0)]), 0);
     flusher.step(Input::Progress(Ok(vec![(ShardId(0), Known::UpTo(5))])), 0);
     let hours = vec![Wanted { hour: MetricHour { metric: 0, hour_ms: 0 }, keys: None }];
     let changes = Changes { until: 9, everything: true, closed_ms: HOUR_MS, hours };
@@ -347,7 +347,7 @@ proptest! {
                 }
             }
             for node in 0..2 {
-                give(&mut world, &mut nodes, node, Input::Leads(leads(node, led)));
+                give(&mut world, &mut nodes, node, Input::LedShards(leads(node, led)));
             }
         }
         // From here on everything works, for two hours: all windows close, and deletions are found.

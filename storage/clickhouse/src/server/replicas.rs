@@ -1,5 +1,6 @@
-//! Chooses the server that receives rows: a replica of the shard they belong to. Rows never go
-//! through a `Distributed` table, because it answers before they have arrived.
+//! Chooses which server of a ClickHouse cluster receives rows: a replica of the ClickHouse shard
+//! that they belong to. Rows never go through a `Distributed` table, because it answers before they
+//! have arrived.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,4 +1,5 @@
-//! Reads property columns, as JSON and for filters.
+//! Reads the property columns of a file of raw events. It puts their values back into each event's
+//! JSON, and evaluates filters on a column before the rest of an event is read.
 
 use bytes::Bytes;
 use parquet::basic::Type as Physical;

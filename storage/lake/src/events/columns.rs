@@ -1,7 +1,7 @@
-//! Property columns in files of raw events. All nodes agree on the column for a name once, and it
-//! never changes, so a column means the same in every file of a tenant, and a table has all of
-//! them. Properties without a column, and values that do not fit their column, stay in the JSON
-//! column `properties`.
+//! Defines which properties have a column of their own in files of raw events. All nodes agree once
+//! on the column for a property, and it never changes. So a column means the same in every file of
+//! a tenant, and the tenant's table has the columns of all its files. Properties without a column,
+//! and values that do not fit their column, stay in the JSON column `properties`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The planned faults, and the seeded random choices.
+//! The faults that a test has planned for the simulated disk, and the seeded generator for that
+//! disk's random choices.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! The cached and the durable bytes of one file, and the name changes that are not durable yet.
+//! One file of the simulated disk, with the bytes that are only cached and those that are durable.
+//! Also the changes of file names that are not durable yet.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::event::batch::ArchivedShardBatch;
 use tallymesh_protocol::hash::text_hash;
 
-use super::PartCounts;
+use super::AppendOutcome;
 use crate::checksum;
 
 /// How long an outcome is remembered, in milliseconds of log time. Nodes retry only within the
@@ -44,16 +44,23 @@ impl RequestKey {
     }
 }
 
+/// What is remembered of an outcome. The field names are part of the snapshot format.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Counts {
+    counted: u32,
+    duplicates: u32,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct RecentRequests {
-    by_request: HashMap<RequestKey, PartCounts>,
+    by_request: HashMap<RequestKey, Counts>,
     /// Keys with the log time of their entries (UTC milliseconds), oldest first.
     order: VecDeque<(i64, RequestKey)>,
 }
 
 /// The outcomes as a snapshot stores them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct SavedRequests(Vec<(i64, RequestKey, PartCounts)>);
+pub struct SavedRequests(Vec<(i64, RequestKey, Counts)>);
 
 impl SavedRequests {
     pub fn is_empty(&self) -> bool {
@@ -62,12 +69,12 @@ impl SavedRequests {
 
     /// Checksum of all outcomes, in order.
     pub fn checksum(&self) -> u64 {
-        let words = |(at, key, told): &(i64, RequestKey, PartCounts)| {
+        let words = |(at, key, counts): &(i64, RequestKey, Counts)| {
             [
                 *at as u64,
                 key.number,
                 key.about,
-                u64::from(told.counted) << 32 | u64::from(told.duplicates),
+                u64::from(counts.counted) << 32 | u64::from(counts.duplicates),
             ]
         };
         checksum::of(self.0.iter().flat_map(words))
@@ -86,15 +93,22 @@ impl RecentRequests {
         }
     }
 
-    pub fn find(&self, key: RequestKey) -> Option<PartCounts> {
-        self.by_request.get(&key).copied()
+    /// The outcome of the request's first attempt, without its log index.
+    pub fn find(&self, key: RequestKey) -> Option<AppendOutcome> {
+        let Counts { counted, duplicates } = *self.by_request.get(&key)?;
+        Some(AppendOutcome { counted, duplicates, index: 0 })
     }
 
-    pub fn remember(&mut self, log_time_ms: i64, key: RequestKey, outcome: PartCounts) {
+    pub fn remember(&mut self, log_time_ms: i64, key: RequestKey, outcome: AppendOutcome) {
+        let AppendOutcome { counted, duplicates, .. } = outcome;
+        self.insert(log_time_ms, key, Counts { counted, duplicates });
+    }
+
+    fn insert(&mut self, log_time_ms: i64, key: RequestKey, counts: Counts) {
         if self.order.len() == OUTCOMES_MAX {
             self.forget_oldest();
         }
-        if self.by_request.insert(key, outcome).is_none() {
+        if self.by_request.insert(key, counts).is_none() {
             self.order.push_back((log_time_ms, key));
         }
     }
@@ -106,15 +120,14 @@ impl RecentRequests {
     }
 
     pub fn save(&self) -> SavedRequests {
-        SavedRequests(
-            self.order.iter().filter_map(|(at, key)| Some((*at, *key, self.find(*key)?))).collect(),
-        )
+        let saved = |(at, key): &(i64, RequestKey)| Some((*at, *key, *self.by_request.get(key)?));
+        SavedRequests(self.order.iter().filter_map(saved).collect())
     }
 
     pub fn load(saved: &SavedRequests) -> Self {
         let mut requests = Self::default();
-        for (at, key, outcome) in &saved.0 {
-            requests.remember(*at, *key, *outcome);
+        for (at, key, counts) in &saved.0 {
+            requests.insert(*at, *key, *counts);
         }
         requests
     }
@@ -128,19 +141,19 @@ mod tests {
         RequestKey { number, about: 7 }
     }
 
-    fn told(counted: u32) -> PartCounts {
-        PartCounts { counted, duplicates: 1 }
+    fn outcome(counted: u32) -> AppendOutcome {
+        AppendOutcome { counted, duplicates: 1, index: 0 }
     }
 
     #[test]
     fn outcomes_expire_and_survive_a_snapshot() {
         let mut requests = RecentRequests::default();
-        requests.remember(1_000, key(1), told(1));
-        requests.remember(31_000, key(2), told(2));
+        requests.remember(1_000, key(1), outcome(1));
+        requests.remember(31_000, key(2), outcome(2));
         requests.advance(1_000 + OUTCOME_LIFE_MS - 1);
         assert_eq!(
             (requests.find(key(1)), requests.find(key(2)), requests.find(key(3))),
-            (Some(told(1)), Some(told(2)), None)
+            (Some(outcome(1)), Some(outcome(2)), None)
         );
         assert_eq!(
             requests.find(RequestKey { number: 1, about: 8 }),
@@ -150,10 +163,10 @@ mod tests {
         let loaded = RecentRequests::load(&requests.save());
         assert_eq!(
             (loaded.save().checksum(), loaded.find(key(2))),
-            (requests.save().checksum(), Some(told(2)))
+            (requests.save().checksum(), Some(outcome(2)))
         );
         requests.advance(1_000 + OUTCOME_LIFE_MS);
-        assert_eq!((requests.find(key(1)), requests.find(key(2))), (None, Some(told(2))));
+        assert_eq!((requests.find(key(1)), requests.find(key(2))), (None, Some(outcome(2))));
         assert_ne!(loaded.save().checksum(), requests.save().checksum());
         requests.advance(i64::MAX);
         assert_eq!((requests.save().checksum(), requests.save().is_empty()), (0, true));
@@ -163,9 +176,9 @@ mod tests {
     fn the_number_of_outcomes_is_limited() {
         let mut requests = RecentRequests::default();
         for number in 1..=OUTCOMES_MAX as u64 + 5 {
-            requests.remember(1, key(number), told(1));
+            requests.remember(1, key(number), outcome(1));
         }
         assert_eq!((requests.order.len(), requests.by_request.len()), (OUTCOMES_MAX, OUTCOMES_MAX));
-        assert_eq!((requests.find(key(5)), requests.find(key(6))), (None, Some(told(1))));
+        assert_eq!((requests.find(key(5)), requests.find(key(6))), (None, Some(outcome(1))));
     }
 }

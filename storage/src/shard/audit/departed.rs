@@ -1,6 +1,7 @@
-//! Adds the windows that were moved to history files to the audit. They are counted in the layers
-//! they came from, memory and the snapshot, so that both still add up. The files themselves are
-//! compared with their descriptions in the log.
+//! Includes the windows that were moved to history files in an audit. The audit compares memory
+//! with the snapshot, so the windows of a file are added to each of the two that refers to the
+//! file; then both still add up. Each file is also compared with the event count that the log
+//! recorded for it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Captures the state in memory, under the lock of the shard.
+//! Captures what a shard has in memory for an audit, under the lock of the shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

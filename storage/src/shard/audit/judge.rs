@@ -1,9 +1,9 @@
 //! Decides whether memory, the files or the log is wrong when they do not add up.
 //!
-//! In addition to its windows, the state counts events and ids by metric and hour as they arrive
-//! (the change feed), and snapshots include these counts. Where they are still available, each
-//! layer is compared with its own counts. For older hours the side with fewer events is wrong,
-//! because events can get lost but never appear out of nothing.
+//! Apart from its windows, a shard counts events and ids by metric and hour as they arrive, in the
+//! feed of changes. Snapshots include these counts. For hours that the feed still has, memory and
+//! the snapshot are each compared with their own counts. For older hours the side with fewer events
+//! is taken to be wrong, because events can get lost but never appear out of nothing.
 
 pub(super) mod contents;
 

@@ -1,5 +1,6 @@
-//! Counts the events in log entries independently of the shard's state, using the metric names in
-//! their keys and the deduplication state of the preceding snapshot.
+//! Counts the events in the log entries since the last snapshot, for an audit. It does not use the
+//! shard's state in memory: it takes the names of metrics from the keys in each batch, and
+//! recognises duplicates by the ids in the snapshot.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! Enforces the cardinality budget, and shows what uses it up.
+//! Enforces the cardinality budget: a new key beyond it is counted under an `__other__` key. Also
+//! reports which dimensions and event names use the budget up.
 
 use std::collections::BTreeSet;
 

@@ -401,13 +401,10 @@ fn files_are_deleted_after_their_retention_or_for_lack_of_space() {
     };
     let entry = HistoryEntry {
         number: state.moves(),
-        what: Move::GiveUp { grain: Grain::Minute, before_ms: BASE_MS + DAY_MS },
+        what: Move::EvictWindows { grain: Grain::Minute, before_ms: BASE_MS + DAY_MS },
     };
     apply(&mut state, &mut model, &entry);
-    assert_eq!(
-        (grains(&state), state.stats().windows.given_up),
-        (vec![Grain::Hour, Grain::Day], 1)
-    );
+    assert_eq!((grains(&state), state.stats().windows.evicted), (vec![Grain::Hour, Grain::Day], 1));
     let (answer, later) = (
         counts(BASE_MS, BASE_MS + HOUR_MS, Grain::Minute),
         counts(BASE_MS + 2 * DAY_MS, BASE_MS + 3 * DAY_MS, Grain::Minute),

@@ -350,8 +350,10 @@ impl Model {
         if let Some((index, command)) = self.command(step) {
             let applied = state.apply(index, &command).expect("applies");
             if let Step::Batches(parts) = step {
-                let expected: Vec<Result<PartCounts, PartError>> =
-                    parts.iter().map(|part| Ok(self.count(part))).collect();
+                let expected: Vec<Result<AppendOutcome, PartError>> = parts
+                    .iter()
+                    .map(|part| Ok(AppendOutcome { index, ..self.count(part) }))
+                    .collect();
                 assert_eq!(applied.parts, expected);
             }
         }
@@ -363,8 +365,8 @@ impl Model {
         );
     }
 
-    fn count(&mut self, part: &[Event]) -> PartCounts {
-        let mut outcome = PartCounts::default();
+    fn count(&mut self, part: &[Event]) -> AppendOutcome {
+        let mut outcome = AppendOutcome::default();
         let now = self.log_time_ms();
         for event in part {
             let arrived = self.arrived.get(&event.hash());

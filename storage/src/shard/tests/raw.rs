@@ -289,10 +289,10 @@ fn raw_events_are_in_memory_or_in_a_file_but_never_in_both() {
     state.apply(6, &encode_history::<&[u8]>(BASE_MS + HOUR_MS, &stored, &[])).expect("applies");
     assert!(state.kept_files().all(|kept| kept.is_stored()));
     // The disk is full.
-    let gone = state.given_up_raw(BASE_MS + HOUR_MS).expect("some are older");
+    let gone = state.evicting_raw(BASE_MS + HOUR_MS).expect("some are older");
     state.apply(7, &encode_history::<&[u8]>(BASE_MS + HOUR_MS, &gone, &[])).expect("applies");
     assert_eq!(
-        (state.kept_files().count(), ids(&state), state.given_up_raw(BASE_MS + HOUR_MS)),
+        (state.kept_files().count(), ids(&state), state.evicting_raw(BASE_MS + HOUR_MS)),
         (0, (50..60).collect(), None)
     );
 }

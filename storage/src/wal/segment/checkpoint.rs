@@ -1,5 +1,6 @@
-//! The content of a checkpoint: the state from each group's earlier records that is still needed,
-//! except the live entries.
+//! Encodes and parses a checkpoint. It repeats what is still needed from each group's earlier
+//! records, such as its vote, so that old segments can be deleted. It does not repeat the entries
+//! themselves.
 //!
 //! Layout, little-endian: count `u32`; for each group its number `u16`, flags `u16`, record number
 //! `u32`, purged index, first and last live index `u64` each, and the lengths of purge meta, vote

@@ -1,4 +1,5 @@
-//! Requests to the log: when they are accepted, and their immediate effect on the state in memory.
+//! The requests that callers make to the write-ahead log. Checks whether a request is valid, and
+//! applies it to the state in memory at once, before it is written.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The production runner, on a real file system.
+//! Tests the log with its writer on a thread of its own, as in production, on a real file system.
 
 use super::*;
 use crate::disk::RealDisk;

@@ -3,7 +3,8 @@
 //! Integer widths are chosen per block to fit the largest value, so nothing overflows and small
 //! blocks stay small. Every window has a key and a count. Identities, values, and the fields that
 //! are only needed for several values (min, max, last, bins) are in sparse columns, which have
-//! entries only for the windows that need them. These entries are found by rank.
+//! entries only for the windows that need them. The position of a window's entry is its rank: the
+//! number of windows before it that have an entry.
 
 use datasketches::hll::HllSketch;
 use rkyv::{Archive, Serialize};

@@ -1,4 +1,4 @@
-//! A window that is being merged from several rows or blocks.
+//! Adds up several rows, or windows of several blocks, into one window of a new block.
 
 use datasketches::hll::{HllSketch, HllType, HllUnion};
 use tallymesh_protocol::aggregate::{Last, bin_of, sketch_of};

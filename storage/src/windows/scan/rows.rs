@@ -1,5 +1,6 @@
-//! Iterates over complete windows, one by one, for exporters that copy them. While a query adds up
-//! the windows of many keys, this only combines the parts of a single window.
+//! Iterates over complete windows, one by one, for exporters that copy them. A window may be spread
+//! over blocks, open rows and history files, and these parts are added up. Unlike a query, it never
+//! adds up windows of different keys.
 
 use std::sync::Arc;
 

@@ -13,10 +13,10 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use tallymesh_replica::raft::{
-    Blocking, Command, CommandOutcome, LogId, Membership, Peer, RaftStorageError, ShardRaft,
-    ShardSnapshot, SnapshotPosition, StopReason,
+    Blocking, Command, LogId, Membership, Peer, RaftStorageError, ShardRaft, ShardSnapshot,
+    SnapshotPosition, StopReason,
 };
-use tallymesh_replica::replicator::PartOutcome;
+use tallymesh_replica::replicator::Committed;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::disk::{Disk, replace_file};
 use tokio::sync::watch;
@@ -31,7 +31,8 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Serialize, Deserialize)]
 struct File {
     format_version: u32,
-    tail: SnapshotPosition,
+    #[serde(rename = "tail")]
+    position: SnapshotPosition,
     state: MetaState,
 }
 
@@ -69,7 +70,7 @@ pub struct MetaMachine {
     dir: PathBuf,
     blocking: Blocking,
     stop: StopReason,
-    tail: Arc<parking_lot::Mutex<SnapshotPosition>>,
+    position: Arc<parking_lot::Mutex<SnapshotPosition>>,
     state: watch::Sender<Arc<MetaState>>,
     durable: watch::Sender<Option<u64>>,
     current: Arc<parking_lot::Mutex<Option<Snapshot<ShardRaft>>>>,
@@ -91,12 +92,12 @@ impl MetaMachine {
     ) -> Result<Self, StorageError> {
         let path = dir.join(NAME);
         let mut current = None;
-        let (tail, state) = if disk.exists(&path) {
+        let (position, state) = if disk.exists(&path) {
             let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
             let file = read(&path, &bytes)?;
-            durable.send_replace(file.tail.last_log_id.map(|id| id.index));
-            current = Some(describe(&file.tail, bytes));
-            (file.tail, file.state)
+            durable.send_replace(file.position.last_log_id.map(|id| id.index));
+            current = Some(describe(&file.position, bytes));
+            (file.position, file.state)
         } else {
             (SnapshotPosition::default(), MetaState::default())
         };
@@ -105,7 +106,7 @@ impl MetaMachine {
             dir,
             blocking,
             stop,
-            tail: Arc::new(parking_lot::Mutex::new(tail)),
+            position: Arc::new(parking_lot::Mutex::new(position)),
             state: watch::Sender::new(Arc::new(state)),
             durable,
             current: Arc::new(parking_lot::Mutex::new(current)),
@@ -121,10 +122,10 @@ impl MetaMachine {
     pub fn install(
         disk: &dyn Disk,
         dir: &Path,
-        tail: SnapshotPosition,
+        position: SnapshotPosition,
         state: MetaState,
     ) -> Result<(), StorageError> {
-        let json = serde_json::to_vec(&File { format_version: VERSION, tail, state })
+        let json = serde_json::to_vec(&File { format_version: VERSION, position, state })
             .map_err(|e| StorageError::Invalid(e.to_string()))?;
         let path = dir.join(NAME);
         replace_file(disk, &path, &json).map_err(|e| StorageError::io("write", &path, e))
@@ -158,7 +159,7 @@ impl MetaMachine {
 
     /// Returns the index of the last entry applied to [`Self::state`], or zero if there is none.
     pub fn applied_index(&self) -> u64 {
-        self.tail.lock().last_log_id.map_or(0, |id| id.index)
+        self.position.lock().last_log_id.map_or(0, |id| id.index)
     }
 
     /// Applies an entry. If that panics, the replica stops with the state from before the entry. To
@@ -166,7 +167,7 @@ impl MetaMachine {
     ///
     /// # Errors
     /// Why the replica has stopped.
-    fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<CommandOutcome, String> {
+    fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<Committed, String> {
         let index = entry.log_id.index;
         std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))).map_err(|_| {
             self.stop.entry_panicked(index);
@@ -175,13 +176,13 @@ impl MetaMachine {
         })
     }
 
-    fn apply_entry(&self, entry: Entry<ShardRaft>) -> CommandOutcome {
-        let mut tail = self.tail.lock();
-        let parts = match entry.payload {
-            EntryPayload::Blank => Vec::new(),
+    fn apply_entry(&self, entry: Entry<ShardRaft>) -> Committed {
+        let mut position = self.position.lock();
+        let refusal = match entry.payload {
+            EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
-                tail.membership = Membership::new(Some(entry.log_id), membership);
-                Vec::new()
+                position.membership = Membership::new(Some(entry.log_id), membership);
+                None
             }
             EntryPayload::Normal(command) => {
                 let mut state = MetaState::clone(&self.state.borrow());
@@ -200,11 +201,11 @@ impl MetaMachine {
                         differs
                     });
                 }
-                vec![PartOutcome { refused, ..PartOutcome::default() }]
+                refused
             }
         };
-        tail.last_log_id = Some(entry.log_id);
-        CommandOutcome { parts }
+        position.last_log_id = Some(entry.log_id);
+        Committed { index: entry.log_id.index, parts: Vec::new(), refusal }
     }
 
     async fn save(&self, file: File) -> Result<Snapshot<ShardRaft>, StorageError> {
@@ -215,9 +216,9 @@ impl MetaMachine {
             replace_file(&*disk, &path, &written).map_err(|e| StorageError::io("write", &path, e))
         };
         self.blocking.run(write).await.map_err(StorageError::Invalid)??;
-        let snapshot = describe(&file.tail, bytes);
+        let snapshot = describe(&file.position, bytes);
         *self.current.lock() = Some(snapshot.clone());
-        self.durable.send_replace(file.tail.last_log_id.map(|id| id.index));
+        self.durable.send_replace(file.position.last_log_id.map(|id| id.index));
         Ok(snapshot)
     }
 
@@ -247,13 +248,13 @@ fn read(path: &Path, bytes: &[u8]) -> Result<File, StorageError> {
     Ok(file)
 }
 
-fn describe(tail: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
-    let snapshot_id = tail
+fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
+    let snapshot_id = position
         .last_log_id
         .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
     let meta = SnapshotMeta {
-        last_log_id: tail.last_log_id,
-        last_membership: tail.membership.clone(),
+        last_log_id: position.last_log_id,
+        last_membership: position.membership.clone(),
         snapshot_id,
     };
     Snapshot { meta, snapshot: Box::new(ShardSnapshot { manifest }) }
@@ -263,16 +264,16 @@ impl RaftStateMachine<ShardRaft> for MetaMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), RaftStorageError> {
-        let tail = self.tail.lock();
-        Ok((tail.last_log_id, tail.membership.clone()))
+        let position = self.position.lock();
+        Ok((position.last_log_id, position.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<CommandOutcome>, RaftStorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Committed>, RaftStorageError>
     where
         I: IntoIterator<Item = Entry<ShardRaft>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let apply = |entry: Entry<ShardRaft>| -> Result<CommandOutcome, RaftStorageError> {
+        let apply = |entry: Entry<ShardRaft>| -> Result<Committed, RaftStorageError> {
             let log_id = entry.log_id;
             self.apply_one(entry)
                 .map_err(|why| StorageIOError::apply(log_id, openraft::AnyError::error(why)).into())
@@ -295,14 +296,14 @@ impl RaftStateMachine<ShardRaft> for MetaMachine {
     ) -> Result<(), RaftStorageError> {
         let _guard = self.save_lock.lock().await;
         let file = read(&self.dir.join(NAME), &snapshot.manifest).map_err(|e| self.failed(&e))?;
-        if file.tail.last_log_id != meta.last_log_id {
+        if file.position.last_log_id != meta.last_log_id {
             return Err(self.failed(&StorageError::Invalid(
                 "a metadata snapshot ends at another log entry than announced".to_owned(),
             )));
         }
-        let (tail, state) = (file.tail.clone(), Arc::new(file.state.clone()));
+        let (position, state) = (file.position.clone(), Arc::new(file.state.clone()));
         self.save(file).await.map_err(|e| self.failed(&e))?;
-        *self.tail.lock() = tail;
+        *self.position.lock() = position;
         self.state.send_replace(state);
         Ok(())
     }
@@ -318,10 +319,10 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<ShardRaft>, RaftStorageError> {
         let save_lock = self.save_lock.lock().await;
         let file = {
-            let tail = self.tail.lock();
+            let position = self.position.lock();
             File {
                 format_version: VERSION,
-                tail: tail.clone(),
+                position: position.clone(),
                 state: MetaState::clone(&self.state.borrow()),
             }
         };

@@ -1,7 +1,7 @@
-//! The text form of a key: `tm_i_Xk3…_2Kd81x`. The letter gives its main purpose (`i` ingest, `q`
-//! query, `a` admin). Then come 22 random characters (130 bits) and a six-character checksum, which
-//! lets scanners for leaked keys recognize a key without contacting a node. With 130 random bits,
-//! the digest does not need a slow hash function.
+//! Generates, checks and hashes API keys. A key looks like `tm_i_Xk3…_2Kd81x`. The letter gives its
+//! main purpose (`i` ingest, `q` query, `a` admin). Then come 22 random characters (130 bits) and a
+//! six-character checksum, which lets scanners for leaked keys recognize a key without contacting a
+//! node. With 130 random bits, the digest does not need a slow hash function.
 
 use std::fmt;
 

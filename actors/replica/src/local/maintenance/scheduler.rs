@@ -155,9 +155,9 @@ mod tests {
 
     #[test]
     fn deleted_windows_free_their_disk_space_at_once() {
-        let given_up = LogUsage { frees_space: true, ..usage(1, 1, false) };
+        let evicted = LogUsage { frees_space: true, ..usage(1, 1, false) };
         assert_eq!(
-            SnapshotScheduler::new(MAX).plan(at(0), 2, &[usage(0, 1, true), given_up]),
+            SnapshotScheduler::new(MAX).plan(at(0), 2, &[usage(0, 1, true), evicted]),
             [ShardId(1)]
         );
     }

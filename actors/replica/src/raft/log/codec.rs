@@ -1,10 +1,11 @@
 //! Versioned encoding of everything that the Raft layer writes to the log and to snapshots.
 //!
-//! The meta of an entry is, in little-endian: version `u8`, kind `u8`, term `u64`. From version 2
-//! on, entries in the node's own log also have the index that was known to be committed when they
-//! were written, `u64`. The index of the entry itself is stored by the log. The body is the
-//! command, which can be read in place, or a membership as JSON. Votes, purge marks and the end of
-//! a snapshot are rare and small, so they are JSON too.
+//! The header of an entry (its `meta` field) is, in little-endian: version `u8`, kind `u8`, term
+//! `u64`. From version 2 on, entries in the node's own log also have the index that was known to be
+//! committed when they were written, `u64`. The index of the entry itself is stored by the log. The
+//! body is the command, which can be read in place, or a membership as JSON. Votes, tombstones and
+//! the `SnapshotPosition` are rare and small, so they are JSON too. The marker of a log purge has
+//! the format of a version 1 header.
 
 use bytes::Bytes;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, Vote};
@@ -155,11 +156,11 @@ pub struct ReplicaTombstone {
 }
 
 pub fn encode_tombstone(tombstone: &ReplicaTombstone) -> Result<Bytes, StorageError> {
-    to_json("what is known of a replica that was given up", tombstone)
+    to_json("replica tombstone", tombstone)
 }
 
 pub fn decode_tombstone(bytes: &[u8]) -> Result<ReplicaTombstone, StorageError> {
-    from_json("what is known of a replica that was given up", bytes)
+    from_json("replica tombstone", bytes)
 }
 
 impl SnapshotPosition {

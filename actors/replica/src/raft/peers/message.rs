@@ -1,9 +1,10 @@
-//! The messages between replicas, as bytes.
+//! Encodes and decodes the messages between replicas.
 //!
-//! In little-endian: magic `TMR`, version `u8`, length of the head `u32`, zeroes up to 16 bytes,
-//! and the head as rkyv bytes. Then the bodies of the entries, each aligned to 16 bytes, so that
-//! the receiver can read batches in place. Meta and body of an entry have the format of the log
-//! ([`crate::raft::log::codec`]): a follower stores the same bytes as the leader.
+//! The layout is, in little-endian: magic `TMR`, version `u8`, length of the head `u32`, zeroes up
+//! to 16 bytes, and the head as rkyv bytes. Then the bodies of the entries, each aligned to 16
+//! bytes, so that the receiver can read batches in place. The header (`meta`) and body of an entry
+//! have the format of the log ([`crate::raft::log::codec`]), so a follower stores the same body as
+//! the leader.
 
 use bytes::Bytes;
 use openraft::raft::{

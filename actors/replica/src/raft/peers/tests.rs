@@ -304,7 +304,7 @@ async fn entry_far_larger_than_a_frame_is_replicated_without_an_election() {
     // replicated.
     let part = vec![7_u8; 12 << 20];
     let committed = write(&all, &encode_batches(2, &[&part[..]])).await;
-    assert!(committed.parts[0].refused.is_some());
+    assert!(committed.parts[0].is_err());
     for node in &nodes {
         reach(node, committed.index).await;
         assert_eq!(node.replica.status().term, term);

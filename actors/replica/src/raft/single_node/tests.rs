@@ -1,4 +1,4 @@
-//! Uses a simulated disk, and runs the log's writer step by step.
+//! Tests `SingleNodeReplica` on a simulated disk, running the log's writer step by step.
 
 use std::path::Path;
 use std::time::Duration;
@@ -105,7 +105,7 @@ async fn outcomes_come_in_order_after_a_shared_sync() {
     for (n, outcome) in (1..).zip(outcomes) {
         assert_eq!(
             outcome.await.expect("told"),
-            Ok(Committed { index: before.applied_index + n, parts: Vec::new() })
+            Ok(Committed { index: before.applied_index + n, ..Committed::default() })
         );
     }
     assert_eq!(bench.log_time(), 4);

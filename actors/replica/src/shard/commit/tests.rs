@@ -1,7 +1,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::replicator::PartOutcome;
 
 const SHARD: ShardId = ShardId(3);
 
@@ -46,13 +45,11 @@ impl Run {
     }
 
     fn commit(&mut self, proposal: u64, parts: usize) {
-        let parts = (0..parts)
-            .map(|i| PartOutcome { counted: i as u32, ..PartOutcome::default() })
-            .collect();
-        self.step(
-            Input::Completed { proposal, result: Ok(Committed { index: 100 + proposal, parts }) },
-            0,
-        );
+        let index = 100 + proposal;
+        let outcome = |counted| Ok(AppendOutcome { counted, duplicates: 0, index });
+        let parts = (0..parts as u32).map(outcome).collect();
+        let result = Ok(Committed { index, parts, refusal: None });
+        self.step(Input::Completed { proposal, result }, 0);
     }
 }
 
@@ -149,15 +146,10 @@ fn tick_is_proposed_only_by_an_idle_shard_that_wants_one() {
 fn rejected_part_does_not_affect_the_others() {
     let mut run = Run::new();
     run.step(part(0, 1, 1_000), 0);
-    let refused = PartOutcome { refused: Some("damaged".to_owned()), ..PartOutcome::default() };
-    run.step(
-        Input::Completed { proposal: 0, result: Ok(Committed { index: 1, parts: vec![refused] }) },
-        0,
-    );
-    assert_eq!(
-        run.answers,
-        [(0, Err(AppendError::Refused { shard: SHARD, detail: "damaged".to_owned() }))]
-    );
+    let refused = Err(AppendError::Refused { shard: SHARD, detail: "damaged".to_owned() });
+    let result = Ok(Committed { index: 1, parts: vec![refused.clone()], refusal: None });
+    run.step(Input::Completed { proposal: 0, result }, 0);
+    assert_eq!(run.answers, [(0, refused)]);
 }
 
 proptest! {

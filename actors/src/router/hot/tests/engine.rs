@@ -1,4 +1,5 @@
-//! Compares the engine's decisions with their effect.
+//! Tests when the engine spreads an event name over more shards, and that doing so reduces the load
+//! of the busiest shard.
 
 use proptest::prelude::*;
 use tallymesh_protocol::hot::{AGREE_MS, HotEvents, LEAD_MS, PlannedWidths, Width};

@@ -1,5 +1,5 @@
-//! `cluster.json`: the format and the number of shards of a data directory. Written once, when the
-//! cluster is created.
+//! Reads and writes `cluster.json`, which records the format version of a data directory, the
+//! number of shards and the cluster's id. It is written once, when the cluster is created.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;

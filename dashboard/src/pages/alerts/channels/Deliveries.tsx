@@ -1,4 +1,5 @@
-// The outcome of notifications: accepted, rejected (with the channel's response), or being retried.
+// Shows the outcome of notifications: accepted, rejected (with the channel's response), or being
+// retried.
 import { Check, Clock3, X } from "lucide-react";
 import type { ReactNode } from "react";
 import type { Delivery, Incident } from "../../../api/alerts";

@@ -1,4 +1,4 @@
-// Change a dashboard: each panel is edited where it stands, with its own numbers.
+// The dashboard editor. Panels are edited in place, and keep showing their real data meanwhile.
 
 import { Problem } from "@tallymesh/react";
 import { useQueryClient } from "@tanstack/react-query";

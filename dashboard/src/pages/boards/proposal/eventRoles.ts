@@ -1,4 +1,5 @@
-// Which part an event plays, by its name: teams call the same thing differently.
+// Guesses an event's role (page view, order, request, error and so on) from its name, because teams
+// use different names for the same thing.
 
 /** Returns the most frequent name that matches a pattern; earlier patterns take priority. */
 const first = (names: readonly string[], ...patterns: RegExp[]): string | undefined =>

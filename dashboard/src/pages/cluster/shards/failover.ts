@@ -1,4 +1,4 @@
-// Shards that went from one leader to another, in words.
+// Describes failovers in words: which nodes took over shards, and what happened to the old leader.
 import type { Cluster, Shard, Takeover } from "../../../api/cluster/cluster";
 import { clock, count, moment, number } from "../../../lib/format";
 

@@ -1,4 +1,4 @@
-// The queries run in this browser, the latest first.
+// Keeps the history of the SQL statements that were run in this browser, the latest first.
 import { z } from "zod";
 
 const NAME = "sql";

@@ -1,5 +1,5 @@
-// The first lines of a text say what it is, as in the files of named queries:
-// `-- title: Sign-ups by hour`.
+// Reads and sets the title of a SQL query. As in the files of named queries, the title is a
+// comment: `-- title: Sign-ups by hour`.
 const TITLE = /^[ \t]*--[ \t]*title[ \t]*:[ \t]*(.*?)[ \t]*$/im;
 
 export const titleIn = (text: string): string => TITLE.exec(text)?.[1] ?? "";

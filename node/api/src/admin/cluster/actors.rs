@@ -9,10 +9,10 @@ use utoipa::ToSchema;
 use crate::AppState;
 use crate::openapi::PageProblems;
 
-/// Actors of all nodes.
+/// The actors on all nodes.
 #[derive(Serialize, ToSchema)]
 pub struct Actors {
-    /// The actors by node and supervisor.
+    /// The actors, by node and supervisor.
     data: Vec<Actor>,
 }
 
@@ -29,7 +29,7 @@ struct Actor {
     state: ActorState,
     /// Number of restarts since the node started.
     restarts: u32,
-    /// Why it last failed. Null if it never has.
+    /// Reason for the actor's last failure. Null if it has never failed.
     #[schema(required)]
     failure: Option<String>,
     /// Amount of queued work. Null if the actor has no queue.
@@ -37,8 +37,9 @@ struct Actor {
     waiting: Option<Waiting>,
 }
 
-/// State of an actor. `running`; `restarting`: it failed and will be restarted in a moment;
-/// `failed`: it stays stopped until the node restarts; `ended`: it has finished its work.
+/// State of an actor. `running`: it is working normally. `restarting`: it failed and will be
+/// restarted shortly. `failed`: it stays stopped until the node restarts. `ended`: it has finished
+/// its work.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum ActorState {
@@ -106,8 +107,8 @@ fn all_of(mut nodes: Vec<(String, Vec<ActorStatus>)>) -> Actors {
 
 /// List actors
 ///
-/// The supervision trees of all nodes that can be reached, including the replicas of shards. An
-/// actor that fails is restarted.
+/// Returns the supervision trees of all reachable nodes, including shard replicas. Failed actors
+/// are restarted.
 #[utoipa::path(get, path = "/v1/cluster/actors", operation_id = "list_actors", tag = "operations",
     responses(
         (

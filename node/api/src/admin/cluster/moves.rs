@@ -21,7 +21,7 @@ use crate::{App, AppState, HttpProblem, json_body};
 pub struct DrainRequest {
     /// Name or id of the node.
     node: String,
-    /// End the draining instead, so that the node gets shards again.
+    /// Stop draining the node instead, so that it is assigned shards again.
     #[serde(default)]
     undo: bool,
     /// Only return the steps, without carrying them out.
@@ -33,10 +33,10 @@ pub struct DrainRequest {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveRequest {
-    /// Number of the shard.
+    /// Shard number.
     shard: u16,
-    /// Name or id of the node that should lead the shard. If it has no replica, it gets one, which
-    /// replaces that of the current leader.
+    /// Name or id of the node that should lead the shard. If the node has no replica, it gets one
+    /// in place of the current leader's.
     node: String,
     /// Only return the steps, without carrying them out.
     #[serde(default)]
@@ -47,8 +47,8 @@ pub struct MoveRequest {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RebalanceRequest {
-    /// Has no effect: the cluster balances itself, and the request only returns the remaining
-    /// steps.
+    /// Has no effect: the cluster rebalances automatically, and the request only returns the
+    /// remaining steps.
     #[serde(default = "yes")]
     dry_run: bool,
 }
@@ -57,7 +57,7 @@ pub struct RebalanceRequest {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveRequest {
-    /// Name or id of the node. It must be lost for good, or drained and empty.
+    /// Name or id of the node. It must be permanently lost, or drained and empty.
     node: String,
     /// Only return the steps, without carrying them out.
     #[serde(default)]
@@ -68,7 +68,7 @@ fn yes() -> bool {
     true
 }
 
-/// Steps that the cluster carries out by itself.
+/// Steps that the cluster carries out automatically.
 #[derive(Serialize, ToSchema)]
 pub struct Moves {
     /// Whether the steps are only planned.
@@ -77,16 +77,16 @@ pub struct Moves {
     steps: Vec<MoveStep>,
 }
 
-/// Moves a shard, or some of its replicas.
+/// A step that moves a shard or some of its replicas.
 #[derive(Serialize, ToSchema)]
 pub struct MoveStep {
-    /// Number of the shard.
+    /// Shard number.
     shard: u16,
-    /// Names of the nodes that have it now. The first one leads it.
+    /// Names of the nodes that currently hold the shard. The first is the leader.
     from: Vec<String>,
-    /// Names of the nodes that will have it. The first one will lead it.
+    /// Names of the nodes that will hold the shard. The first will be the leader.
     to: Vec<String>,
-    /// Why this is done.
+    /// Reason for the move.
     reason: &'static str,
 }
 
@@ -133,8 +133,8 @@ pub fn named(app: &App, steps: &[Step]) -> Vec<MoveStep> {
 
 /// Drain a node
 ///
-/// Moves the leadership of its shards to other nodes at once, and its replicas if there are nodes
-/// that can take them. No write fails because of this.
+/// Immediately transfers leadership of the node's shards to other nodes, and moves its replicas if
+/// other nodes can take them. Draining does not cause any writes to fail.
 #[utoipa::path(
     post,
     path = "/v1/cluster/drain",
@@ -142,7 +142,7 @@ pub fn named(app: &App, steps: &[Step]) -> Vec<MoveStep> {
     tag = "operations",
     request_body = DrainRequest,
     responses(
-        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+        (status = 200, description = "The resulting steps.", body = Moves), ChangeProblems
     ))]
 pub async fn drain(
     State(app): State<AppState>,
@@ -170,7 +170,7 @@ pub async fn drain(
     tag = "operations",
     request_body = MoveRequest,
     responses(
-        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+        (status = 200, description = "The resulting steps.", body = Moves), ChangeProblems
     ))]
 pub async fn move_shard(
     State(app): State<AppState>,
@@ -189,9 +189,9 @@ pub async fn move_shard(
     Ok(moves(&app, request.dry_run, &steps))
 }
 
-/// Show how the cluster will be balanced
+/// Get the rebalancing plan
 ///
-/// The cluster balances itself, one shard at a time. This returns the remaining steps.
+/// The cluster rebalances automatically, one shard at a time. This returns the remaining steps.
 #[utoipa::path(
     post,
     path = "/v1/cluster/rebalance",
@@ -199,7 +199,7 @@ pub async fn move_shard(
     tag = "operations",
     request_body = RebalanceRequest,
     responses(
-        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+        (status = 200, description = "The resulting steps.", body = Moves), ChangeProblems
     ))]
 pub async fn rebalance(
     State(app): State<AppState>,
@@ -212,9 +212,9 @@ pub async fn rebalance(
 
 /// Remove a node
 ///
-/// For nodes that are lost for good, or drained and empty. Missing replicas are created on other
-/// nodes. The node cannot come back with its id, but its name can be used again. This is refused as
-/// long as a shard needs the node.
+/// Removes a node that is permanently lost, or drained and empty. Missing replicas are recreated on
+/// other nodes. The node cannot rejoin with the same id, but its name can be reused. The request is
+/// rejected while any shard still needs the node.
 #[utoipa::path(
     post,
     path = "/v1/cluster/remove",
@@ -222,7 +222,7 @@ pub async fn rebalance(
     tag = "operations",
     request_body = RemoveRequest,
     responses(
-        (status = 200, description = "The steps that follow.", body = Moves), ChangeProblems
+        (status = 200, description = "The resulting steps.", body = Moves), ChangeProblems
     ))]
 pub async fn remove(
     State(app): State<AppState>,

@@ -1,4 +1,5 @@
-//! `POST /v1/cluster/recover`: continues after a majority of the replicas is lost for good.
+//! `POST /v1/cluster/recover`: lets the cluster continue after a majority of the replicas is lost
+//! for good.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +21,11 @@ use crate::{AppState, HttpProblem, json_body};
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoverRequest {
-    /// Names of all nodes that cannot be reached, as a dry run returns them. They must be lost for
-    /// good: they can never come back with their data.
+    /// Names of all unreachable nodes, as returned by a dry run. They must be permanently lost,
+    /// because they can never rejoin with their data.
     #[serde(default)]
     lost: Vec<String>,
-    /// Whether shards without any remaining replica may start again empty. Their events are lost.
+    /// Whether shards with no remaining replica may be recreated empty. Their events are lost.
     #[serde(default)]
     give_up: bool,
     /// Only return what would be recovered, and what is missing.
@@ -32,23 +33,24 @@ pub struct RecoverRequest {
     dry_run: bool,
 }
 
-/// What was recovered, or would be.
+/// What was recovered, or would be recovered in a dry run.
 #[derive(Serialize, ToSchema)]
 pub struct Recovered {
-    /// Whether nothing was changed.
+    /// Whether this was a dry run, which changes nothing.
     dry_run: bool,
-    /// Name of the node that continues.
+    /// Name of the surviving node.
     node: String,
     /// Names of the nodes that cannot be reached.
     lost: Vec<String>,
     /// Whether the metadata group has lost its majority, too.
     metadata: bool,
-    /// Shards that have lost the majority of their replicas. All others continue by themselves.
+    /// Shards that have lost the majority of their replicas. All other shards keep running without
+    /// intervention.
     shards: Vec<RecoveredShard>,
 }
 
-/// What happens to a shard. `here`: it continues with the replica of this node. `elsewhere`:
-/// another node has the last or a newer replica, so recover it there. `lost`: there is no replica
+/// What happens to a shard. `here`: it continues from this node's replica. `elsewhere`: another
+/// node has the only remaining replica or a newer one, so recover it there. `lost`: no replica is
 /// left.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -64,20 +66,20 @@ enum ShardFate {
 /// A shard that has lost the majority of its replicas.
 #[derive(Serialize, ToSchema)]
 struct RecoveredShard {
-    /// Number of the shard.
+    /// Shard number.
     shard: u16,
-    /// What happens to it.
+    /// What happens to the shard.
     fate: ShardFate,
     /// Names of the nodes where it can be recovered, if `fate` is `elsewhere`.
     on: Vec<String>,
-    /// Number of events in the replica of this node.
+    /// Number of events in this node's replica.
     events: u64,
-    /// Number of events that the last leader had counted beyond these. Null if this node has not
-    /// heard from that leader since it started.
+    /// Number of events that the last leader had counted but this node's replica lacks. Null if
+    /// this node has not heard from that leader since it started.
     #[schema(required)]
     missing: Option<u64>,
-    /// Until when the replica here is certain to be complete. Null if nothing can be missing,
-    /// because this node was the leader.
+    /// Time up to which this node's replica is known to be complete. Null if this node was the
+    /// leader, so nothing can be missing, or if it has no replica.
     #[schema(required, format = DateTime)]
     as_of: Option<String>,
 }
@@ -116,11 +118,11 @@ fn refused(AdminError(why): AdminError) -> Problem {
     Problem::new(ErrorCode::BadParameter, why)
 }
 
-/// Continue without lost nodes
+/// Recover from lost nodes
 ///
-/// Use this after most replicas of some shard, or most nodes, are lost for good. This node
-/// continues with its own data, and other nodes can join it. Data that only the lost nodes had is
-/// gone.
+/// Use this after permanently losing a majority of a shard's replicas or a majority of the nodes.
+/// This node continues with its own data, and other nodes can join it. Data that existed only on
+/// the lost nodes cannot be recovered.
 #[utoipa::path(
     post,
     path = "/v1/cluster/recover",

@@ -23,15 +23,14 @@ use crate::{App, AppState};
 #[derive(Serialize, ToSchema)]
 pub struct Cluster {
     name: String,
-    /// Id of the cluster, which no other cluster has.
+    /// Unique id of the cluster.
     id: String,
-    /// Number of replicas of every shard.
+    /// Number of replicas per shard.
     replication: u8,
-    /// How many nodes, whichever they are, can be lost without stopping writes or losing
-    /// acknowledged data.
+    /// Number of arbitrary nodes that can fail without stopping writes or losing acknowledged data.
     may_lose: usize,
-    /// Name of the node that leads the metadata group and so decides where shards are. Null if
-    /// there is none, and on a single node.
+    /// Name of the node that leads the metadata group and therefore decides shard placement. Null
+    /// if there is no leader, or in a single-node deployment.
     #[schema(required)]
     metadata_leader: Option<String>,
     nodes: Vec<ClusterNode>,
@@ -39,8 +38,8 @@ pub struct Cluster {
     /// The store for history files, as this node sees it. Null if there is none.
     #[schema(required)]
     history_store: Option<ClusterStore>,
-    /// Open tables that this node keeps up to date for other programs: those of `lake.tables`, and
-    /// those that somebody has read in the last hour.
+    /// Open tables that this node keeps up to date for external tools: the tables in `lake.tables`,
+    /// and any that were read in the last hour.
     tables: Vec<ClusterTable>,
     /// This node's export to ClickHouse, which covers the shards that it leads. Null if there is
     /// none.
@@ -49,21 +48,22 @@ pub struct Cluster {
     /// The newest complete backup. Null if there is none.
     #[schema(required)]
     last_backup: Option<Backup>,
-    /// Event names that are too frequent for one shard, and the number of shards that count them.
+    /// Event names with too much traffic for one shard, and the number of shards that each is
+    /// spread across.
     hot_events: Vec<ClusterHotEvent>,
-    /// The last times when other nodes took over the shards of a node, newest first; at most 20.
-    /// Empty on a single node.
+    /// The most recent takeovers of a node's shards by other nodes, newest first, at most 20. Empty
+    /// in a single-node deployment.
     takeovers: Vec<ClusterTakeover>,
 }
 
-/// An event name that several shards count. Otherwise all its events without device and country
-/// would go to the same shard.
+/// An event name that is spread across several shards. Otherwise, all of its events that have no
+/// device or country would go to the same shard.
 #[derive(Serialize, ToSchema)]
 struct ClusterHotEvent {
     event: String,
-    /// Number of shards that count events with the same source, device and country.
+    /// Number of shards across which events with the same source, device and country are spread.
     shards: u16,
-    /// This applies to events since this time. Null for all events.
+    /// Event time from which this setting applies. Null if it applies to all events.
     #[schema(required, format = DateTime)]
     from: Option<String>,
 }
@@ -84,10 +84,11 @@ fn hot_events(app: &App) -> Vec<ClusterHotEvent> {
 #[derive(Serialize, ToSchema)]
 struct ClusterStore {
     place: String,
-    /// When this node last stored a file there. Null if it has not since it started.
+    /// When this node last wrote a file to the store. Null if it has not written one since it
+    /// started.
     #[schema(required, format = DateTime)]
     last_stored: Option<String>,
-    /// Why files cannot be stored at the moment. Null if they can.
+    /// Why files currently cannot be stored. Null if the store is working.
     #[schema(required)]
     failure: Option<String>,
 }
@@ -102,15 +103,14 @@ impl ClusterStore {
 
 #[derive(Serialize, ToSchema)]
 struct ClusterTable {
-    /// Tenant and name of the table: `default.rollups_1h`.
+    /// Tenant and table name, such as `default.rollups_1h`.
     name: String,
     files: u64,
     rows: u64,
-    /// The table includes everything that was counted until this time. Null if it has not been
-    /// written yet.
+    /// The table includes everything counted up to this time. Null if it has not been written yet.
     #[schema(required, format = DateTime)]
     checked: Option<String>,
-    /// Why the table cannot be updated at the moment. Null if it can.
+    /// Why the table currently cannot be updated. Null if updates are working.
     #[schema(required)]
     failure: Option<String>,
 }
@@ -128,20 +128,20 @@ impl ClusterTable {
 #[derive(Serialize, ToSchema)]
 struct ClusterClickHouse {
     database: String,
-    /// Number of hourly rollups that changed and have to be written, one for each metric and hour.
-    /// It is rarely 0, because the current hour keeps changing.
+    /// Number of changed hourly rollups waiting to be written, one per metric and hour. This is
+    /// rarely 0, because the current hour keeps changing.
     waiting: usize,
-    /// How long the oldest of these has been waiting, in milliseconds. The current hour does not
-    /// count.
+    /// How long the oldest pending rollup has been waiting, in milliseconds. Excludes the current
+    /// hour.
     lag_ms: u64,
-    /// When data was last written. Null if none was since the node started.
+    /// When data was last written. Null if nothing has been written since the node started.
     #[schema(required, format = DateTime)]
     last_written: Option<String>,
-    /// Up to this time, ClickHouse is known to contain everything as it was counted. Null if this
-    /// node leads no shard.
+    /// Time up to which ClickHouse is known to match the counted data. Null if this node leads no
+    /// shards.
     #[schema(required, format = DateTime)]
     last_compared: Option<String>,
-    /// What is wrong, and whether it will be resolved automatically. Null if nothing is.
+    /// The current problem, and whether it will be resolved automatically. Null if there is none.
     #[schema(required)]
     trouble: Option<String>,
 }
@@ -162,19 +162,19 @@ impl ClusterClickHouse {
     }
 }
 
-/// An occasion when other nodes took over the shards of a node.
+/// A takeover of one node's shards by other nodes.
 #[derive(Serialize, ToSchema)]
 struct ClusterTakeover {
-    /// When the last of these shards had a new leader.
+    /// When the last of the affected shards got a new leader.
     #[schema(format = DateTime)]
     at: String,
     /// Name of the previous leader.
     from: String,
-    /// Whether that node had failed. If not, it transferred its shards, or lost an election.
+    /// Whether the previous leader failed. If false, it transferred its shards or lost an election.
     lost: bool,
     to: Vec<ClusterNewLeader>,
-    /// Longest time that one of these shards had no leader, in milliseconds: from the last
-    /// heartbeat of the old one until the new one was elected.
+    /// Longest time that any affected shard was without a leader, in milliseconds, measured from
+    /// the old leader's last heartbeat to the new leader's election.
     gap_ms: u64,
 }
 
@@ -188,10 +188,10 @@ struct ClusterNewLeader {
 struct ClusterNode {
     name: String,
     id: String,
-    /// Address of its HTTP server. Null if the node was never reached.
+    /// Address of the node's HTTP server. Null if the node has never been reached.
     #[schema(required)]
     http: Option<String>,
-    /// Address for other nodes. Empty on a single node.
+    /// Address that other nodes connect to. Empty in a single-node deployment.
     peer: String,
     #[schema(required)]
     version: Option<String>,
@@ -202,25 +202,25 @@ struct ClusterNode {
     /// How long `alive` has had this value, in milliseconds, as far as the responding node knows.
     #[schema(required)]
     since_ms: Option<u64>,
-    /// Whether it can take writes.
+    /// Whether the node can accept writes.
     ready: bool,
-    /// Why it cannot. Null if it can, or if that is unknown.
+    /// Why the node cannot accept writes. Null if it is ready or the reason is unknown.
     #[schema(required)]
     unready: Option<String>,
-    /// Other problems of the node as sentences, such as actors that keep failing.
+    /// Human-readable descriptions of other problems on the node, such as actors that keep failing.
     troubles: Vec<String>,
     /// Whether it is being drained or is shutting down.
     draining: bool,
     /// Whether it refuses writes because its disk is nearly full.
     read_only: bool,
-    /// Number of replicas that should be on it.
+    /// Number of replicas assigned to the node.
     replicas: usize,
     led_shards: usize,
-    /// Whether it votes in the metadata group. Drained nodes lose their vote if there are enough
-    /// others.
+    /// Whether the node votes in the metadata group. A drained node loses its vote if there are
+    /// enough other nodes.
     votes: bool,
-    /// Settings in its configuration that differ from those of the cluster, which take precedence.
-    /// Null if unknown.
+    /// Settings in the node's configuration that differ from the cluster's settings. The cluster's
+    /// settings take precedence. Null if unknown.
     #[schema(required)]
     config_drift: Option<Vec<String>>,
 }
@@ -232,19 +232,20 @@ struct ClusterShard {
     #[schema(required)]
     leader: Option<String>,
     replicas: Vec<ClusterReplica>,
-    /// Names of the nodes that should have a replica. The first one should lead the shard.
+    /// Names of the nodes that should hold a replica. The first is the preferred leader.
     desired_replicas: Vec<String>,
-    /// Nodes that are getting a replica.
+    /// Nodes that are receiving a replica.
     joining: Vec<Joining>,
-    /// Names of the nodes that are giving up their replica.
+    /// Names of the nodes whose replica is being removed.
     leaving: Vec<String>,
-    /// How many nodes, whichever they are, can be lost without stopping writes to this shard or
-    /// losing its acknowledged data.
+    /// Number of arbitrary nodes that can fail without stopping writes to this shard or losing its
+    /// acknowledged data.
     may_lose: usize,
-    /// Names of the nodes whose replicas differ from the majority and are being replaced. Without a
-    /// majority, all that differ. Empty if all are equal.
+    /// Names of the nodes whose replicas diverge from the majority and are being replaced. If there
+    /// is no majority, lists all nodes whose replicas differ. Empty if all replicas match.
     unequal: Vec<String>,
-    /// Raft term. This and the fields below are null if the responding node knows of no replica.
+    /// Raft term. This field and the shard's other statistics are null if the responding node has
+    /// no status from any replica.
     #[schema(required)]
     term: Option<u64>,
     /// Index of the last entry in the leader's log.
@@ -262,10 +263,10 @@ struct ClusterShard {
     /// Index of the last entry in the leader's newest snapshot.
     #[schema(required)]
     snapshot: Option<u64>,
-    /// When that snapshot was written. Null if there is none.
+    /// When the leader's newest snapshot was written. Null if there is none.
     #[schema(required, format = DateTime)]
     last_snapshot: Option<String>,
-    /// Why the shard stopped. Null if it works.
+    /// Why the shard stopped. Null if it is running.
     #[schema(required)]
     stopped: Option<String>,
     /// Number of events that the shard has counted.
@@ -277,24 +278,24 @@ struct ClusterShard {
     /// How much data is in each storage tier.
     #[schema(required)]
     tiers: Option<ClusterTiers>,
-    /// The last time when another node took over the shard, after a failure or a transfer. Null if
-    /// the responding node has seen none since it started.
+    /// The most recent leader change, after a failure or a leadership transfer. Null if the
+    /// responding node has not seen one since it started.
     #[schema(required)]
     last_failover: Option<ClusterFailover>,
 }
 
-/// Data of a shard by storage tier. Nothing is in several tiers.
+/// A shard's data by storage tier. The tiers do not overlap.
 #[derive(Serialize, ToSchema)]
 struct ClusterTiers {
     /// In memory, or in memory-mapped files.
     hot: ClusterTier,
     /// In Parquet files on the disks of all nodes with a replica.
     warm: ClusterTier,
-    /// In Parquet files in the store of `lake.url`.
+    /// In Parquet files in the store at `lake.url`.
     cold: ClusterTier,
 }
 
-/// Counted windows in one tier: their number, and their size in bytes.
+/// Number and size (in bytes) of the aggregated windows in one tier.
 #[derive(Serialize, ToSchema)]
 struct ClusterTier {
     bytes: u64,
@@ -305,12 +306,13 @@ struct ClusterTier {
     raw: ClusterRawTier,
 }
 
-/// Raw events in one tier: their number, and their size in bytes.
+/// Number and size (in bytes) of the raw events in one tier.
 #[derive(Serialize, ToSchema)]
 struct ClusterRawTier {
     bytes: u64,
     events: u64,
-    /// Event time of the oldest one; in memory, its time of arrival. Null if there is none.
+    /// Event time of the oldest event, or its arrival time for events in memory. Null if there are
+    /// no events.
     #[schema(required, format = DateTime)]
     from: Option<String>,
 }
@@ -356,11 +358,11 @@ struct ClusterFailover {
 #[schema(as = JoiningReplica)]
 struct Joining {
     node: String,
-    /// How much of the snapshot has been transferred, in bytes. Only known to the receiving node,
-    /// otherwise null.
+    /// Number of snapshot bytes transferred so far. Only the receiving node reports this; null on
+    /// other nodes.
     #[schema(required)]
-    /// Size of the snapshot, in bytes.
     done_bytes: Option<u64>,
+    /// Size of the snapshot, in bytes.
     #[schema(required)]
     total_bytes: Option<u64>,
 }
@@ -380,8 +382,8 @@ struct ClusterReplica {
     role: Role,
     /// Index of the last applied entry. Null if the node cannot be reached.
     #[schema(required)]
-    /// Number of entries that it has not applied yet.
     applied: Option<u64>,
+    /// Number of entries that the replica has not applied yet.
     #[schema(required)]
     lag: Option<u64>,
     /// Checksum of the state at `applied`. It is the same for all replicas that have applied the

@@ -1,4 +1,4 @@
-//! Parameters of queries that follow people: funnels, sessions, retention and paths.
+//! Describes the parameters of journey queries: funnels, sessions, retention and paths.
 
 use serde_json::{Value, json};
 use tallymesh_protocol::limits::GROUPS_APART_MAX;
@@ -16,9 +16,9 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
         |default: &str| json!({"type": "string", "pattern": DURATION_PATTERN, "default": default});
     Some(match name {
         "steps" => (
-            "The steps of the funnel, in order: 2 to 20 events or defined metrics, separated by \
-             commas. `a|b` is either of two events, and `page_view{page:/pricing}` an event that \
-             matches filters. Write `\\` before a comma, `|` or `{` that is part of a name.",
+            "The funnel steps, in order: 2 to 20 events or defined metrics, separated by commas. \
+             `a|b` matches either of two events, and `page_view{page:/pricing}` matches an event \
+             with filters. Use `\\` to escape a comma, `|` or `{` in a name.",
             json!({
                 "type": "string",
                 "minLength": 1,
@@ -26,50 +26,51 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
             }),
         ),
         "window" => (
-            "Maximum time from the first step to the last. Only the first step has to be in the \
-             time range. `session`: all steps have to be in one session, which ends after 30 \
-             minutes without an event.",
+            "The conversion window: the maximum time from the first step to the last. Only the \
+             first step must be in the time range. With `session`, all steps must be in one \
+             session, which ends after 30 minutes of inactivity.",
             json!({
                 "type": "string", "pattern": "^([0-9]{1,9}(ms|s|m|h|d|w)|session)$", "default": "7d"
             }),
         ),
         "count" => (
-            "`people`: each person counts once, with the attempt that led furthest. `entries`: \
-             each first step counts. `sessions`: each session with a first step counts.",
+            "What to count. `people`: each person once, based on the attempt that got furthest. \
+             `entries`: every occurrence of the first step. `sessions`: every session that \
+             contains the first step.",
             json!({
                 "type": "string", "enum": ["people", "entries", "sessions"], "default": "people"
             }),
         ),
         "sample" => (
-            "For a faster estimate, only one person in n is evaluated, and the numbers are \
-             multiplied by n. It is rounded up to a power of two, which the receipt says.",
+            "Evaluates only one in n people and multiplies the counts by n, for a faster estimate. \
+             The value is rounded up to a power of two and reported in the receipt.",
             json!({"type": "integer", "minimum": 1, "maximum": 1000, "default": 1}),
         ),
         "step_window" => (
-            "Maximum time from each step to the next. One value for all, or one for each: \
-             `10m,1h`.",
+            "Maximum time from each step to the next. Give one value for all transitions, or one \
+             per transition, such as `10m,1h`.",
             json!({"type": "string", "examples": ["10m"]}),
         ),
         "order" => (
-            "`ordered`: the steps have to follow in this order. `strict`: and without other \
-             events in between. `any`: in any order; the second step is then whichever came \
-             second.",
+            "`ordered`: the steps must occur in the given order. `strict`: in the given order, \
+             with no other events in between. `any`: in any order, so the second step is whichever \
+             occurred second.",
             json!({"type": "string", "enum": ["ordered", "strict", "any"], "default": "ordered"}),
         ),
         "exclude" => (
-            "Events that must not happen between the steps: `refund`, or `refund@2-3` for steps 2 \
-             and 3 only. Such people are counted as `excluded`.",
+            "Events that must not occur between the steps: `refund`, or `refund@2-3` for between \
+             steps 2 and 3 only. People with such an event are counted as `excluded`.",
             json!({"type": "string", "examples": ["logout@1-2"]}),
         ),
         "grace" => (
-            "How much earlier than the previous step a step may be, because the clocks of \
-             browsers and servers differ. It does not apply to people with an event that matches \
-             two steps.",
+            "Tolerance for clock skew between browsers and servers: how much earlier than the \
+             previous step a step may occur. It does not apply to people with an event that \
+             matches two steps.",
             duration("1s"),
         ),
         "touch" => (
-            "Which event determines the group of a person: the first step (`entry`), the `first` \
-             event that has the dimension, or the `last` one up to the end of the attempt.",
+            "Which event determines a person's group: the first step (`entry`), the `first` event \
+             that has the dimension, or the `last` such event up to the end of the attempt.",
             json!({"type": "string", "enum": ["entry", "first", "last"], "default": "entry"}),
         ),
         "group_by" => (
@@ -82,41 +83,45 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
             }),
         ),
         "top" => (
-            "Number of groups in the answer: those in which most people entered. All others are \
-             combined into one, which has `rest`.",
+            "Number of groups to return, ranked by the number of people who entered. The remaining \
+             groups are combined into one, marked with `rest`.",
             json!({"type": "integer", "minimum": 1, "maximum": GROUPS_APART_MAX, "default": 20}),
         ),
         "filter" => (
-            "Only events that match, whatever the step; written as in a query. Every property can \
-             be used. Repeatable.",
+            "Includes only matching events, in every step, using the query filter syntax. Any \
+             property can be used. Repeatable.",
             described("filter").1,
         ),
         "step" => (
-            "Also return numbers by time of entry, in steps of this width, aligned to `tz`.",
+            "Also returns counts by entry time, in steps of this size, aligned to `tz`.",
             described("step").1,
         ),
         "range" => {
             let mut schema = described("range").1;
             schema["default"] = json!("7d");
             (
-                "Time range in which people enter: one that ends now, such as `7d`, or a calendar \
-                 period, such as `last_week`. Use either `range` or `from`.",
+                "Time range in which people enter: a range that ends now, such as `7d`, or a \
+                 calendar period, such as `last_week`. Use either `range` or `from`.",
                 schema,
             )
         }
         "cache" => (
-            "`on`: an answer that was computed in the last ten seconds may be reused. \
-             `cache_age_ms` in the receipt says how old it is.",
+            "With `on`, a result computed in the last ten seconds may be reused. `cache_age_ms` in \
+             the receipt gives its age.",
             described("cache").1,
         ),
-        "gap" => ("Longest pause between two events of the same session or path.", duration("30m")),
+        "gap" => (
+            "Maximum time between two consecutive events in the same session or \
+            path.",
+            duration("30m"),
+        ),
         "start" => (
-            "The event that people start with: an event, `a|b`, or an event with filters, as in \
-             the steps of a funnel. Without it, paths start with any event.",
+            "The starting event: an event name, `a|b`, or an event with filters, as in a funnel \
+             step. If omitted, paths start with any event.",
             json!({"type": "string", "minLength": 1, "examples": ["signup_completed"]}),
         ),
         "return" => (
-            "The event that counts as coming back; `*` means any event.",
+            "The event that counts as a return. `*` means any event.",
             json!({"type": "string", "minLength": 1, "default": "*"}),
         ),
         "period" => (
@@ -128,15 +133,15 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
             json!({"type": "integer", "minimum": 1, "maximum": 60, "default": 7}),
         ),
         "cohort" => (
-            "Which period people belong to. `first`: that of their first `start` within the time \
-             range. `every`: every period in which they did `start`. `ever`: like `first`, but \
-             without people who had already done `start` earlier, as far back as events are \
-             stored.",
+            "How people are assigned to cohorts. `first`: by their first `start` event within the \
+             time range. `every`: to every period in which they had a `start` event. `ever`: like \
+             `first`, but excluding people with an earlier `start` event, as far back as events \
+             are stored.",
             json!({"type": "string", "enum": ["first", "every", "ever"], "default": "first"}),
         ),
         "mode" => (
-            "`on`: people who came back in that period. `from`: people who came back in that \
-             period or later.",
+            "`on`: people who returned in that period. `from`: people who returned in that period \
+             or later.",
             json!({"type": "string", "enum": ["on", "from"], "default": "on"}),
         ),
         "clock" => (
@@ -145,7 +150,7 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
             json!({"type": "string", "enum": ["calendar", "rolling"], "default": "calendar"}),
         ),
         "by" => (
-            "The field or property that makes the steps of the paths.",
+            "The field or property whose values form the steps of each path.",
             json!({"type": "string", "default": "event", "examples": ["page"]}),
         ),
         "depth" => (
@@ -182,14 +187,15 @@ pub fn explain() -> Vec<Parameter> {
         ),
         text(
             "at",
-            "Number of a step, from 1: people who did not reach it.",
+            "A step number, starting at 1. Selects people by their outcome at that step (`state`); \
+             by default, people who did not reach it.",
             json!({"type": "integer", "minimum": 1, "maximum": 20}),
         ),
         text(
             "state",
-            "What happened to the people at step `at`. `dropped`: they did not reach it in time. \
-             `open`: they still may. `excluded`: an excluded event came in between. `reached`: \
-             they reached it.",
+            "The outcome at step `at` to select. `dropped`: people who did not reach it in time. \
+             `open`: people who can still reach it. `excluded`: people stopped by an excluded \
+             event. `reached`: people who reached it.",
             json!({
                 "type": "string",
                 "enum": ["dropped", "open", "excluded", "reached"],
@@ -211,13 +217,14 @@ pub fn sessions() -> Vec<Parameter> {
     let of = |name: &&'static str| match *name {
         "by" => own(
             name,
-            "`gap`: a pause ends a session. `id`: a session is all events with one `session_id`.",
+            "How sessions are defined. `gap`: a period of inactivity ends a session. `id`: a \
+             session consists of all events with the same `session_id`.",
             json!({"type": "string", "enum": ["gap", "id"], "default": "gap"}),
         ),
         "filter" => own(
             name,
-            "Only sessions with an event that matches; they count with all their events. \
-             Repeatable.",
+            "Includes only sessions that contain a matching event. All events in those sessions \
+             are counted. Repeatable.",
             described("filter").1,
         ),
         _ => one(name, false),

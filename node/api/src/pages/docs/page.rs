@@ -1,4 +1,4 @@
-//! Renders the page: first steps, then operations by tag, error codes, and schemas.
+//! Renders the page at `/docs`: an introduction, the operations by tag, error codes, and schemas.
 
 use serde_json::Value;
 use tallymesh_protocol::error::ErrorCode;

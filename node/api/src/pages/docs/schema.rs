@@ -1,4 +1,4 @@
-//! JSON schemas as short text and tables.
+//! Renders JSON schemas for `/docs`, as short descriptions of types and as tables of fields.
 
 use serde_json::Value;
 

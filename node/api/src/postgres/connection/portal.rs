@@ -1,5 +1,5 @@
-//! Prepared statements, and portals: statements with their parameters and result. A cursor is a
-//! portal, too.
+//! Keeps the prepared statements and portals of a session. A portal is a statement together with
+//! its parameter values and its result. A cursor is a portal, too.
 
 use bytes::Bytes;
 use tallymesh_protocol::sql::{CopyText, PgValue};

@@ -1,7 +1,8 @@
-//! `GET /v1/ws`: the same as `/v1/live` over a WebSocket, with queries that can be added and
-//! removed: `{"subscribe":"metric=page_view&range=1h","id":"a"}`, optionally with
-//! `"last_event_id"`, and `{"unsubscribe":"a"}`. Messages of the node have a `type` (`snapshot`,
-//! `delta`, `error` or `heartbeat`) and the `id`.
+//! `GET /v1/ws`: the same as `/v1/live`, but over a WebSocket, so queries can be added and removed.
+//!
+//! The client adds one with `{"subscribe":"metric=page_view&range=1h","id":"a"}`, optionally with
+//! `"last_event_id"`, and removes it with `{"unsubscribe":"a"}`. The node's messages have a `type`
+//! (`snapshot`, `delta`, `error` or `heartbeat`); those about a query also have its `id`.
 
 use std::time::Duration;
 
@@ -30,13 +31,13 @@ const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 
 /// Watch queries over a WebSocket
 ///
-/// The same as `/v1/live`, but queries can be added and removed at any time. Send
-/// `{"subscribe": "metric=page_view&range=1h", "id": "a"}` to add a query, with the
-/// `"last_event_id"` of an earlier connection to continue there, and `{"unsubscribe": "a"}` to
-/// remove it. The node sends `{"type": "snapshot", "id": "a", "event_id": …, "answer":
-/// {…}}`, `{"type": "delta", "id": "a", "event_id": …, "changed": […], "removed": […], "cursor": …,
-/// "receipt": {…}}`, `{"type": "error", "id": "a", "problem": {…}}` and `{"type": "heartbeat"}`.
-/// Web pages from other origins need a key, or have to be listed in `http.cors_origins`.
+/// Like `/v1/live`, but queries can be added and removed at any time. To add a query, send
+/// `{"subscribe": "metric=page_view&range=1h", "id": "a"}`. Include the `"last_event_id"` from an
+/// earlier connection to resume from that point. To remove the query, send `{"unsubscribe": "a"}`.
+/// The node sends `{"type": "snapshot", "id": "a", "event_id": …, "answer": {…}}`, `{"type":
+/// "delta", "id": "a", "event_id": …, "changed": […], "removed": […], "cursor": …, "receipt":
+/// {…}}`, `{"type": "error", "id": "a", "problem": {…}}` and `{"type": "heartbeat"}`. Web pages on
+/// other origins must use a key or be listed in `http.cors_origins`.
 #[utoipa::path(
     get, path = "/v1/ws", operation_id = "watch_answers_over_websocket", tag = "query",
     responses((status = 101, description = "The socket is open."), TailProblems),

@@ -11,9 +11,9 @@ use crate::caller::Caller;
 use crate::named::{Kind, Parameter};
 use crate::openapi::PageProblems;
 
-/// Get the OpenAPI document of named queries
+/// Get the OpenAPI document for named queries
 ///
-/// An OpenAPI 3.1 document with one operation for each named query in SQL, including its
+/// Returns an OpenAPI 3.1 document with one operation for each named SQL query, including its
 /// parameters.
 #[utoipa::path(
     get, path = "/v1/named/openapi.json", operation_id = "get_named_openapi", tag = "query",
@@ -50,12 +50,12 @@ fn document(queries: &[Listed]) -> Value {
                         "rows": {
                             "type": "array",
                             "items": {"type": "array"},
-                            "description": "One list for each row, with a value for each column."
+                            "description": "One array per row, with one value per column."
                         },
                         "row_count": {"type": "integer"},
                         "is_truncated": {
                             "type": "boolean",
-                            "description": "Whether there are more rows than these."
+                            "description": "Whether there are more rows than were returned."
                         },
                     },
                 },

@@ -1,5 +1,5 @@
-//! Named queries that people wrote in SQL, in files or on a page: the list, the answers, and their
-//! versions.
+//! Lists, runs, saves and removes named queries that people wrote in SQL, and shows their versions.
+//! Such queries come from files, or are saved through the API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ use crate::{App, AppState, HttpProblem, small_body};
 /// Maximum size of an answer, in bytes. The SQL process never returns more.
 const ANSWER_BYTES_MAX: usize = 80 << 20;
 
-/// Where a named query is stored: `built_in` in every node, `file` in the folder of the node's
-/// configuration (`query.named_dir`), `saved` in the cluster.
+/// Where a named query is stored. `built_in`: included with every node. `file`: in the directory
+/// set in the node's configuration (`query.named_dir`). `saved`: in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = NamedSource)]
@@ -55,17 +55,17 @@ pub struct Listed {
     /// Name of the query, as in its URL.
     #[schema(example = "daily")]
     pub name: String,
-    /// A title for people.
+    /// Display title.
     pub title: String,
-    /// What the query is about.
+    /// Description of the query.
     pub about: String,
     /// Where the query is stored.
     pub source: Source,
     /// Its parameters.
     pub parameters: Vec<Parameter>,
-    /// How long an answer may be reused, in milliseconds.
+    /// How long a result may be cached, in milliseconds.
     pub cache_ms: u64,
-    /// Version of a saved query, which increases with every change. Null for others.
+    /// Version of a saved query, incremented on every change. Null for other queries.
     #[schema(required)]
     version: Option<u64>,
     /// Why the query cannot be run. Absent if it can.
@@ -85,13 +85,13 @@ pub struct List {
 #[derive(Serialize, ToSchema)]
 #[schema(as = NamedVersion)]
 pub struct Version {
-    /// Number of the version. Null if the query is in a file.
+    /// Version number. Null if the query is in a file.
     #[schema(required)]
     version: Option<u64>,
     /// When it was saved. Null if the query is in a file.
     #[schema(required, format = DateTime)]
     changed: Option<String>,
-    /// Name of the key that saved it. Null if none was needed.
+    /// Name of the key that saved it. Null if no key was required.
     #[schema(required)]
     by: Option<String>,
     /// The text of the query.
@@ -182,7 +182,7 @@ fn built_in(app: &App, query: NamedQuery) -> Listed {
 
 /// List named queries
 ///
-/// The built-in queries, those in files of this node, and those that were saved.
+/// Returns built-in queries, queries from files on this node, and saved queries.
 #[utoipa::path(get, path = "/v1/named", operation_id = "list_named", tag = "query",
     responses(
         (status = 200, description = "The queries that the caller may run.", body = List),
@@ -370,17 +370,17 @@ fn sql_in(body: &[u8]) -> Result<String, Problem> {
 
 /// Save a named query
 ///
-/// Creates a query, or replaces the version in `If-Match`. The first lines of the text can describe
-/// it: `-- title: …`, `-- about: …`, `-- cache: 5m`, and for each `$days` in it a line
-/// `-- parameter days: integer = 30`. Types are text, integer, number, boolean, timestamp, date and
-/// interval.
+/// Creates a query, or replaces the version given in `If-Match`. Leading comments in the SQL can
+/// describe the query: `-- title: …`, `-- about: …`, `-- cache: 5m`, and one line per parameter,
+/// such as `-- parameter days: integer = 30` for `$days`. The parameter types are text, integer,
+/// number, boolean, timestamp, date and interval.
 #[utoipa::path(put, path = "/v1/named/{query}", operation_id = "put_named", tag = "query",
-    params(("query" = String, Path, description = "Name of the query, for its URL.")),
+    params(("query" = String, Path, description = "Name of the query, used in its URL.")),
     request_body(
         content(
             (Saved = "application/json"), (String = "text/plain"), (String = "application/sql")
         ),
-        description = "The SQL as text, or in JSON."
+        description = "The SQL, as plain text or JSON."
     ),
     responses((status = 200, description = "The saved query.", body = Listed), ReplaceProblems))]
 pub(super) async fn put_named(
@@ -432,7 +432,7 @@ pub(super) async fn put_named(
 
 /// Delete a saved query
 ///
-/// This deletes all its versions, too.
+/// Also deletes all of its versions.
 #[utoipa::path(delete, path = "/v1/named/{query}", operation_id = "remove_named", tag = "query",
     params(("query" = String, Path, description = "Name of the query.")),
     responses((status = 200, description = "The deleted query.", body = Listed), ReplaceProblems))]

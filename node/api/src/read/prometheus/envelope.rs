@@ -50,13 +50,13 @@ enum ErrorStatus {
     Error,
 }
 
-/// An error in the format of Prometheus.
+/// An error in Prometheus format.
 #[derive(Serialize, ToSchema)]
 #[schema(as = PrometheusError)]
 pub(crate) struct ErrorBody {
     /// Always `error`.
     status: ErrorStatus,
-    /// Kind of the error, such as `bad_data`, `execution` or `timeout`.
+    /// Type of error, such as `bad_data`, `execution` or `timeout`.
     #[serde(rename = "errorType")]
     #[schema(example = "bad_data")]
     error_type: &'static str,
@@ -71,14 +71,14 @@ enum SuccessStatus {
     Success,
 }
 
-/// A successful answer in the format of Prometheus.
+/// A successful response in Prometheus format.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Success<T> {
     /// Always `success`.
     status: SuccessStatus,
     /// The result.
     data: T,
-    /// What may be wrong with the result. Absent if there is nothing.
+    /// Possible problems with the result. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     warnings: Vec<String>,
@@ -126,8 +126,8 @@ pub(super) struct QueryData {
     /// Type of the result.
     #[serde(rename = "resultType")]
     result_type: ResultType,
-    /// Depends on the type. `matrix`: series with `values`. `vector`: series with a `value`.
-    /// `scalar` and `string`: a single `[time, value]`.
+    /// The shape depends on `resultType`. `matrix`: series with `values`. `vector`: series with a
+    /// `value`. `scalar` and `string`: a single `[time, value]`.
     #[schema(value_type = Vec<serde_json::Value>)]
     result: Shape,
 }

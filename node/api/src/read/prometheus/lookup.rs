@@ -1,4 +1,5 @@
-//! Lookups: names of metrics and labels, values of labels, and series.
+//! Answers Prometheus' requests for the names of metrics and labels, the values of labels, and
+//! series.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use serde::Serialize;
 use tallymesh_promql::evaluate::LabelSet;
 use tallymesh_promql::expression::{Leaf, LeafMatcher, selector};
 use tallymesh_promql::limits::{
-    PROMQL_LOOKUP_MS, PROMQL_LOOKUP_QUESTIONS_MAX, PROMQL_LOOKUPS_AT_ONCE, PROMQL_LOOKUPS_MAX,
+    PROMQL_LOOKUP_MS, PROMQL_LOOKUP_QUERIES_MAX, PROMQL_LOOKUPS_AT_ONCE, PROMQL_LOOKUPS_MAX,
 };
 use tallymesh_promql::series::{Dimension, dimensions};
 use tallymesh_promql::{Failure, Notes};
@@ -27,7 +28,7 @@ const NAME: &str = "__name__";
 const ALL: &str = "*";
 const EVENT: &str = "event";
 
-/// Metadata of a metric, in the format of Prometheus.
+/// Metadata of a metric, in Prometheus format.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Metadata {
     /// Type of the metric; always `gauge`.
@@ -293,9 +294,9 @@ async fn found_of_each(
     span_ms: (i64, i64),
     notes: &mut Notes,
 ) -> Result<Vec<BTreeSet<LabelSet>>, Failure> {
-    if leaves.len() > PROMQL_LOOKUP_QUESTIONS_MAX {
+    if leaves.len() > PROMQL_LOOKUP_QUERIES_MAX {
         return Err(Failure::execution(format!(
-            "match[] matches too many metrics: it needs more than {PROMQL_LOOKUP_QUESTIONS_MAX} \
+            "match[] matches too many metrics: it needs more than {PROMQL_LOOKUP_QUERIES_MAX} \
              queries; name the metrics"
         )));
     }
@@ -303,10 +304,10 @@ async fn found_of_each(
     let until = app.monotonic() + app.queries.timeout();
     // More concurrent queries would only wait for each other.
     let at_once = PROMQL_LOOKUPS_AT_ONCE.min(app.config.query.concurrency).max(1);
-    let questions: Vec<_> =
+    let queries: Vec<_> =
         leaves.into_iter().map(|leaf| found(&app.queries, caller, leaf, span_ms, until)).collect();
     let mut out = Vec::new();
-    for (series, own) in in_turns(questions, at_once).await? {
+    for (series, own) in in_turns(queries, at_once).await? {
         out.push(series);
         notes.warnings.extend(own.warnings);
         notes.infos.extend(own.infos);
@@ -317,10 +318,10 @@ async fn found_of_each(
 /// Runs all futures, at most `at_once` at the same time, and keeps their order. The first failure
 /// cancels the others.
 async fn in_turns<T>(
-    questions: Vec<impl Future<Output = Result<T, Failure>>>,
+    queries: Vec<impl Future<Output = Result<T, Failure>>>,
     at_once: usize,
 ) -> Result<Vec<T>, Failure> {
-    futures::stream::iter(questions).buffered(at_once).try_collect().await
+    futures::stream::iter(queries).buffered(at_once).try_collect().await
 }
 
 #[cfg(test)]
@@ -346,10 +347,10 @@ mod tests {
             Ok::<_, Failure>(i)
         };
         let count = 3 * PROMQL_LOOKUPS_AT_ONCE;
-        let questions = (0..count).map(one).collect();
+        let queries = (0..count).map(one).collect();
         let got = tokio::time::timeout(
             Duration::from_secs(60),
-            in_turns(questions, PROMQL_LOOKUPS_AT_ONCE),
+            in_turns(queries, PROMQL_LOOKUPS_AT_ONCE),
         )
         .await;
         assert_eq!(

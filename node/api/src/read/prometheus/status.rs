@@ -1,4 +1,6 @@
-//! Other requests that Prometheus clients make: liveness checks, and lists that are empty here.
+//! Answers the other requests of Prometheus clients: health checks, the server's status and
+//! version, formatting and parsing of expressions, and alert rules. Lists of things that do not
+//! exist here, such as scrape targets, are empty.
 
 use axum::extract::{Path, State};
 use axum::http::Uri;
@@ -35,7 +37,7 @@ pub fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(get_state))
 }
 
-/// Other information that Prometheus' clients ask for.
+/// Other endpoints that Prometheus clients request.
 #[derive(ToSchema)]
 #[schema(as = PrometheusOther, rename_all = "snake_case")]
 #[expect(dead_code, reason = "only the documentation needs it: the path is matched by hand")]
@@ -51,7 +53,7 @@ enum Other {
     Targets,
 }
 
-/// Parts of the server's status.
+/// A section of the server status.
 #[derive(ToSchema)]
 #[schema(as = PrometheusStatus, rename_all = "lowercase")]
 #[expect(dead_code, reason = "only the documentation needs it: the path is matched by hand")]
@@ -63,7 +65,7 @@ enum Status {
     WalReplay,
 }
 
-/// States of the server.
+/// The server state to check.
 #[derive(ToSchema)]
 #[schema(as = PrometheusState, rename_all = "lowercase")]
 #[expect(dead_code, reason = "only the documentation needs it: the path is matched by hand")]
@@ -75,8 +77,8 @@ enum NodeState {
 /// Get other information
 ///
 /// `format_query` formats the expression in `query`, and `parse_query` returns its syntax tree.
-/// `rules` and `alerts` have the alert rules of this cluster. The others are empty, as for a
-/// Prometheus that has none of these.
+/// `rules` and `alerts` return this cluster's alert rules. The other endpoints return empty
+/// results, like a Prometheus server with nothing to report.
 #[utoipa::path(
     get, path = "/prometheus/api/v1/{what}", operation_id = "prometheus_other", tag = "prometheus",
     params(
@@ -84,7 +86,7 @@ enum NodeState {
         ("query" = Option<String>, Query, description = "A PromQL expression.")
     ),
     responses(
-        (status = 200, description = "The result in the format of Prometheus.", body = Object),
+        (status = 200, description = "The result, in Prometheus format.", body = Object),
         PrometheusProblems
     ),
 )]
@@ -109,7 +111,7 @@ async fn get_other(
         ("query" = Option<String>, Query, description = "A PromQL expression.")
     ),
     responses(
-        (status = 200, description = "The result in the format of Prometheus.", body = Object),
+        (status = 200, description = "The result, in Prometheus format.", body = Object),
         PrometheusProblems
     ),
 )]
@@ -156,15 +158,15 @@ async fn other(
 
 /// Get status information
 ///
-/// Parts that do not exist in Tallymesh are empty.
+/// Sections that do not apply to Tallymesh are empty.
 #[utoipa::path(
     get,
     path = "/prometheus/api/v1/status/{what}",
     operation_id = "prometheus_status",
     tag = "prometheus",
-    params(("what" = inline(Status), Path, description = "Part of the status.")),
+    params(("what" = inline(Status), Path, description = "The status section to return.")),
     responses(
-        (status = 200, description = "The status in the format of Prometheus.", body = Object),
+        (status = 200, description = "The status, in Prometheus format.", body = Object),
         PrometheusProblems
     ),
 )]
@@ -186,11 +188,11 @@ async fn get_status(
     success(&form, data, Notes::default()).await
 }
 
-/// Check that the Prometheus API is here
+/// Check that the Prometheus API is available
 #[utoipa::path(
     get, path = "/prometheus/", operation_id = "prometheus_greeting", tag = "prometheus",
     responses(
-        (status = 200, description = "A short text.", body = String, content_type = "text/plain"),
+        (status = 200, description = "A short message.", body = String, content_type = "text/plain"),
         PrometheusProblems
     ),
 )]
@@ -284,12 +286,12 @@ async fn series_counts(app: &AppState, caller: &Caller) -> Value {
     })
 }
 
-/// Version information, in the format of Prometheus.
+/// Version information, in Prometheus format.
 #[derive(Serialize, ToSchema)]
 #[schema(as = PrometheusBuildInfo)]
 struct BuildInfo {
-    /// Version of Prometheus with a similar API. Grafana uses it to decide which requests it can
-    /// send.
+    /// The Prometheus version whose API this one resembles. Grafana uses it to decide which
+    /// requests it can send.
     version: &'static str,
     /// Version of this node.
     revision: &'static str,

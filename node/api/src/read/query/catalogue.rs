@@ -19,34 +19,35 @@ use crate::panel_metrics::PANEL_METRICS;
 /// All metrics that can be queried.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Catalogue {
-    /// Defined metrics, then those of events, each by name.
+    /// Defined metrics followed by event metrics, each sorted by name.
     metrics: Vec<Metric>,
 }
 
 /// A metric.
 #[derive(Serialize, ToSchema)]
 struct Metric {
-    /// Name for queries.
+    /// Name to use in queries.
     name: String,
-    /// Whether it was defined, or comes from the events of that name.
+    /// Whether this is a defined metric or the metric for an event name.
     kind: Kind,
     /// What the metric counts.
     description: String,
-    /// Dimensions to group by and to filter.
+    /// Dimensions available for grouping and filtering.
     dimensions: Vec<String>,
-    /// Names of the events that a defined metric counts. Absent for metrics of events.
+    /// Names of the events that a defined metric counts. Absent for event metrics.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     events: Vec<String>,
-    /// Whether the node defined the metric by itself, for a dashboard that is shown all the time.
-    /// Queries about its events use it automatically. Absent if false.
+    /// Whether the node defined the metric automatically, for a dashboard that is constantly on
+    /// display. Queries on its events use it automatically. Absent if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     automatic: bool,
     /// Number of combinations of dimension values in use.
     cardinality: u64,
-    /// Maximum number of such combinations. Further ones are counted together as `__other__`. For
-    /// the metric `__other__`: the maximum number of event names in each shard.
+    /// Maximum number of dimension value combinations. Additional combinations are counted together
+    /// as `__other__`. For the `__other__` metric, this is the maximum number of event names per
+    /// shard.
     budget: u64,
     /// Number of events that were counted as `__other__`, since the data directory was created.
     other_events: u64,
@@ -67,7 +68,7 @@ struct Offending {
     samples: Vec<String>,
 }
 
-/// Whether a metric was defined, or comes from the events of its name.
+/// Whether a metric is a defined metric or the metric for an event name.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = MetricKind)]
@@ -78,7 +79,7 @@ enum Kind {
 
 /// List metrics
 ///
-/// Defined metrics, then one for each event name that has arrived, each by name.
+/// Returns defined metrics followed by one metric per event name received, each sorted by name.
 #[utoipa::path(
     get,
     path = "/v1/metrics",

@@ -36,14 +36,15 @@ const COLUMNS: [(&str, &[&str]); 3] = [
 
 #[derive(Debug, clap::Args)]
 pub struct AgainstArgs {
-    /// Compare with a table of your own instead: the address of its ClickHouse, and a SELECT of
+    /// Compare with your own table instead: a ClickHouse URL followed by a SELECT that returns
     /// date, event and count
     #[arg(long, value_name = "URL SELECT")]
     against: Option<String>,
-    /// File with the password for this ClickHouse; or set TALLYMESH_AGAINST_PASSWORD
+    /// File with the password for that ClickHouse server; alternatively, set
+    /// TALLYMESH_AGAINST_PASSWORD
     #[arg(long, value_name = "FILE", requires = "against")]
     against_password_file: Option<PathBuf>,
-    /// Time zone in which the days of your table begin
+    /// Time zone of the dates in your table
     #[arg(long, value_name = "ZONE", requires = "against", default_value = "UTC")]
     tz: String,
 }

@@ -1,5 +1,6 @@
 //! `tallymesh cluster certs`: creates certificates and secrets for a cluster that has no
-//! certificate authority yet, and a configuration file that lists these files and all nodes.
+//! certificate authority yet. It also writes a configuration file that lists these files and all
+//! nodes.
 
 use std::fmt::Display;
 use std::fs::{self, OpenOptions};
@@ -20,29 +21,29 @@ use crate::output::{Format, OutputArgs, Table, program};
 const EXAMPLES: &str = "\
 Examples:
   Create the files for three nodes; each node needs ca.pem, cookie, admin-key, cluster.toml and \
-                        the two files with its name:
+                        the two files named after it:
     tallymesh cluster certs --dir ./certs --nodes n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
 
-  A cluster on this machine alone, to try one, needs no addresses:
+  To try out a cluster on this machine, omit the addresses:
     tallymesh cluster certs --dir ./certs --nodes n1,n2,n3
     tallymesh serve --config ./certs/cluster.toml --node n1    # and the other two
 
-  Add a fourth node later, with the same CA; the others need no change:
+  Add a fourth node later, with the same CA; the existing nodes need no changes:
     tallymesh cluster certs --dir ./certs --nodes n4=10.0.0.4
 
-  Renew certificates before they expire; a running node uses changed files without a restart:
+  Renew certificates before they expire; running nodes pick up the new files without a restart:
     tallymesh cluster certs --dir ./certs --nodes n1,n2,n3,n4 --renew
 
-If you have a CA of your own, you need none of this: set peer.tls_ca, tls_cert and tls_key to its \
-                        files.";
+If you have your own CA, you do not need this command: point peer.tls_ca, tls_cert and tls_key at \
+                        your own files.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct CertsArgs {
-    /// Directory for the files; existing ones are kept
+    /// Output directory; existing files are kept
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Names and addresses of the nodes; without addresses, all are on this machine
+    /// Names and addresses of the nodes; omit the addresses to run all nodes on this machine
     #[arg(long, value_name = "NAME[=HOST[:PORT]],...", value_delimiter = ',', required = true)]
     nodes: Vec<String>,
     /// How long a node's certificate is valid
@@ -53,7 +54,7 @@ pub struct CertsArgs {
         value_parser = clap::value_parser!(u32).range(1..=3_650)
     )]
     days: u32,
-    /// Replace existing certificates; the CA and the cookie stay
+    /// Replace existing certificates; the CA and the cookie are kept
     #[arg(long)]
     renew: bool,
     #[command(flatten)]
@@ -82,11 +83,11 @@ pub fn run(args: CertsArgs) -> Result<(), CliError> {
     let mut asked: Vec<NodeArgument> = args.nodes.iter().map(|node| named(node)).collect();
     asked.sort();
     asked.dedup_by(|a, b| a.0 == b.0);
-    let fleet = CertsDir { dir: args.dir, days: args.days, renew: args.renew };
-    let (files, nodes) = make(&fleet, &asked)?;
+    let certs = CertsDir { dir: args.dir, days: args.days, renew: args.renew };
+    let (files, nodes) = make(&certs, &asked)?;
     as_table(&files, args.days).print(args.output.format)?;
     if args.output.format == Format::Table {
-        eprintln!("{}", what_next(&fleet, &files, nodes.iter().all(is_here)));
+        eprintln!("{}", what_next(&certs, &files, nodes.iter().all(is_here)));
     }
     Ok(())
 }
@@ -102,10 +103,10 @@ fn named(node: &str) -> NodeArgument {
 /// Creates the missing certificates and configuration entries. Returns the files, and all nodes in
 /// the configuration.
 fn make(
-    fleet: &CertsDir,
+    certs: &CertsDir,
     asked: &[NodeArgument],
 ) -> Result<(ClusterFiles, Vec<NodeEntry>), CliError> {
-    let path = fleet.dir.join(CONFIG);
+    let path = certs.dir.join(CONFIG);
     let cannot = |error: &dyn Display| CliError::Failed(format!("{}: {error}", path.display()));
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -114,18 +115,18 @@ fn make(
     let Nodes { nodes: mut all } = toml::from_str(&text).map_err(|e| cannot(&e))?;
     let new = Nodes { nodes: missing(&all, asked)? };
     let names: Vec<String> = asked.iter().map(|(name, _)| name.clone()).collect();
-    let files = fleet.create_missing(&names, &SystemClock::new()).map_err(|error| match error {
+    let files = certs.create_missing(&names, &SystemClock::new()).map_err(|error| match error {
         CertsError::Name(_) => CliError::Usage(error.to_string()),
         error => CliError::Failed(error.to_string()),
     })?;
     if !new.nodes.is_empty() {
         let mut first = String::new();
         if text.is_empty() {
-            first = settings(&fleet.dir, &files);
+            first = settings(&certs.dir, &files);
             if !new.nodes.iter().all(is_here) {
                 // Other machines can reach these nodes, so they need a key from the start.
                 let (path, _) =
-                    admin_key(&fleet.dir).map_err(|error| CliError::Failed(error.to_string()))?;
+                    admin_key(&certs.dir).map_err(|error| CliError::Failed(error.to_string()))?;
                 first += &format!(
                     "\n[auth]\nadmin_key_file = {}\n",
                     toml::Value::from(path.display().to_string())
@@ -240,9 +241,9 @@ fn as_table(files: &ClusterFiles, days: u32) -> Table {
     table
 }
 
-fn what_next(fleet: &CertsDir, files: &ClusterFiles, are_here: bool) -> String {
+fn what_next(certs: &CertsDir, files: &ClusterFiles, are_here: bool) -> String {
     let new = |status: FileStatus| if status == FileStatus::New { "new" } else { "kept" };
-    let (dir, program) = (fleet.dir.display(), program());
+    let (dir, program) = (certs.dir.display(), program());
     let kept = if files.nodes.iter().any(|node| node.status == FileStatus::Kept) {
         "\nTo replace existing certificates, use --renew.\n"
     } else {
@@ -250,7 +251,7 @@ fn what_next(fleet: &CertsDir, files: &ClusterFiles, are_here: bool) -> String {
     };
     let start = |name: &str| format!("\n  {program} serve --config {dir}/{CONFIG} --node {name}");
     let starts: String = files.nodes.iter().map(|node| start(&node.node)).collect();
-    let key = fleet.dir.join(ADMIN_KEY);
+    let key = certs.dir.join(ADMIN_KEY);
     let has_key = !are_here && key.exists();
     let key_to_copy = if has_key { "admin-key, " } else { "" };
     let clients = if has_key {

@@ -13,48 +13,50 @@ use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, print_json};
 
 const REMOVE: &str = "\
-Removes a node that was drained or is lost for good, and copies its replicas to other nodes. This \
-                      is refused if events would be lost. Afterwards another node may have the \
-                      same name, but the old data directory cannot be used again.
+Removes a drained or permanently lost node and re-creates its replicas on other nodes. The command \
+                       is refused if events would be lost. Afterwards, a new node can reuse the \
+                       name, but not the old data directory.
 
 Examples:
   Remove a node that will not come back:
     tallymesh cluster remove n3
 
-  Make the cluster smaller; drain waits until the node is empty:
+  Scale the cluster down; drain waits until the node is empty:
     tallymesh cluster drain n5
     tallymesh cluster remove n5
 
-  Show what would be copied, and whether it would be refused:
+  Show what would be copied, and whether the removal would be refused:
     tallymesh cluster remove n3 --dry-run";
 
 const RECOVER: &str = "\
-The last resort if a majority of replicas is lost for good, for example two nodes of three. If one \
-                       of the lost nodes may come back with its disk, bring it back instead: then \
-                       no data is lost.
+Use this as a last resort when a majority of replicas is permanently lost, for example two of \
+                       three nodes. If you can bring one of the lost nodes back with its disk, do \
+                       that instead, so that no data is lost.
 
-  1. On the node with the most data, which is running or can be started as usual (it starts \
-                       without the others):
+  1. Pick the node with the most data. If it is not running, start it as usual (it does not need \
+                       the others to start). On that node, run:
        tallymesh cluster recover --dry-run
-     This lists the shards that can continue, their events, and how many are known to be missing.
-  2. Make sure that the lost nodes cannot come back with their old data: switch them off, or empty \
+     This lists the recoverable shards, their event counts, and how many events are known to be \
+                       missing.
+  2. Make sure that the lost nodes cannot come back with their old data: shut them down or wipe \
                        their data directories.
   3. tallymesh cluster recover
-     The node continues with its own replicas and accepts writes again. Clients can resend the \
-                       events that they still have: events with ids are not counted twice.
-  4. If it says that other nodes have the last replica of some shards, do the same there.
+     The node continues with its own replicas and accepts writes again. Clients can resend any \
+                       events they still have; events with ids are not counted twice.
+  4. If the command reports that other nodes hold the last replica of some shards, repeat these \
+                       steps on those nodes.
   5. Start new nodes with empty directories and --join. With three nodes, each shard has three \
                        replicas again.
 
-Without replication, the shards of a lost node are lost with it. With --give-up they start again, \
-                       empty.";
+Without replication, losing a node also loses its shards. Use --give-up to re-create them as empty \
+                       shards.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE)]
 pub struct RemoveArgs {
     /// Name of the node
     node: String,
-    /// Show the steps without taking them
+    /// Show the planned steps without running them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -66,13 +68,13 @@ pub struct RemoveArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = RECOVER)]
 pub struct RecoverArgs {
-    /// Show what would continue and what is missing, without changing anything
+    /// Show what would be recovered and what is missing, without changing anything
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
-    /// Start shards without any replica left again, empty
+    /// Re-create shards that have no surviving replica as empty shards
     #[arg(long)]
     give_up: bool,
     #[command(flatten)]

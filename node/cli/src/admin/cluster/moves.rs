@@ -20,20 +20,21 @@ Examples:
   Show what would be moved:
     tallymesh cluster drain n3 --dry-run
 
-  Move all shards off a node before you stop it for good; this waits until they are gone:
+  Move all shards off a node before decommissioning it, and wait until they have moved:
     tallymesh cluster drain n3
 
-  Cancel that:
+  Undo the drain:
     tallymesh cluster drain n3 --undo";
 
 const MOVE: &str = "\
 Examples:
-  Make n2 the leader of shard 4; it gets a replica if it has none:
+  Make n2 the leader of shard 4; a replica is created on n2 if needed:
     tallymesh cluster move 4 n2";
 
 const REBALANCE: &str = "\
 Examples:
-  Show the moves that would balance the cluster; it makes them by itself, one at a time:
+  Show the moves that would balance the cluster; the cluster performs them automatically, one at a \
+                        time:
     tallymesh cluster rebalance --dry-run";
 
 #[derive(Debug, clap::Args)]
@@ -41,7 +42,7 @@ Examples:
 pub struct DrainArgs {
     /// Name of the node
     node: String,
-    /// Show the steps without taking them
+    /// Show the planned steps without running them
     #[arg(long)]
     dry_run: bool,
     /// Let a drained node hold shards again
@@ -54,11 +55,11 @@ pub struct DrainArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = MOVE)]
 pub struct MoveArgs {
-    /// Number of the shard
+    /// Shard number
     shard: u16,
     /// Name of the new leader
     node: String,
-    /// Show the step without taking it
+    /// Show the planned step without running it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -68,7 +69,7 @@ pub struct MoveArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = REBALANCE)]
 pub struct RebalanceArgs {
-    /// Show the steps without taking them
+    /// Show the planned steps without running them
     #[arg(long, required = true)]
     dry_run: bool,
     #[command(flatten)]
@@ -82,7 +83,7 @@ struct How {
     /// Do not wait for the result
     #[arg(long)]
     no_wait: bool,
-    /// Longest wait; after that, the cluster continues in the background
+    /// Maximum time to wait, in seconds; after that, the operation continues in the background
     #[arg(long, value_name = "S", default_value_t = 600)]
     wait: u64,
     #[command(flatten)]

@@ -11,23 +11,23 @@ use crate::output::{Format, OutputArgs, Table, print_json};
 
 const EXAMPLES: &str = "\
 Examples:
-  List the settings that can be changed while the cluster runs:
+  List the settings that can be changed at runtime:
     tallymesh cluster settings
 
   Keep three replicas of every shard; first show what would be copied:
     tallymesh cluster settings replication=3 --dry-run
     tallymesh cluster settings replication=3
 
-  Keep as many as there are nodes, but at most three:
+  Keep one replica per node, up to three:
     tallymesh cluster settings replication=auto
 
-  Keep counts by minute and by hour for longer:
+  Keep per-minute and hourly counts for longer:
     tallymesh cluster settings retention.minute=180d retention.hour=3y";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct SettingsArgs {
-    /// New values; without any, all settings are listed
+    /// Settings to change; omit to list all settings
     #[arg(value_name = "NAME=VALUE")]
     set: Vec<String>,
     /// Show what would be moved, without changing anything

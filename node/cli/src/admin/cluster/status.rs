@@ -24,17 +24,17 @@ Examples:
   Watch the cluster, for example while you stop a node:
     tallymesh cluster status --watch
 
-  For scripts: exit code 0 if all is well, 1 with an explanation if something is wrong, 3 if no \
-                        node answers:
+  For scripts: exits with 0 if the cluster is healthy, 1 (with an explanation) if it is not, and 3 \
+                        if no node responds:
     tallymesh cluster status --check -o json";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct StatusArgs {
-    /// Update the output until Ctrl-C
+    /// Refresh the output until you press Ctrl-C
     #[arg(long, short = 'w')]
     watch: bool,
-    /// Interval of --watch
+    /// Refresh interval for --watch, in milliseconds
     #[arg(
         long,
         value_name = "MS",
@@ -43,7 +43,7 @@ pub struct StatusArgs {
         requires = "watch"
     )]
     interval: u64,
-    /// Fail with an explanation unless all nodes are ready and all shards have a leader and all
+    /// Fail with an explanation unless all nodes are ready and every shard has a leader and all its
     /// replicas
     #[arg(long, conflicts_with = "watch")]
     check: bool,

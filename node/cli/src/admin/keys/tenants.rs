@@ -8,11 +8,11 @@ use crate::output::{Format, OutputArgs, Table, print_json};
 
 const EXAMPLES: &str = "\
 Examples:
-  Create a tenant, whose data is invisible to others, and its first key:
+  Create a tenant and its first key; other tenants cannot see its data:
     tallymesh tenants create shop
     tallymesh keys create --tenant shop --admin
 
-  Limit it to a thousand events per second, over all nodes:
+  Limit it to 1,000 events per second across all nodes:
     tallymesh tenants limits shop --events-per-s 1000
 
   Show the limits of all tenants:
@@ -31,9 +31,9 @@ enum Action {
     Create(NamedArgs),
     /// List tenants and their limits
     Ls(LsArgs),
-    /// Set the limits of a tenant; limits that are not given are removed
+    /// Set a tenant's limits; any limit you omit is removed
     Limits(LimitsArgs),
-    /// Show the events, users and sessions of a tenant by day
+    /// Show a tenant's daily events, users and sessions
     Usage(NamedArgs),
 }
 
@@ -59,10 +59,10 @@ struct LsArgs {
 struct LimitsArgs {
     /// Name of the tenant
     tenant: String,
-    /// Events per second, over all nodes
+    /// Maximum events per second, across all nodes
     #[arg(long, value_name = "N")]
     events_per_s: Option<u64>,
-    /// Queries that run at the same time, at each node
+    /// Maximum concurrent queries, per node
     #[arg(long, value_name = "N")]
     queries: Option<u32>,
     #[command(flatten)]

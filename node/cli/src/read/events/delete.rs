@@ -15,27 +15,27 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of lines printed for the list of days.
 const LINES_MAX: usize = 40;
 
-/// Remove events from all counts, for example a faulty import, or forget users.
+/// Remove events (such as a bad import) from all counts, or forget users.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  Show how many events came with an import, by day and name:
+  Show how many events an import added, by day and name:
     tallymesh events delete --import march --dry-run
 
   Remove them, and send corrected ones:
     tallymesh events delete --import march
     tallymesh seed --file march.ndjson --time-zone Europe/Berlin --import march-2
 
-  Remove the test purchases of one morning:
+  Remove one morning's test purchases:
     tallymesh events delete --event purchase --from 2026-03-01T08:00:00Z --to 2026-03-01T09:30:00Z \
                         --filter plan:test
 
-  Forget a user who asked for it:
+  Forget a user at their request:
     tallymesh events delete --user ada
 
-All metrics are recomputed without the removed events, and their ids are forgotten, so that \
-                        corrected events with the same ids count. This cannot be undone.
+All metrics are recomputed without the removed events, and their ids are forgotten, so corrected \
+                        events with the same ids will be counted. This cannot be undone.
 
-Forgetting a user deletes all their events and their profile, but the counts stay.")]
+Forgetting a user deletes all their events and their profile, but does not change the counts.")]
 pub struct DeleteArgs {
     /// Events sent with `seed --import NAME` or the header `Import-Label`
     #[arg(long, value_name = "NAME")]
@@ -43,7 +43,7 @@ pub struct DeleteArgs {
     /// Events with this name
     #[arg(long, value_name = "NAME")]
     event: Option<String>,
-    /// Start of the range, by the time of the events
+    /// Start of the range, by event time
     #[arg(
         long,
         value_name = "TIME",
@@ -51,10 +51,11 @@ pub struct DeleteArgs {
         allow_hyphen_values = true
     )]
     from: Option<String>,
-    /// End of the range, exclusive [default: none, so events from clocks that are ahead go too]
+    /// End of the range, exclusive [default: none, so events with future timestamps are also
+    /// removed]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
-    /// dimension:value, as for `tallymesh events`; repeatable, and all must match
+    /// Filter such as dimension:value, as in `tallymesh events`; repeatable, and all must match
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
     /// Forget a user, by user id or anonymous id; repeatable

@@ -1,4 +1,5 @@
-//! The four most frequent queries of a dashboard, measured one after the other over one connection.
+//! Measures the latency of the four most frequent dashboard queries, one after the other over one
+//! connection.
 
 use std::time::Duration;
 

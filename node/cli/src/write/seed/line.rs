@@ -1,5 +1,5 @@
-//! Prepares one line of a file for sending: finds the event's time and id, wherever they are in the
-//! line, and adds them.
+//! Prepares one line of a file for sending: finds the event's time and id, in whichever fields the
+//! line has them, and adds them as the fields that the node reads.
 //!
 //! An event without an id gets one derived from its line, and from how many times the same line
 //! occurred earlier in the file. So each line is counted once, however often the file is sent: even

@@ -1,6 +1,7 @@
-//! Finds the new lines in a file that was sent before. A changed line counts as new while its old
-//! version stays counted, so the user should be told. The node reports only how many events of a
-//! request are new; therefore the first requests are small ([`lines_at_once`]).
+//! Finds out which lines are new when a file is sent again. The user should be told, because a
+//! changed line counts as new while its old version stays counted. The node reports only how many
+//! events of a request are new, not which; therefore the first requests are small
+//! ([`lines_at_once`]).
 
 use crate::client::sender::Totals;
 use crate::output::grouped;

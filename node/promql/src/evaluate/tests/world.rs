@@ -1,5 +1,6 @@
-//! Series written in the notation of Prometheus' tests, which stand in for the shards. Each sample
-//! represents an event with that value; for counters, it is the number of events so far.
+//! Test data that stands in for the shards: series written in the notation of Prometheus' tests.
+//! Each sample represents an event with that value; for counters, it is the number of events so
+//! far.
 
 use std::collections::BTreeSet;
 

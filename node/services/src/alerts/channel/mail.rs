@@ -39,9 +39,9 @@ pub async fn deliver(
     let server = Server::parse(&email.server.0).map_err(DeliveryError::Permanent)?;
     // The cluster's own mail server was chosen by the operators, so it may have a private address.
     let may_be_private = may_be_private || email.server == *own_server;
-    let handed_over =
-        tokio::time::timeout(CHANNEL_TIMEOUT, hand_over(email, &server, may_be_private)).await;
-    let Ok(handed_over) = handed_over else {
+    let submitted =
+        tokio::time::timeout(CHANNEL_TIMEOUT, submit(email, &server, may_be_private)).await;
+    let Ok(submitted) = submitted else {
         let (Server { host, port, .. }, seconds) = (&server, CHANNEL_TIMEOUT.as_secs());
         let why = format!(
             "{host} did not accept the mail within {seconds} s: is port {port} right (587 and 465 \
@@ -49,7 +49,7 @@ pub async fn deliver(
         );
         return Err(DeliveryError::Retryable { why, after: None });
     };
-    let (mut connection, refused) = handed_over?;
+    let (mut connection, refused) = submitted?;
     // The server has accepted the mail, even if closing the session fails.
     drop(tokio::time::timeout(GOODBYE_MAX, connection.quit()).await);
     if refused.is_empty() {
@@ -61,8 +61,8 @@ pub async fn deliver(
     )))
 }
 
-/// Hands the mail to the server. Also returns recipients that the server refused.
-async fn hand_over(
+/// Submits the mail to the server. Also returns recipients that the server refused.
+async fn submit(
     email: &Email,
     server: &Server,
     may_be_private: bool,

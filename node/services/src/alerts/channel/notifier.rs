@@ -1,7 +1,8 @@
 //! Delivers alert messages. The user who configures a channel chooses its URL, but must not be able
 //! to reach through the node what only the node can access, such as its own ports, private networks
 //! or a cloud's metadata service. So every address is checked when connecting, regardless of
-//! earlier DNS results, and redirects are not followed.
+//! earlier DNS results, and redirects are not followed. Private addresses are only allowed with
+//! `alerts.private_targets`, and for the cluster's own mail server.
 
 use std::error::Error as _;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,5 @@
-//! The format of PagerDuty. The incident's id is the deduplication key, so duplicates do not open
-//! another incident.
+//! Formats alert messages for PagerDuty. The incident's id is the deduplication key, so duplicates
+//! do not open another incident.
 
 use serde_json::{Value, json};
 use tallymesh_protocol::alert::Message;

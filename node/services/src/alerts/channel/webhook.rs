@@ -1,5 +1,5 @@
-//! The format of Prometheus' Alertmanager (version 4), which many tools accept. Only the fields in
-//! `tallymesh` are our own.
+//! Formats alert messages for webhooks like Prometheus' Alertmanager (version 4), whose format many
+//! tools accept. Only the fields under the key `tallymesh` are our own.
 
 use std::collections::BTreeMap;
 

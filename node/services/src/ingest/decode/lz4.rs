@@ -1,4 +1,5 @@
-//! Decodes lz4 frames (`lz4_Frame_format.md`), also several in a row, and skips skippable ones.
+//! Decodes one or more consecutive lz4 frames (`lz4_Frame_format.md`). Frames that are marked as
+//! skippable are ignored.
 //!
 //! `lz4_flex` accepts a stream that ends between two blocks as complete, so a truncated body would
 //! lose its end silently. Therefore all frames are first checked for their end marks, using only

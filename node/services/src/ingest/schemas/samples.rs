@@ -1,5 +1,5 @@
 //! Keeps a few sample events of each name from the last day. Each event of that day has the same
-//! chance of being kept. No side effects.
+//! chance of being kept. This module does no I/O.
 
 use std::collections::BTreeMap;
 

@@ -86,7 +86,7 @@ impl GeoDatabase {
                      {error}",
                     self.path.display()
                 );
-                tracing::error!(detail = warning, "cannot use the database of places");
+                tracing::error!(error = warning, "cannot use the database of places");
                 state.warning = Some(warning);
             }
         }

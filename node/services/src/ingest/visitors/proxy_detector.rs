@@ -1,5 +1,5 @@
 //! Detects that visitors are hidden behind a proxy, and names the setting that fixes it. Without
-//! that setting, all visitors of a site appear to be located at its proxy. No side effects.
+//! that setting, all visitors of a site appear to be located at its proxy. This module does no I/O.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The audit layer `tables`: checks that the open-format tables contain the same data as the
-//! shards. The publisher does this itself, so that files and shard are compared at the same log
-//! index.
+//! Checks that the open tables contain the same data as the shards; audits report this as the layer
+//! `tables`. The actor that publishes the tables does this itself, so that files and shard are
+//! compared at the same log index.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

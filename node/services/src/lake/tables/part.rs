@@ -1,4 +1,4 @@
-//! One shard's part of an open-format table: its history files, and copies of the data that is not
+//! Gathers one shard's part of an open table: its history files, and copies of the data that is not
 //! in files yet.
 
 use std::collections::BTreeSet;

@@ -1,10 +1,10 @@
-//! Coordinates nodes that publish tables in a shared store. They exchange requests and parts
-//! through files there:
+//! Coordinates nodes that publish open tables in a shared store. Through files there, they tell
+//! each other which tables clients have requested, and hand over each shard's part of a table:
 //!
 //! ```text
 //! _tables/default/rollups_1h/asked      written by the node that is asked
-//!                            part-7     by who leads shard 7
-//!                            current    by who leads the first shard, from all parts
+//!                            part-7     by the leader of shard 7
+//!                            current    by the leader of the first shard, from all parts
 //! ```
 
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
-//! Where the files of open-format tables are stored: in the shared store, or on this node's disk if
-//! there is no shared store.
+//! Stores the files of open tables: in the shared store, or on this node's disk if there is no
+//! shared store.
 //!
 //! History files are either in the store already or hard-linked, so that a shard may delete a file
 //! while a client is still reading it.

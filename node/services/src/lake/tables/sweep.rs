@@ -1,4 +1,4 @@
-//! Deletes files that no open-format table needs any more.
+//! Deletes files that no open table needs any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 

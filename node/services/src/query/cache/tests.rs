@@ -69,7 +69,7 @@ fn answer(number: usize, answered: u32) -> Answer {
     Answer { data: Rows::default(), cursor: None, receipt }
 }
 
-fn question(text: &str, is_closed: bool) -> CacheKey {
+fn cache_key(text: &str, is_closed: bool) -> CacheKey {
     CacheKey {
         tenant: Tenant::default(),
         kind: "query",
@@ -83,11 +83,11 @@ fn question(text: &str, is_closed: bool) -> CacheKey {
 impl Bench {
     /// Runs a query, and returns the number of the evaluation that produced the answer, and the
     /// answer's age.
-    async fn ask(&self, question: CacheKey) -> (usize, Option<u64>) {
+    async fn ask(&self, cache_key: CacheKey) -> (usize, Option<u64>) {
         let evaluate = async { Ok(answer(self.evaluated.fetch_add(1, Ordering::Relaxed) + 1, 4)) };
         let got = self
             .cache
-            .answer(question, |_| self.late_changes.load(Ordering::Relaxed), evaluate)
+            .answer(cache_key, |_| self.late_changes.load(Ordering::Relaxed), evaluate)
             .await
             .expect("answered");
         (got.receipt.from.parse().expect("a number"), got.receipt.cache_age_ms)
@@ -101,23 +101,23 @@ impl Bench {
 #[tokio::test]
 async fn equal_queries_share_an_answer_with_its_age() {
     let bench = bench(|_| {});
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
     bench.clock.turn(7);
-    assert_eq!(bench.ask(question("a", false)).await, (1, Some(7_000)));
-    assert_eq!(bench.ask(question("b", false)).await, (2, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, Some(7_000)));
+    assert_eq!(bench.ask(cache_key("b", false)).await, (2, None));
     assert_eq!(bench.hits(), (1, 2));
 }
 
 #[tokio::test]
 async fn tenants_do_not_share_answers() {
     let bench = bench(|_| {});
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
     assert_eq!(
-        bench.ask(CacheKey { tenant: Tenant::new("other"), ..question("a", false) }).await,
+        bench.ask(CacheKey { tenant: Tenant::new("other"), ..cache_key("a", false) }).await,
         (2, None)
     );
-    assert_eq!(bench.ask(CacheKey { kind: "ratio", ..question("a", false) }).await, (3, None));
-    assert_eq!(bench.ask(question("a", false)).await, (1, Some(0)));
+    assert_eq!(bench.ask(CacheKey { kind: "ratio", ..cache_key("a", false) }).await, (3, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, Some(0)));
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn settings_and_definitions_are_part_of_the_key() {
     let bench = bench(|_| {});
     let asked = |settings, definitions| CacheKey {
         agreed: Versions { settings, definitions },
-        ..question("a", true)
+        ..cache_key("a", true)
     };
     for (agreed, answered) in
         [((1, 1), (1, None)), ((2, 1), (2, None)), ((2, 2), (3, None)), ((2, 2), (3, Some(0)))]
@@ -137,32 +137,32 @@ async fn settings_and_definitions_are_part_of_the_key() {
 #[tokio::test]
 async fn late_data_invalidates_answers_about_closed_time_at_once() {
     let bench = bench(|_| {});
-    assert_eq!(bench.ask(question("a", true)).await, (1, None));
-    assert_eq!(bench.ask(question("a", true)).await, (1, Some(0)));
+    assert_eq!(bench.ask(cache_key("a", true)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", true)).await, (1, Some(0)));
     bench.late_changes.fetch_add(1, Ordering::Relaxed);
-    assert_eq!(bench.ask(question("a", true)).await, (2, None));
-    assert_eq!(bench.ask(question("a", true)).await, (2, Some(0)));
+    assert_eq!(bench.ask(cache_key("a", true)).await, (2, None));
+    assert_eq!(bench.ask(cache_key("a", true)).await, (2, Some(0)));
 }
 
 #[tokio::test]
 async fn late_data_shortens_the_lifetime_of_answers_about_current_time() {
     let bench = bench(|_| {});
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
     bench.late_changes.fetch_add(1, Ordering::Relaxed);
     bench.clock.turn(7);
-    assert_eq!(bench.ask(question("a", false)).await, (1, Some(7_000)));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, Some(7_000)));
     bench.clock.turn(3);
-    assert_eq!(bench.ask(question("a", false)).await, (2, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (2, None));
     bench.clock.turn(20);
-    assert_eq!(bench.ask(question("a", false)).await, (2, Some(20_000)), "nothing changed since");
+    assert_eq!(bench.ask(cache_key("a", false)).await, (2, Some(20_000)), "nothing changed since");
     assert_eq!(bench.cache.stats.invalidated.get(), 1);
 }
 
 #[tokio::test]
 async fn a_range_that_has_closed_meanwhile_gets_another_key() {
     let bench = bench(|_| {});
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
-    assert_eq!(bench.ask(question("a", true)).await, (2, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", true)).await, (2, None));
 }
 
 /// An evaluation that signals when it starts, and finishes only when the test lets it.
@@ -178,7 +178,7 @@ async fn held(
         go.notified().await;
         result
     };
-    bench.cache.answer(question("a", false), |_| 0, evaluate).await
+    bench.cache.answer(cache_key("a", false), |_| 0, evaluate).await
 }
 
 #[tokio::test]
@@ -199,34 +199,35 @@ async fn concurrent_queries_share_one_evaluation() {
 #[tokio::test]
 async fn a_query_near_expiry_refreshes_the_answer_while_others_use_the_old_one() {
     let bench = bench(|c| c.jitter = Period::ZERO);
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
     bench.clock.turn(44);
-    assert_eq!(bench.ask(question("a", false)).await, (1, Some(44_000)));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, Some(44_000)));
     bench.clock.turn(1);
     let (begun, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let renewing = tokio::spawn(held(bench.clone(), begun.clone(), go.clone(), Ok(answer(2, 4))));
     begun.notified().await;
-    assert_eq!(bench.ask(question("a", false)).await, (1, Some(45_000)), "nobody waits");
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, Some(45_000)), "nobody waits");
     go.notify_one();
     assert_eq!(renewing.await.expect("no panic").expect("answered").receipt.cache_age_ms, None);
-    assert_eq!(bench.ask(question("a", false)).await, (2, Some(0)));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (2, Some(0)));
     assert_eq!(bench.hits(), (3, 2));
 }
 
 #[tokio::test]
 async fn a_failed_or_cancelled_refresh_keeps_the_old_answer() {
     let bench = bench(|c| c.jitter = Period::ZERO);
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
     bench.clock.turn(45);
     let failing = async { Err(Problem::new(ErrorCode::QueryTimeout, "late")) };
-    let got = bench.cache.answer(question("a", false), |_| 0, failing).await.expect("there is one");
+    let got =
+        bench.cache.answer(cache_key("a", false), |_| 0, failing).await.expect("there is one");
     assert_eq!((got.receipt.from.as_str(), got.receipt.cache_age_ms), ("1", Some(45_000)));
     let (begun, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let given_up = tokio::spawn(held(bench.clone(), begun.clone(), go, Ok(answer(9, 4))));
     begun.notified().await;
     given_up.abort();
     assert!(given_up.await.expect_err("aborted").is_cancelled());
-    assert_eq!(bench.ask(question("a", false)).await, (3, None), "the next one does it");
+    assert_eq!(bench.ask(cache_key("a", false)).await, (3, None), "the next one does it");
 }
 
 #[tokio::test]
@@ -248,7 +249,7 @@ async fn a_cancelled_query_leaves_the_evaluation_to_those_who_wait() {
 async fn errors_and_partial_answers_are_not_cached() {
     let bench = bench(|_| {});
     let ask = async |result: Result<Answer, Problem>| {
-        bench.cache.answer(question("a", false), |_| 0, async { result }).await
+        bench.cache.answer(cache_key("a", false), |_| 0, async { result }).await
     };
     let failed = ask(Err(Problem::new(ErrorCode::QueryTimeout, "late"))).await.expect_err("told");
     assert_eq!(failed.code, ErrorCode::QueryTimeout);
@@ -261,7 +262,7 @@ async fn errors_and_partial_answers_are_not_cached() {
 async fn memory_is_bounded() {
     let bench = bench(|c| c.bytes_max = ByteSize::kib(16));
     for i in 0..1_000 {
-        bench.ask(question(&format!("question {i}"), false)).await;
+        bench.ask(cache_key(&format!("query {i}"), false)).await;
     }
     let (entries, bytes) = bench.cache.size().await;
     assert!((1..=16).contains(&entries) && bytes <= 16 << 10, "{entries} {bytes}");
@@ -270,8 +271,8 @@ async fn memory_is_bounded() {
 #[tokio::test]
 async fn answers_expire_after_their_ttl() {
     let bench = bench(|c| (c.ttl, c.jitter) = (Period::ms(20), Period::ZERO));
-    assert_eq!(bench.ask(question("a", false)).await, (1, None));
-    let again = async { while bench.ask(question("a", false)).await.0 == 1 {} };
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
+    let again = async { while bench.ask(cache_key("a", false)).await.0 == 1 {} };
     tokio::time::timeout(Duration::from_secs(10), again).await.expect("it ended");
 }
 

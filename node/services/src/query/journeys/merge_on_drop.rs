@@ -1,4 +1,6 @@
-//! Merges runs into blocks in the background after a query has been answered.
+//! Fills the cache for journey queries in the background, after a query has been answered. The runs
+//! that it read (rows sorted by person) are merged into blocks, each with one day's rows from all
+//! shards, which later queries can read in one pass.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! `agg=people`: counts people from per-person rows. Everything else works as in any other metric
-//! query.
+//! Answers metric queries with `agg=people`. People are counted from the same rows as in funnels,
+//! instead of from windows. Everything else works as in any other metric query.
 
 use std::sync::Arc;
 use std::time::Duration;

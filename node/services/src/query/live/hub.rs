@@ -1,4 +1,4 @@
-//! Holds all topics of a node, and keeps them up to date in a single task.
+//! Holds all topics (distinct live queries) of a node, and keeps them up to date in a single task.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ struct Evaluating {
 impl Drop for Evaluating {
     fn drop(&mut self) {
         if !self.is_over {
-            self.topic.give_up();
+            self.topic.abort_evaluation();
         }
     }
 }
@@ -168,7 +168,7 @@ impl LiveHub {
         subject: impl Into<Subject>,
     ) -> Result<(), Problem> {
         let subject = subject.into();
-        let key = (tenant, subject.question(), subject.is_of_part);
+        let key = (tenant, subject.query_text(), subject.is_of_part);
         let mut topics = self.topics.lock();
         let topic = match topics.get(&key) {
             Some(topic) => topic.clone(),

@@ -75,7 +75,7 @@ impl Schedule {
         self.retry_at = may_help_to_retry.then_some(now + LIVE_RETRY_PAUSE);
     }
 
-    pub fn give_up(&mut self) {
+    pub fn abort_evaluation(&mut self) {
         self.is_running = false;
     }
 
@@ -127,10 +127,10 @@ impl From<MetricQuery> for Subject {
 
 impl Subject {
     /// Returns a text that identifies the subject: equal subjects have the same text.
-    pub fn question(&self) -> String {
+    pub fn query_text(&self) -> String {
         match self.ready_made {
-            None => self.query.question(),
-            Some(name) => format!("{name}?{}", self.query.question()),
+            None => self.query.query_text(),
+            Some(name) => format!("{name}?{}", self.query.query_text()),
         }
     }
 }
@@ -205,8 +205,8 @@ impl Topic {
         state.schedule.begin(moment, now, watchers)
     }
 
-    pub fn give_up(&self) {
-        self.state.lock().schedule.give_up();
+    pub fn abort_evaluation(&self) {
+        self.state.lock().schedule.abort_evaluation();
     }
 
     pub fn is_over(&self, now: Duration) -> bool {

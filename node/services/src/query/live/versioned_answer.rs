@@ -148,7 +148,7 @@ impl VersionedAnswer {
         out.put_slice(b"\"answer\":{\"data\":[");
         put_list(&mut out, self.rows.iter().map(|row| &row.json));
         out.put_slice(b"],");
-        self.put_tail(&mut out);
+        self.put_trailer(&mut out);
         out.put_slice(b"}}");
         let made = out.freeze();
         self.snapshot = Some(made.clone());
@@ -188,7 +188,7 @@ impl VersionedAnswer {
             put_list(&mut out, went.into_iter().filter(|name| !present.contains(name)));
         }
         out.put_slice(b"],");
-        self.put_tail(&mut out);
+        self.put_trailer(&mut out);
         out.put_slice(b"}");
         let made = out.freeze();
         if self.deltas.len() < LIVE_DELTAS_SHARED_MAX {
@@ -197,16 +197,16 @@ impl VersionedAnswer {
         Some(made)
     }
 
-    fn put_tail(&self, out: &mut BytesMut) {
+    fn put_trailer(&self, out: &mut BytesMut) {
         #[derive(Serialize)]
-        struct Tail<'a> {
+        struct Trailer<'a> {
             cursor: &'a Option<String>,
             receipt: &'a Receipt,
         }
         // Strings and numbers can always be encoded.
-        let tail = serde_json::to_vec(&Tail { cursor: &self.cursor, receipt: &self.receipt })
+        let trailer = serde_json::to_vec(&Trailer { cursor: &self.cursor, receipt: &self.receipt })
             .unwrap_or_default();
-        out.put_slice(tail.get(1..tail.len().saturating_sub(1)).unwrap_or_default());
+        out.put_slice(trailer.get(1..trailer.len().saturating_sub(1)).unwrap_or_default());
     }
 }
 

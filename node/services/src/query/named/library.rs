@@ -26,7 +26,7 @@ const FILES_MAX: usize = 1_000;
 #[serde(deny_unknown_fields)]
 #[schema(as = NamedText)]
 pub struct Saved {
-    /// The SQL. Its first lines can have a title, parameters and more, as comments.
+    /// The SQL text. Leading comments can declare a title, parameters and other metadata.
     #[schema(example = "-- title: Events\nselect count(*) from events")]
     pub sql: String,
 }

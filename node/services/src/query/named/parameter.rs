@@ -34,13 +34,13 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 #[schema(as = NamedParameter)]
 pub struct Parameter {
-    /// Name of the parameter, for `$name` in the query and in URLs.
+    /// Name of the parameter, used as `$name` in the query and as a parameter in URLs.
     #[schema(example = "days")]
     pub name: String,
     /// Type of its values.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// Value if a request does not set it. A parameter without a default is required.
+    /// Value to use if the request omits the parameter. A parameter without a default is required.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Value, required = false)]
     pub default: Option<Value>,

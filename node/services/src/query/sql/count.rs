@@ -1,6 +1,7 @@
-//! Lets shards aggregate windows for SQL, as they do for other queries, so that no file is read or
-//! written. This works if a query does not need individual windows. Counts of events are also
-//! answered from windows, as long as all events in these windows are kept.
+//! Lets the shards aggregate windows for a SQL query, as they do for metric queries, so that no
+//! file is read or written. This works if the query does not need individual windows. Counts over
+//! the table `events` are also answered from windows, as long as all events that these windows
+//! counted are still stored.
 
 use std::sync::Arc;
 

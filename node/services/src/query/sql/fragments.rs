@@ -1,12 +1,13 @@
-//! Fragments: parts of a statement that run on the node that has the files.
+//! Starts fragments on other nodes and relays their rows between the SQL processes. A fragment is a
+//! part of a statement that runs on the node that has the files.
 //!
 //! ```text
 //! the process -- delegate --> its node -- start --> the other node -- ask --> the process there
 //!             -- fetch ----->          -- fetch -->                <-- rows --
 //! ```
 //!
-//! Rows are pulled, so a fragment is never further ahead than the buffers in between. One whose
-//! rows nobody fetches any more is cancelled.
+//! Rows are sent only when they are fetched, so a fragment can only run as far ahead as the buffers
+//! in between allow. If nobody fetches its rows any more, it is cancelled.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::BuildHasher;

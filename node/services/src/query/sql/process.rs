@@ -150,15 +150,23 @@ impl Process {
         serve: impl Fn(UnixStream) -> F,
     ) {
         let mut failures = Failures::default();
+        let mut logged: Option<String> = None;
         loop {
             if context.wait(self.start_requested.notified()).await.is_none() {
                 return;
             }
             let began = Instant::now();
             let (mut child, running, stream) = match self.start().await {
-                Ok(started) => started,
+                Ok(started) => {
+                    logged = None;
+                    started
+                }
                 Err(why) => {
-                    tracing::debug!("SQL is unavailable: {why}");
+                    // Every query tries again, so a cause is logged only when it is new.
+                    if logged.as_ref() != Some(&why) {
+                        tracing::warn!(error = why, "cannot start the SQL process");
+                        logged = Some(why.clone());
+                    }
                     self.state.send_replace(State::Unavailable(why));
                     continue;
                 }
@@ -241,12 +249,12 @@ async fn wait_for_exit(
     child.wait().await.ok()
 }
 
-/// Logs what the process prints, for debugging.
+/// Logs what the process prints. Only for debugging, because a panic message may quote a query.
 async fn log_output(said: tokio::process::ChildStderr) {
     let mut lines = BufReader::new(said).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let shown = &line[..line.floor_char_boundary(LOG_LINE_BYTES_MAX.min(line.len()))];
-        tracing::debug!("SQL process: {shown}");
+        tracing::debug!(line = shown, "output of the SQL process");
     }
 }
 
@@ -315,7 +323,15 @@ impl Running {
             || status.is_some_and(|status| status.code() == Some(EXIT_OVERRUN));
         let is_alone = self.open.load(Ordering::Relaxed) == 1;
         let status = status.map(|status| status.to_string()).unwrap_or_default();
-        tracing::info!(status, "the SQL process exited; it restarts for the next query");
+        if is_known {
+            tracing::info!(status, "the SQL process exited; it restarts for the next query");
+        } else {
+            tracing::warn!(
+                error = status,
+                "the SQL process exited unexpectedly; it restarts for the next query. If this \
+                 repeats, check free memory and sql.memory; logs.level `debug` shows its output"
+            );
+        }
         self.ended.send_replace(Some(if is_alone && !is_known {
             ProcessExited::BecauseOfThis
         } else {

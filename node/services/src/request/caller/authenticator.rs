@@ -1,9 +1,10 @@
-//! Authenticates requests: by their API key, or by their origin as long as there are no keys.
+//! Authenticates requests: by their API key or, as long as there are no keys, by where they come
+//! from.
 //!
 //! Without any keys, only requests from this machine are accepted; as soon as one exists, every
 //! request needs a key. Requests that came through a proxy do not count as local, even if the proxy
 //! is. Nor do requests to a host name that a web page may have pointed at this machine (DNS
-//! rebinding).
+//! rebinding). With `auth.open`, none of this applies: anybody is admitted without a key.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -7,7 +7,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::keys::{DASHBOARD_PREFIX, KeyRecord};
 use tallymesh_protocol::tenant::Tenant;
 
-use tallymesh_protocol::dashboard::{DASHBOARDS, question};
+use tallymesh_protocol::dashboard::{DASHBOARDS, panel_query};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::request::MetricQuery;
 
@@ -102,7 +102,7 @@ impl DashboardQueries {
                     .all(|filter| panel.filters.contains(filter) || is_chosen(filter))
         };
         let mut asked = self.panels.iter().flat_map(|panel| [&panel.query, &panel.of]).flatten();
-        asked.any(|asked| question(asked).is_ok_and(|panel| is_of(&panel)))
+        asked.any(|asked| panel_query(asked).is_ok_and(|panel| is_of(&panel)))
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
         let dashboard: DashboardQueries = serde_json::from_value(dashboard).expect("reads");
         let asks = |query: Value| {
             dashboard.asks(
-                &question(&query).expect("a query"),
+                &panel_query(&query).expect("a query"),
                 &[Filter::parse("shop:a").expect("a filter")],
             )
         };
@@ -151,7 +151,7 @@ mod tests {
         }
         let one = json!({"panels": [{"query": errors}], "variables": [{"dimension": "country"}]});
         let one: DashboardQueries = serde_json::from_value(one).expect("reads");
-        let by_country = |of: Value| one.asks(&question(&of).expect("a query"), &[]);
+        let by_country = |of: Value| one.asks(&panel_query(&of).expect("a query"), &[]);
         assert!(by_country(
             json!({"metric": "*", "filter": ["event:error"], "group_by": ["country"]})
         ));

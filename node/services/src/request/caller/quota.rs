@@ -1,4 +1,5 @@
-//! Quotas of tenants: events per second over all nodes, and concurrent queries on this node.
+//! Enforces the quotas of tenants: events per second, counted over all nodes, and concurrent
+//! queries, counted on this node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,5 @@
-//! Patterns of `LIKE`.
+//! Rewrites the forms of `LIKE` that DataFusion lacks: `like any (…)`, and escape characters other
+//! than the backslash.
 
 use datafusion::sql::sqlparser::ast::{BinaryOperator, Expr};
 

@@ -1,4 +1,4 @@
-//! `generate_series`, which tools use to fill gaps in charts.
+//! Makes `generate_series` behave as in PostgreSQL. Tools use it to fill gaps in charts.
 
 use datafusion::sql::sqlparser::ast::{
     Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, SelectItem, TableAlias,

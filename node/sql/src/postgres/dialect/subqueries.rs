@@ -1,4 +1,5 @@
-//! Subqueries over the catalog that are used as values.
+//! Rewrites subqueries over the catalog that are used as values, such as `array(select …)`. They
+//! become aggregates, which DataFusion can plan.
 
 use datafusion::sql::sqlparser::ast::{Expr, GroupByExpr, Query, SelectItem, SetExpr, TableFactor};
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS};
 
-use super::super::super::harness::TestNode;
+use crate::http::harness::TestNode;
 
 /// A test case. In `did`, letters are events and numbers are their times in seconds.
 struct Case {

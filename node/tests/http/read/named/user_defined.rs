@@ -11,8 +11,8 @@ use tallymesh_node::caller::Caller;
 use tallymesh_node::named::{EncodedRows, Engine, Format, Statement};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 
-use super::super::super::harness::{TestNode, answer};
-use super::super::sql::node as with_sql;
+use crate::http::harness::{TestNode, answer};
+use crate::http::read::sql::node as with_sql;
 
 const DAILY: &str = "-- title: Day by day\n-- cache: 1h\n-- parameter days: integer = 7 -- how \
                      many\n-- parameter source: text\nselect $days, $source";

@@ -6,8 +6,8 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use serde_json::{Value, json};
 
-use super::super::super::harness::{TestNode, in_time};
 use super::World;
+use crate::http::harness::{TestNode, in_time};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prometheus_has_empty_lists_of_what_is_not_here() {

@@ -10,8 +10,8 @@ use tallymesh_cli::traffic::demo::traffic::Traffic;
 use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-use super::super::super::harness::TestNode;
 use super::number;
+use crate::http::harness::TestNode;
 
 const SECOND_MS: i64 = 1_000;
 /// Default scrape interval of the data source.

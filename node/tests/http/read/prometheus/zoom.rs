@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-use super::super::super::harness::{Answer, TestNode};
 use super::{World, number};
+use crate::http::harness::{Answer, TestNode};
 
 /// Values by labels.
 fn vector(got: &Answer, value: impl Fn(&Value) -> Option<Value>) -> BTreeMap<String, Value> {

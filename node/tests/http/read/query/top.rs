@@ -1,4 +1,5 @@
-//! The largest groups over time with the remainder as one group, and complete tables.
+//! `top` returns the largest groups over time, and the remainder as one group. Without a limit, an
+//! answer has all its rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 

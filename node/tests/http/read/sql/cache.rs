@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::super::super::harness::{TestNode, in_time};
 use super::{ask, node, rows};
+use crate::http::harness::{TestNode, in_time};
 
 const NAMES: [&str; 3] = ["view", "buy", "leave"];
 

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Period};
 
-use super::super::super::harness::TestNode;
 use super::{ask, node, rows};
+use crate::http::harness::TestNode;
 
 async fn count(node: &TestNode) -> u64 {
     rows(node, "select count(*) from events").await[0][0].as_u64().expect("a number")

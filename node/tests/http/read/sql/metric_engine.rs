@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use tallymesh_node::config::Config;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 
-use super::super::super::harness::{Answer, TestNode, answer, in_time};
-use super::super::super::lake::crowded;
 use super::{node, rows};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::lake::crowded;
 
 /// 2026-01-01T00:00:00Z.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;

@@ -1,4 +1,5 @@
-//! Iterates over the properties of an event, for files that have columns for some of them.
+//! Iterates over all properties of an event. Parquet files need this, because they store some
+//! properties in columns of their own.
 
 use super::Member;
 use crate::event::parse::scan::Scanner;

@@ -1,4 +1,5 @@
-//! Counts per bin, stored as a list or as an array depending on the number of bins.
+//! Counts how many values fell into each logarithmic bin, and computes quantiles from these counts.
+//! They are stored as a list or as an array, depending on the number of bins.
 
 pub(super) mod weights;
 

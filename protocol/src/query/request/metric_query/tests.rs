@@ -196,7 +196,7 @@ fn a_query_is_parsed_as_printed_and_has_a_unique_text() {
             .filter(|(n, _)| !pairs.iter().any(|(name, _)| name == n));
         let params = QueryParams::from_pairs(defaults.chain(pairs.iter().copied())).expect("names");
         let query = MetricQuery::parse(&params).expect("valid");
-        let text = query.question();
+        let text = query.query_text();
         let read = text
             .split('&')
             .map(|pair| pair.split_once('=').expect("a value"))
@@ -211,7 +211,7 @@ fn a_query_is_parsed_as_printed_and_has_a_unique_text() {
     let same = parse(&[("agg", "count"), ("timeout_ms", "5"), ("cache", "on"), ("format", "json")])
         .expect("valid");
     assert_eq!(
-        same.question(),
+        same.query_text(),
         "metric=page_view&range=24h",
         "how it is answered is no part of it"
     );

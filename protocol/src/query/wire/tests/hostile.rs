@@ -1,4 +1,4 @@
-//! Bytes that no node of this build would send.
+//! Tests the decoders with bytes that no node of this build would send.
 
 use proptest::prelude::*;
 

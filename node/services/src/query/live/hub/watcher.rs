@@ -1,5 +1,5 @@
-//! A watcher is one stream or socket. It only holds its position in each topic; updates that it has
-//! not received yet stay in the topics.
+//! A watcher is one client's event stream or WebSocket. It only holds its position in each topic
+//! (live query) that it watches; updates that it has not received yet stay in the topics.
 
 use std::sync::Arc;
 

@@ -1,8 +1,14 @@
-//! Reads CloudEvents 1.0 in JSON, which are recognised by `specversion` and not by a content type.
-//! `type` becomes the event name and `time` its time. `id` is only unique within `source`, so both
-//! together become the event id. `data` contains the properties, and members with the name of one
-//! of our fields count as that field. As the data has a foreign format, a `value` that is not a
-//! number stays a property, and `timestamp` is only used if the event has no time.
+//! Reads events in the format CloudEvents 1.0, as JSON. They are recognised by their member
+//! `specversion`, not by a content type.
+//!
+//! - `type` becomes the event name, and `time` the event time.
+//! - `id` is only unique within `source`, so both together become the event id.
+//! - `data` contains the properties. A member of it that is named like one of our fields counts as
+//!   that field.
+//!
+//! The sender did not write `data` for us. So a `value` in it that is not a number stays a
+//! property, a `weight` is not taken as the event's weight, and a `timestamp` is only used if the
+//! event has no time.
 
 use std::borrow::Cow;
 

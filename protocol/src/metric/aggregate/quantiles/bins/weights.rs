@@ -1,4 +1,5 @@
-//! Quantiles of events with weights.
+//! Converts the weights of events into plain counts per bin, so that quantiles can be computed as
+//! if there were no weights.
 
 use std::collections::BTreeMap;
 
