@@ -7,7 +7,7 @@
 # These options install into a cache directory:
 #   --promtool    Prometheus' own client
 #   --s3          a small S3 server for tests
-#   --duckdb      DuckDB, to read our tables in the store
+#   --duckdb      DuckDB and PyIceberg, to read our tables in the store
 #   --kafka       producers for `make kafka`
 #   --clickhouse  a ClickHouse for tests (180 MB; x86-64 only)
 set -euo pipefail
@@ -80,11 +80,14 @@ if [ "${1:-}" = --kafka ] && [ ! -d "$kafka/node_modules/kafkajs" ]; then
 fi
 
 duckdb="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-duckdb"
-if [ "${1:-}" = --duckdb ] && [ ! -f "$duckdb/ready" ]; then
-  echo "getting DuckDB for tests"
+# `ready` names what was installed, so that an environment of an earlier list is brought up to date.
+readers=(duckdb==1.5.5 duckdb-extension-{avro,httpfs,iceberg}==1.5.5)
+readers+=(pyiceberg==0.12.0 pyarrow==27.0.0)
+if [ "${1:-}" = --duckdb ] && [ "$(cat "$duckdb/ready" 2>/dev/null)" != "${readers[*]}" ]; then
+  echo "getting DuckDB and PyIceberg for tests"
   python3 -m venv "$duckdb"
-  "$duckdb/bin/pip" install --quiet duckdb==1.5.5 duckdb-extension-{avro,httpfs,iceberg}==1.5.5
-  touch "$duckdb/ready"
+  "$duckdb/bin/pip" install --quiet "${readers[@]}"
+  echo "${readers[*]}" >"$duckdb/ready"
 fi
 
 # ClickHouse's engine as a library, which is an ordinary package, and a program around it that does what `clickhouse local` does.

@@ -77,8 +77,9 @@ async function isAllTold(page: Page, url: string, pictures: number): Promise<voi
     expect(heads.length).toBeGreaterThan(0);
     for (const head of heads) await expect(head).toHaveRole("columnheader");
   }
-  for (const button of await main.getByRole("button").all())
-    await expect(button).toHaveAccessibleName(/\w/);
+  // A chart's table has hundreds of rows with the same kind of button; the first stands for all.
+  const buttons = main.getByRole("button").and(main.locator(":not(figure tr + tr *)"));
+  for (const button of await buttons.all()) await expect(button).toHaveAccessibleName(/\w/);
 }
 
 for (const [path, pictures] of Object.entries(PAGES)) {

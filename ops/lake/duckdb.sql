@@ -18,7 +18,7 @@ CREATE OR REPLACE MACRO tm_estimate(registers) AS (
                        8192 - len(registers) + list_sum(list_transform(registers, lambda r: pow(2.0, -(r % 64)))) AS harmonic)
   SELECT round(CASE WHEN empty > 0 AND 0.7212 * 8192 * 8192 / harmonic <= 2.5 * 8192 THEN 8192 * ln(8192 / empty) ELSE 0.7212 * 8192 * 8192 / harmonic END) FROM sums);
 
--- Users or sessions: exact where no window has more than 1 024 of them, else within 2 %.
+-- Users or sessions: exact where no window has more than 1 024 of them, else mostly within 2 %.
 CREATE OR REPLACE MACRO tm_distinct(listed, registers) AS CASE
   WHEN count(registers) = 0 THEN coalesce(len(list_distinct(flatten(list(listed) FILTER (listed IS NOT NULL)))), 0)
   ELSE tm_estimate(tm_registers(list_reverse_sort(list_distinct(flatten(list(list_concat(
@@ -26,15 +26,28 @@ CREATE OR REPLACE MACRO tm_distinct(listed, registers) AS CASE
     list_transform(registers, lambda value, i: (i - 1) * 64 + value))))))))
 END;
 
--- Percentiles: linear between the closest ranks, as the API has them. An event that stands for ten has ten ranks; where events stand for less than one on average, a rank is as wide
--- as that. What came with weights is in columns of its own (weighted_bins, bin_weights, value_count), which are read beside those that are named: a subquery has to pass them on.
-CREATE OR REPLACE MACRO tm_pairs(bins, counts) AS flatten(list(list_transform(bins, lambda bin, i: {'bin': bin, 'n': counts[i]::DOUBLE})));
-CREATE OR REPLACE MACRO tm_total(counts, weights) AS coalesce(sum(list_sum(counts)), 0) + coalesce(sum(list_sum(weights)), 0);
-CREATE OR REPLACE MACRO tm_at(pairs, place) AS CASE WHEN len(pairs) > 0 THEN
-  tm_value(list_reduce(pairs, lambda a, b: CASE WHEN a.n > place THEN a ELSE {'bin': b.bin, 'n': a.n + b.n} END).bin) END;
-CREATE OR REPLACE MACRO tm_between(pairs, place, width) AS
-  tm_at(pairs, floor(place) * width) * (1 - (place - floor(place))) + tm_at(pairs, ceil(place) * width) * (place - floor(place));
-CREATE OR REPLACE MACRO tm_ranked(pairs, total, width, q) AS tm_between(pairs, q * (ceil(total / width) - 1), width);
+-- Percentiles: linear between the closest ranks, the first and the last of which are exact, as the
+-- API has them. An event that stands for ten has ten ranks; where events stand for less than one on
+-- average, a rank is as wide as that. Weights are added up in millionths, as the nodes do.
+-- tm_quantile also reads weighted_bins, bin_weights, value_count, value_sum, value_min and
+-- value_max: a subquery has to pass them on.
+CREATE OR REPLACE MACRO tm_weight(amount) AS round(amount::DOUBLE * 1000000)::BIGINT;
+CREATE OR REPLACE MACRO tm_pairs(bins, counts) AS
+  flatten(list(list_transform(bins, lambda bin, i: {'bin': bin, 'n': tm_weight(counts[i])})));
+CREATE OR REPLACE MACRO tm_total(counts) AS
+  coalesce(sum(list_sum(list_transform(counts, lambda amount: tm_weight(amount)))), 0);
+CREATE OR REPLACE MACRO tm_at(pairs, low, high, width, top, place) AS CASE
+  WHEN place = 0 THEN low WHEN place = top THEN high
+  ELSE least(high, greatest(low, tm_value(list_reduce(pairs, lambda a, b:
+    CASE WHEN a.n > place * width THEN a ELSE {'bin': b.bin, 'n': a.n + b.n} END).bin))) END;
+CREATE OR REPLACE MACRO tm_between(pairs, low, high, width, top, q) AS
+  tm_at(pairs, low, high, width, top, floor(q * top)) * (1 - (q * top - floor(q * top)))
+  + tm_at(pairs, low, high, width, top, ceil(q * top)) * (q * top - floor(q * top));
+CREATE OR REPLACE MACRO tm_ranked(pairs, low, high, total, width, q) AS CASE WHEN total > 0 THEN
+  tm_between(pairs, low, high, width, (total - 1) // width, q::DOUBLE) END;
 CREATE OR REPLACE MACRO tm_quantile(bins, counts, q) AS tm_ranked(
   list_sort(list_concat(tm_pairs(bins, counts), tm_pairs(weighted_bins, bin_weights))),
-  tm_total(counts, bin_weights), least(1, tm_total(counts, bin_weights) / sum(value_count)), q);
+  min(coalesce(value_min, value_sum)) FILTER (value_count > 0),
+  max(coalesce(value_max, value_sum)) FILTER (value_count > 0),
+  tm_total(counts) + tm_total(bin_weights),
+  least(1000000, greatest(1, (tm_total(counts) + tm_total(bin_weights)) // sum(value_count))), q);

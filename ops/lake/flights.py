@@ -6,6 +6,7 @@
 Events are imported with `tallymesh seed`. Then windows and raw events leave for the store, every copy of them on the node's disk is deleted, and each figure is asked again.
 `make flights-year FILE=flights.ndjson.gz` gets the programs that it needs, and runs it for a directory and for S3.
 """
+import collections
 import glob
 import gzip
 import importlib.util
@@ -21,6 +22,7 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
+from xml.etree import ElementTree
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache"))
@@ -28,6 +30,7 @@ CLICKHOUSE = os.environ.get("TALLYMESH_CLICKHOUSE", CACHE / "tallymesh-clickhous
 MOTO = os.environ.get("TALLYMESH_MOTO", CACHE / "tallymesh-moto/bin/moto_server")
 RANGE = {"from": "2013-01-01", "to": "2014-01-03"}
 OBJECTS_MAX = 1_000
+PAGE_EVENTS = 1_000
 # The figures that the data's publisher gives for the whole year.
 YEAR = {
     "events": 336_776,
@@ -133,6 +136,20 @@ class Lake:
             else:
                 self.server = Server([str(MOTO), "-H", "127.0.0.1", "-p", str(port)], bucket)
             self.url = f"s3://flights/history?endpoint={address}&region=us-east-1"
+            self.bucket = bucket.full_url
+
+    def objects(self):
+        """The names of everything in the store, whether a table names it or not."""
+        if not self.keys:
+            return [str(path) for path in self.directory.rglob("*") if path.is_file()]
+        names, asked = [], {"list-type": 2, "prefix": "history/"}
+        while True:
+            with urllib.request.urlopen(f"{self.bucket}?{urllib.parse.urlencode(asked)}") as answer:
+                page = ElementTree.parse(answer)
+            names += [key.text for key in page.iterfind("{*}Contents/{*}Key")]
+            if page.findtext("{*}IsTruncated") != "true":
+                return names
+            asked["continuation-token"] = page.findtext("{*}NextContinuationToken")
 
     def close(self):
         if self.server:
@@ -169,6 +186,17 @@ class Node:
         """Files of history on this machine's disk."""
         return [path for path in self.data.rglob("*.parquet") if path.is_file()]
 
+    def event_ids(self):
+        """How many different ids the raw events have, read page by page."""
+        ids, asked = set(), {"limit": PAGE_EVENTS}
+        while True:
+            page = self.get("/v1/events", **asked)
+            assert page["receipt"]["complete"], page["receipt"]
+            ids.update(event["event_id"] for event in page["data"])
+            if not page.get("cursor"):
+                return len(ids)
+            asked["cursor"] = page["cursor"]
+
     def figures(self):
         def ask(metric, **more):
             answer = self.get("/v1/query", metric=metric, **more)
@@ -181,7 +209,7 @@ class Node:
         first = ask("*", to="2013-01-02", step="1m", limit=1)["time"]
         last = self.get("/v1/events", limit=1)["data"][0]["timestamp"]
         values = round(every["sum"] / every["avg"])
-        return [every["events"], every["events"], *names, values, every["sum"], *users, first, last]
+        return [every["events"], self.event_ids(), *names, values, every["sum"], *users, first, last]
 
 
 EVENTS = """SELECT count(*), count(DISTINCT event_id), {departed}, {cancelled}, count(value), sum(value), count(DISTINCT user_id), {users},
@@ -248,19 +276,23 @@ def run(program, file, kind, facts, directory):
             ours = node.figures()
             (duckdb, by_duckdb), (clickhouse, by_clickhouse) = duckdb_figures(lines), clickhouse_figures(lines, directory)
             tables = json.loads(node.tell("lake", "status", "-o", "json"))["tables"]
+            objects = lake.objects()
     finally:
         lake.close()
     print(f"{len(copies)} copies on the node's disk were deleted")
-    print(f"{'':20} {'the file':>22} {'/v1/query':>22} {'DuckDB':>22} {'ClickHouse':>22}")
+    print(f"{'':20} {'the file':>22} {'the API':>22} {'DuckDB':>22} {'ClickHouse':>22}")
     wrong = []
     for name, row in zip(facts, zip(facts.values(), ours, duckdb, clickhouse)):
         print(f"{name:20} " + " ".join(f"{figure:>22}" for figure in row))
         wrong += [name] if any(figure != row[0] for figure in row) else []
     counted = (facts["events"], facts["values"], facts["sum of values"], facts["users"])
     wrong += [f"rollups: {row}, not {counted}" for row in by_duckdb + by_clickhouse if row != counted]
-    objects = sum(table["files"] for table in tables)
-    print(f"{objects} objects: " + ", ".join(f"{table['name']} {table['files']}" for table in tables))
-    wrong += [f"{objects} objects"] if objects >= OBJECTS_MAX else []
+    # Metadata counts, too, and so do files that were merged and wait a day to be deleted.
+    kinds = collections.Counter(pathlib.PurePath(name).suffix or "other" for name in objects)
+    by_kind = ", ".join(f"{number} {suffix}" for suffix, number in kinds.most_common())
+    print(f"{len(objects)} objects in the store: {by_kind}")
+    print("files of tables: " + ", ".join(f"{table['name']} {table['files']}" for table in tables))
+    wrong += [] if 0 < len(objects) < OBJECTS_MAX else [f"{len(objects)} objects"]
     if wrong:
         sys.exit(f"wrong: {wrong}")
 

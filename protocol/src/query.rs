@@ -8,6 +8,7 @@ pub mod answer;
 pub mod audit;
 mod cursor;
 pub mod events;
+pub mod gap;
 pub mod journeys;
 pub mod merge;
 pub mod plan;

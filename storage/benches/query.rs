@@ -205,6 +205,7 @@ fn query(
         wants,
         cells_max: 2_000_000,
         apart: None,
+        allows_gaps: false,
     }
 }
 

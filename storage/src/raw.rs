@@ -56,6 +56,10 @@ pub struct RawStats {
     pub bytes: u64,
     /// Arrival time of the oldest event that is not yet in a Parquet file, UTC milliseconds.
     pub oldest_ms: Option<i64>,
+    /// Events deleted since the state was loaded: because their retention ended, and for lack of
+    /// space. They are counted when their batch or file is dropped or rewritten.
+    pub expired: u64,
+    pub evicted: u64,
 }
 
 /// The raw events of one shard; see the module documentation.
@@ -94,6 +98,20 @@ pub struct RawStore {
     /// Value of `gone_ms` when a snapshot was last requested in order to rewrite files. Not part of
     /// the replicated state.
     cut_ms: i64,
+    /// Not part of the replicated state.
+    deleted: DeletedEvents,
+}
+
+/// Counts deleted events for [`RawStats`].
+#[derive(Default)]
+struct DeletedEvents {
+    expired: u64,
+    evicted: u64,
+    /// Whether `gone_ms` was last advanced for lack of space.
+    is_evicting: bool,
+    /// Events with lower numbers are not counted again. A snapshot that was being written while
+    /// they were deleted may bring them back in a merged file.
+    below: u64,
 }
 
 /// Counters of files whose events are no longer needed. The files stay on disk until the next
@@ -198,6 +216,7 @@ impl RawStore {
             return None;
         }
         self.gone_ms = Some(gone_ms);
+        self.deleted.is_evicting = false;
         if at_once {
             // Invalidate the caches, because they only check arrival times to the hour.
             self.identity = Arc::default();
@@ -223,6 +242,7 @@ impl RawStore {
             return false;
         }
         self.gone_ms = Some(before_ms);
+        self.deleted.is_evicting = true;
         self.went.evicted += self.drop_gone();
         true
     }
@@ -288,7 +308,34 @@ impl RawStore {
         }
         let before = self.files.len();
         self.files.retain(|file| file.entry.end > first && file.entry.arrived_ms >= gone_ms);
+        let (counted, held) = (self.deleted.below.max(first), self.first_held());
+        self.deleted.below = counted.max(held);
+        self.count_gone(held.saturating_sub(counted));
         (before - self.files.len()) as u64
+    }
+
+    /// Counts events that were dropped because they arrived before [`Self::gone_ms`].
+    pub fn count_gone(&mut self, events: u64) {
+        if self.deleted.is_evicting {
+            self.deleted.evicted += events;
+        } else {
+            self.count_expired(events);
+        }
+    }
+
+    /// Counts events that were dropped because their retention ended.
+    pub fn count_expired(&mut self, events: u64) {
+        self.deleted.expired += events;
+    }
+
+    /// Number of the first event in memory or in the files of snapshots.
+    fn first_held(&self) -> u64 {
+        let first = self
+            .files
+            .first()
+            .map(|file| file.entry.first)
+            .or(self.recent.front().map(|part| part.first));
+        first.unwrap_or(self.next).max(self.first).min(self.next)
     }
 
     /// Events that arrived before this time may be missing, UTC milliseconds. `None` if all are
@@ -298,14 +345,11 @@ impl RawStore {
     }
 
     pub fn stats(&self) -> RawStats {
-        let first = self
-            .files
-            .first()
-            .map(|file| file.entry.first)
-            .or(self.recent.front().map(|part| part.first));
         RawStats {
             events: self.next,
-            held: self.next - first.unwrap_or(self.next).max(self.first).min(self.next),
+            expired: self.deleted.expired,
+            evicted: self.deleted.evicted,
+            held: self.next - self.first_held(),
             bytes: self.recent_bytes
                 + self.files.iter().map(|file| file.entry.file.bytes).sum::<u64>(),
             oldest_ms: self

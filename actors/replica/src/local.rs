@@ -36,7 +36,7 @@ use tokio::sync::Semaphore;
 pub use actors::SHARDS;
 pub use cluster_context::ClusterContext;
 pub use health::disk_hangs_for;
-pub use history::{HistoryReader, HistoryStatus, OtherCopies};
+pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 pub use lifecycle::{RemovedReplicas, save_now};
 pub use open::{ReplicaContext, log_dir};
 pub use problems::{timed_out, unavailable};

@@ -105,6 +105,12 @@ pub struct ShardHistory {
     pub raw_here: HistoryStats,
     #[serde(default)]
     pub raw_stored: HistoryStats,
+    /// Raw events that expired, and that were deleted for lack of disk space, since this node
+    /// opened the shard.
+    #[serde(default)]
+    pub raw_expired: u64,
+    #[serde(default)]
+    pub raw_evicted: u64,
 }
 
 impl From<&ShardStats> for ShardHistory {
@@ -116,6 +122,8 @@ impl From<&ShardStats> for ShardHistory {
             held: raw_held,
             bytes: raw_bytes,
             oldest_ms: raw_oldest_ms,
+            expired: raw_expired,
+            evicted: raw_evicted,
         } = stats.raw;
         Self {
             here,
@@ -129,6 +137,8 @@ impl From<&ShardStats> for ShardHistory {
             raw_oldest_ms,
             raw_here,
             raw_stored,
+            raw_expired,
+            raw_evicted,
         }
     }
 }

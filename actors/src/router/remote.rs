@@ -9,6 +9,7 @@ use tallymesh_protocol::hash::ShardId;
 use tokio::time::Instant;
 
 use tallymesh_cluster::{Cluster, Route, messages};
+use tallymesh_protocol::query::gap;
 use tallymesh_protocol::query::request::ShardQuery;
 use tallymesh_protocol::query::wire;
 use tallymesh_replica::status::ShardAnswer;
@@ -94,6 +95,32 @@ impl ShardRouter {
         member: u64,
         shards: &[ShardId],
         query: &Arc<ShardQuery>,
+        kind: RpcKind,
+        deadline: Instant,
+    ) -> Vec<(ShardId, ShardAnswer)> {
+        // An older build cannot read a query that allows gaps, so they are only allowed in a second
+        // query, to shards that have offered them.
+        let whole = ShardQuery { allows_gaps: false, ..ShardQuery::clone(query) };
+        let mut answers = self.query_once(cluster, member, shards, &whole, kind, deadline).await;
+        let offering: Vec<ShardId> = answers
+            .extract_if(.., |(_, answer)| {
+                query.allows_gaps && answer.as_ref().is_err_and(gap::is_offered)
+            })
+            .map(|(shard, _)| shard)
+            .collect();
+        if !offering.is_empty() {
+            let again = self.query_once(cluster, member, &offering, query, kind, deadline);
+            answers.extend(Box::pin(again).await);
+        }
+        answers
+    }
+
+    async fn query_once(
+        &self,
+        cluster: &Cluster,
+        member: u64,
+        shards: &[ShardId],
+        query: &ShardQuery,
         kind: RpcKind,
         deadline: Instant,
     ) -> Vec<(ShardId, ShardAnswer)> {

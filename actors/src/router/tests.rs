@@ -104,6 +104,7 @@ fn count_query() -> Arc<ShardQuery> {
         wants: Wants::default(),
         cells_max: 1_000,
         apart: None,
+        allows_gaps: false,
     })
 }
 

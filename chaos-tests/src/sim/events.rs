@@ -191,6 +191,7 @@ pub fn query(name: usize, random: &mut Random) -> ShardQuery {
         wants: Wants { values: true, ..Wants::default() },
         cells_max: 1_000,
         apart: None,
+        allows_gaps: false,
     }
 }
 

@@ -115,6 +115,7 @@ test("a link shows one dashboard to whoever has it, live, until it is ended", as
     );
     await expect(other.getByText("This could not be answered")).toHaveCount(0);
     await expect(other.getByRole("navigation")).toHaveCount(0);
+    await expect(other.getByRole("button", { name: /^(Events|The events behind)/ })).toHaveCount(0);
     await page.getByRole("button", { name: "End it now" }).click();
     await expect(page.getByRole("list", { name: "Links that work" })).toHaveCount(0);
     await other.reload();

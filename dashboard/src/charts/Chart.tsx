@@ -1,7 +1,7 @@
 // The component for all charts. It draws with recharts, or with uPlot if there are many points;
 // each library is loaded when first needed. Each chart can also be shown as a table.
-import { ChartSpline, Flag, Table2 } from "lucide-react";
-import { lazy, Suspense, useId, useState } from "react";
+import { ChartSpline, Flag, List, Table2 } from "lucide-react";
+import { type KeyboardEvent, lazy, Suspense, useId, useState } from "react";
 import { isShown } from "../api/client/session";
 import { count, moment, number } from "../lib/format";
 import { Skeleton } from "../panels/states";
@@ -28,7 +28,8 @@ export function Chart(given: ChartProps) {
   const stepMs = stepOf(whole.times, whole.stepMs);
   const notes = useNotes(whole.times, stepMs);
   const incidents = useMarks(whole.times, stepMs);
-  const props = { ...whole, notes, incidents };
+  const { onEvents } = given;
+  const props = { ...whole, notes, incidents, ...(onEvents ? { onPick: onEvents } : {}) };
   const [isNoting, setNoting] = useState(false);
   const points = props.times.length * props.series.length;
   const Drawn = points > SVG_POINTS_MAX ? CanvasChart : SvgChart;
@@ -71,6 +72,18 @@ export function Chart(given: ChartProps) {
             <span className="sr-only">: {props.summary}</span>
           </button>
         )}
+        {onEvents ? (
+          <button
+            type="button"
+            title="The events behind this chart; click a point or bar for its own"
+            onClick={() => onEvents()}
+            className="inline-flex shrink-0 items-center gap-1 rounded px-1 text-xs text-muted hover:text-ink"
+          >
+            <List size={13} aria-hidden />
+            Events
+            <span className="sr-only">: {props.summary}</span>
+          </button>
+        ) : null}
         <button
           type="button"
           aria-pressed={isTable}
@@ -156,7 +169,16 @@ const room = (height: number | undefined) =>
     ? { className: "shrink-0 overflow-y-auto", style: { height } }
     : { className: "min-h-32 flex-1 overflow-y-auto" };
 
-function DataTable({ times, series, tz, summary, format, height }: ChartProps) {
+/** Arrow keys move between the rows' buttons, so that a long table is one stop for the Tab key. */
+function moveFocus(event: KeyboardEvent<HTMLElement>): void {
+  if (event.key !== "ArrowDown" && event.key !== "ArrowUp") return;
+  event.preventDefault();
+  const row = event.currentTarget.closest("tr");
+  const next = event.key === "ArrowDown" ? row?.nextElementSibling : row?.previousElementSibling;
+  next?.querySelector("button")?.focus();
+}
+
+function DataTable({ times, series, tz, summary, format, height, onEvents }: ChartProps) {
   const print = format ?? ((value) => number(value));
   const first = Math.max(0, times.length - TABLE_ROWS_MAX);
   return (
@@ -183,7 +205,20 @@ function DataTable({ times, series, tz, summary, format, height }: ChartProps) {
           {times.slice(first).map((time, i) => (
             <tr key={time} className="border-t border-line">
               <th scope="row" className="py-1 pr-4 text-left font-normal whitespace-nowrap">
-                {moment(time, tz)}
+                {onEvents ? (
+                  <button
+                    type="button"
+                    title="The events behind this row; arrow keys lead to the others"
+                    tabIndex={i === 0 ? 0 : -1}
+                    onKeyDown={moveFocus}
+                    onClick={() => onEvents(time)}
+                    className="scroll-mt-8 underline decoration-dotted underline-offset-2"
+                  >
+                    {moment(time, tz)}
+                  </button>
+                ) : (
+                  moment(time, tz)
+                )}
               </th>
               {series.map((s) => (
                 <td key={s.key} className="py-1 pr-4 text-right">

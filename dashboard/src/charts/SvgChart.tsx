@@ -60,6 +60,11 @@ export default function SvgChart(props: ChartProps) {
         barCategoryGap="18%"
         accessibilityLayer={false}
         {...(onPick ? { className: "cursor-pointer" } : {})}
+        // The point of a line is hard to hit, so a click anywhere above or below it counts.
+        onClick={({ activeTooltipIndex }) => {
+          const start = times[Number(activeTooltipIndex ?? Number.NaN)];
+          if (start !== undefined) props.onEvents?.(start);
+        }}
       >
         <CartesianGrid yAxisId="left" vertical={false} stroke="var(--line)" />
         <XAxis

@@ -48,6 +48,11 @@ export interface ChartProps {
   isPartial?: boolean;
   format?: (value: number | null, series: Series) => string;
   onPick?: (timeMs: number, series: Series) => void;
+  /**
+   * Opens the events behind a step, or behind the whole chart. If it is given, a click calls this
+   * instead of `onPick`.
+   */
+  onEvents?: (timeMs?: number, series?: Series) => void;
   /** Returns the click handler of a legend entry, or undefined if it is not clickable. */
   pickSeries?: (series: Series) => (() => void) | undefined;
 }

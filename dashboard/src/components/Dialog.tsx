@@ -6,10 +6,12 @@ import { type ReactNode, useEffect, useRef } from "react";
  */
 export function Dialog({
   label,
+  isWide = false,
   onClose,
   children,
 }: {
   label: string;
+  isWide?: boolean;
   onClose: () => void;
   children: ReactNode;
 }) {
@@ -35,7 +37,7 @@ export function Dialog({
       onClick={(event) => {
         if (event.target === dialog.current && isPressedBeside.current) onClose();
       }}
-      className="mx-auto mt-[12vh] w-[min(36rem,calc(100vw-2rem))] rounded-xl border border-line bg-surface p-0 text-ink shadow-2xl backdrop:bg-black/50"
+      className={`mx-auto mt-[12vh] ${isWide ? "w-[min(56rem,calc(100vw-2rem))]" : "w-[min(36rem,calc(100vw-2rem))]"} rounded-xl border border-line bg-surface p-0 text-ink shadow-2xl backdrop:bg-black/50`}
     >
       {children}
     </dialog>

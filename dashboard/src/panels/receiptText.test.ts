@@ -70,6 +70,17 @@ describe("what is behind it", () => {
     ]);
   });
 
+  it("says how archived files come back", () => {
+    const [from, to] = ["2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"];
+    const gap = told({ complete: false, archived: [{ from, to, restore: "aws", files: 1 }] });
+    expect(line([gap])).toContain("partial · some is archived · ");
+    expect(said([gap, gap], "UTC", false).slice(1, 4)).toEqual([
+      "Counted: Files were archived, and what they hold is missing here.",
+      expect.stringMatching(/^Archived: From .* To bring it back: aws$/),
+      "Exactness: What was counted is exact.",
+    ]);
+  });
+
   it("says what is missing, and asks the same but once", () => {
     const partial = told({ complete: false, shards: { asked: 16, answered: 15 } });
     expect(said([partial, told()], "UTC", false).slice(1, 3)).toEqual([

@@ -31,6 +31,11 @@ const millis = (ms: number) =>
 
 export const isPartial = (told: Told[]): boolean => told.some((t) => !t.receipt.complete);
 
+/** The gaps of all answers, each file once. */
+const gapsOf = (told: Told[]) => [
+  ...new Map(told.flatMap((t) => t.receipt.archived ?? []).map((g) => [g.restore, g])).values(),
+];
+
 /** The receipt mentions it if an answer was cached for longer than this, in milliseconds. */
 const OLD_MS = 5_000;
 
@@ -49,6 +54,7 @@ export function line(told: Told[]): string {
   if (rounded.length === 0 && !isPartial(told)) rounded.push("exact");
   const parts = [
     isPartial(told) ? "partial" : "complete",
+    ...(gapsOf(told).length > 0 ? ["some is archived"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
   ];
@@ -90,10 +96,18 @@ export interface Said {
 export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   const { asked, answered } = leastOf(told);
   const missing = asked - answered;
+  const archived = gapsOf(told).map(({ from, to, restore, files }) => ({
+    term: "Archived",
+    text: `From ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To bring ${
+      files > 1 ? `back the first of ${number(files)} files` : "it back"
+    }: ${restore}`,
+  }));
   const counted = isPartial(told)
     ? missing > 0
       ? `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`
-      : "Some of what was acknowledged may be missing."
+      : archived.length > 0
+        ? "Files were archived, and what they hold is missing here."
+        : "Some of what was acknowledged may be missing."
     : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. Every acknowledged event of that time is in it, once.`;
   const rounded = estimates(told);
   const exact = rounded.length
@@ -118,6 +132,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   return [
     ...[...new Set(told.map((t) => question(t, tz)))].map((text) => ({ term: "Asked", text })),
     { term: "Counted", text: counted },
+    ...archived,
     { term: "Exactness", text: exact.join(" ") },
     { term: "Freshness", text: fresh },
   ];

@@ -112,6 +112,16 @@ export function ShardsMissing() {
   );
 }
 
+export function FilesArchived() {
+  return (
+    <Message icon={<Unplug size={22} />} title="Some of this time is archived">
+      <p className="max-w-md text-xs text-muted">
+        A rate needs all of it. The receipt says how to bring it back.
+      </p>
+    </Message>
+  );
+}
+
 export function NothingMatches({ onClear }: { onClear: () => void }) {
   return (
     <Message icon={<SearchX size={22} />} title="Nothing matches">

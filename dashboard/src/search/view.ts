@@ -232,3 +232,9 @@ export function zoomOf(startMs: number, stepMs: number, tz: string): { from: str
   return { from: iso(startMs - spread), to: iso(startMs + stepMs + spread) };
 }
 const ZOOM_MIN_MS = 15 * 60_000;
+
+/** Returns exactly the range of a step. */
+export const stepSpanOf = (startMs: number, stepMs: number, tz: string) =>
+  stepMs >= ZOOM_MIN_MS
+    ? zoomOf(startMs, stepMs, tz)
+    : { from: new Date(startMs).toISOString(), to: new Date(startMs + stepMs).toISOString() };

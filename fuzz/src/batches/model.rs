@@ -121,6 +121,7 @@ pub(super) fn check_answers(expected: &Expected, state: &ShardState, by_name: bo
         wants: Wants { values: true, last: true, users: true, sessions: true, quantiles: true },
         cells_max: 1 << 20,
         apart: None,
+        allows_gaps: false,
     };
     let answer = state.query(&query).unwrap_or_else(|e| panic!("{e}"));
     let mut found = BTreeMap::new();

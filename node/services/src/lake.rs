@@ -30,13 +30,14 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::OpenEvents;
 use tallymesh_lake::merge::merge;
 use tallymesh_lake::open::OpenFiles;
+use tallymesh_lake::orphans::Orphans;
 use tallymesh_lake::read::ParquetHistory;
 use tallymesh_lake::tiering::{Effect, Input, Tiering};
 use tallymesh_lake::write::{Written, write_leaving};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
-use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies};
+use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::ShardState;
@@ -56,6 +57,9 @@ const TICK: Duration = Duration::from_secs(1);
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an unsuccessful attempt to merge files or free keys.
 const RECHECK_MS: i64 = 600_000;
+/// Pause after a file in the store could not be read. If it is archived or lost, it stays so for
+/// long, and merging it or changing its storage class is not urgent.
+const RECHECK_STORED_MS: i64 = 6 * 3_600_000;
 
 /// The history service of a node, shared as `Arc`.
 pub struct History {
@@ -72,9 +76,9 @@ pub struct History {
     classes: Vec<(i64, String)>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
-    /// Files of which no node has an intact copy, with the time of the next attempt in UTC
-    /// milliseconds. They must not be uploaded to the store, where all nodes would read them.
-    damaged: Mutex<HashMap<String, i64>>,
+    /// Files that could not be read for an upload or a merge, with the time of the next attempt in
+    /// UTC milliseconds. Until then they are passed over, so that other files do not wait for them.
+    postponed: Mutex<HashMap<String, i64>>,
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
     next_checks: Mutex<HashMap<ShardId, [i64; 5]>>,
@@ -118,7 +122,7 @@ impl History {
             store,
             users: StoreUsers::default(),
             next_checks: Mutex::default(),
-            damaged: Mutex::default(),
+            postponed: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
         });
         router.local().read_history_with(history.clone());
@@ -185,10 +189,7 @@ impl History {
                 Input::Stored { shard, did: self.store_one_file(router, shard, now_ms).await }
             }
             Effect::Sweep(shard) => {
-                Input::Swept { shard, unnamed: self.sweep(router, shard).await }
-            }
-            Effect::Delete { shard, names } => {
-                Input::Deleted { shard, done: self.delete(names).await }
+                Input::Swept { shard, deleted: self.sweep(router, shard, now_ms).await }
             }
         }
     }
@@ -241,7 +242,7 @@ impl History {
                 Some(Ok(None)) | None => {}
             }
         }
-        self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard).await
+        self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard, now_ms).await
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.
@@ -304,10 +305,24 @@ impl History {
         has_left
     }
 
+    /// Names of the files that are not to be read now.
+    fn postponed(&self, now_ms: i64) -> BTreeSet<String> {
+        let mut postponed = self.postponed.lock();
+        postponed.retain(|_, next_ms| now_ms < *next_ms);
+        postponed.keys().cloned().collect()
+    }
+
+    fn postpone(&self, kept: &KeptFile, now_ms: i64) {
+        let pause_ms = if kept.is_stored() { RECHECK_STORED_MS } else { RECHECK_MS };
+        self.postponed.lock().insert(kept.file.name.clone(), now_ms.saturating_add(pause_ms));
+    }
+
     /// Merges small files into one. Returns whether there were any.
-    async fn merge_small_files(&self, router: &ShardRouter, shard: ShardId) -> bool {
-        let found = look(router, shard, |state| {
-            state.mergeable().map(|(number, files)| (state.applied_index(), number, files))
+    async fn merge_small_files(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
+        let postponed = self.postponed(now_ms);
+        let found = look(router, shard, move |state| {
+            let (number, files) = state.mergeable(|name| !postponed.contains(name))?;
+            Some((state.applied_index(), number, files))
         })
         .await;
         let Some((applied_index, number, kept)) = found.flatten() else { return false };
@@ -318,9 +333,11 @@ impl History {
                 Err(error) => {
                     tracing::warn!(
                         %shard,
-                        error,
+                        %error,
                         "cannot read small history files to merge them; retrying later"
                     );
+                    self.postpone(kept, now_ms);
+                    self.recheck_at(shard, FILES, 0);
                     return false;
                 }
             }
@@ -367,82 +384,80 @@ impl History {
             ));
         }
         let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
-        let damaged = {
-            let mut damaged = self.damaged.lock();
-            damaged.retain(|_, next_ms| now_ms < *next_ms);
-            damaged.clone()
-        };
+        let postponed = self.postponed(now_ms);
         let found = look(router, shard, move |state| {
-            let files = state
-                .kept_files()
-                .filter(|kept| !damaged.contains_key(&kept.file.name))
-                .map(|kept| (kept.clone(), class_of(&classes, &kept.file, now_ms)));
-            let mut due =
-                files.filter(|(kept, class)| !kept.is_stored() || class.as_deref() != kept.class());
-            due.next().map(|(kept, class)| (state.moves(), kept, class))
+            let files = || state.kept_files().filter(|kept| !postponed.contains(&kept.file.name));
+            // New files come first, and go to the standard class: from there they can be read back
+            // for verification, and a class that the store refuses does not keep them on this disk.
+            let new = files().find(|kept| !kept.is_stored()).map(|kept| (kept, None));
+            let (kept, class) = new.or_else(|| {
+                let mut wanted = files().map(|kept| (kept, class_of(&classes, &kept.file, now_ms)));
+                wanted.find(|(kept, class)| class.as_deref() != kept.class())
+            })?;
+            Some((state.moves(), kept.clone(), class))
         });
         let Some((number, kept, class)) = found.await.flatten() else { return Ok(false) };
-        let content = if kept.is_stored() {
-            store.fetch(&kept.file).await
-        } else {
-            self.whole_content(router, &kept).await
-        };
-        let content = match content {
-            Err(error) if !kept.is_stored() => {
+        // A damaged file must not reach the store, where all nodes would read it.
+        let content = match self.whole_content(router, &kept).await {
+            Ok(content) => content,
+            Err(error) => {
                 tracing::error!(
                     %shard,
                     error,
-                    "cannot read a history file to upload it to the store; retrying later"
+                    "cannot read a history file to upload it or change its storage class; retrying \
+                     later"
                 );
-                self.damaged
-                    .lock()
-                    .insert(kept.file.name.clone(), now_ms.saturating_add(RECHECK_MS));
+                self.postpone(&kept, now_ms);
                 return Ok(false);
             }
-            content => content?,
         };
-        // Upload to the standard storage class first, from which the file can be read back for
-        // verification.
-        if !kept.is_stored() || class.is_none() {
-            store.put(&kept.file, content.clone(), None).await?;
-        }
-        if class.is_some() {
-            store.put(&kept.file, content, class.as_deref()).await?;
-        }
+        store.put(&kept.file, content, class.as_deref()).await?;
         let what = Move::Store { name: kept.file.name.clone(), class };
         // If the shard has no majority, that is not the store's fault.
         Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
     }
 
-    async fn sweep(&self, router: &ShardRouter, shard: ShardId) -> Result<Vec<String>, String> {
-        let Some(store) = &self.store else { return Ok(Vec::new()) };
+    /// Deletes the shard's files in the store that it has not referred to for a day. Returns their
+    /// number.
+    async fn sweep(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> Result<u64, String> {
+        let Some(store) = &self.store else { return Ok(0) };
         if self.users.have_duplicate() {
-            return Ok(Vec::new());
+            return Ok(0);
         }
-        let listed = store.list(shard).await?;
+        let mut found = store.list(shard).await?;
         // Read the shard's file names after listing the store, so that files added in between are
         // never deleted.
         let named = look(router, shard, |state| {
             state.kept_files().map(|kept| kept.file.name.clone()).collect::<BTreeSet<String>>()
-        })
-        .await;
-        Ok(named
-            .map(|named| listed.into_iter().filter(|name| !named.contains(name)).collect())
-            .unwrap_or_default())
-    }
+        });
+        let Some(named) = named.await else { return Ok(0) };
+        found.retain(|name| !named.contains(name));
 
-    async fn delete(&self, names: Vec<String>) -> Result<(), String> {
-        let Some(store) = &self.store else { return Ok(()) };
-        for name in names {
-            self.open.forget(&name);
-            self.open_events.forget(&name);
-            store.delete(&name).await?;
+        let list = Orphans::object_name(shard);
+        let before = store.read(&list).await?.map(|json| Orphans::from_json(&json));
+        let before = before.unwrap_or_default();
+        let orphans = before.after_sweep(found, now_ms);
+        let due = orphans.due(now_ms);
+        // Delete before writing, because a full store takes no writes.
+        for name in &due {
+            self.open.forget(name);
+            self.open_events.forget(name);
+            store.delete(name).await?;
         }
-        Ok(())
+        let orphans = orphans.without(&due);
+        if orphans != before {
+            store.write(&list, orphans.to_json().into()).await?;
+        }
+        Ok(due.len() as u64)
     }
 
     /// Reads a file from this node's disk or from the store.
-    async fn content(&self, kept: &KeptFile) -> Result<Bytes, String> {
+    async fn content(&self, kept: &KeptFile) -> Result<Bytes, Unread> {
         match (kept.content(), &self.store) {
             (Some(content), _) => Ok(content.clone()),
             (None, Some(store)) if kept.is_stored() => store.fetch(&kept.file).await,
@@ -450,8 +465,11 @@ impl History {
                 "{} is in a store that is not configured on this node: set `lake.url` as on the \
                  others",
                 kept.file.name
-            )),
-            (None, _) => Err(format!("{} is missing on the disk of this node", kept.file.name)),
+            )
+            .into()),
+            (None, _) => {
+                Err(format!("{} is missing on the disk of this node", kept.file.name).into())
+            }
         }
     }
 
@@ -477,7 +495,7 @@ impl History {
         &self,
         others: &dyn OtherCopies,
         kept: &KeptFile,
-    ) -> Result<Arc<ParquetHistory>, String> {
+    ) -> Result<Arc<ParquetHistory>, Unread> {
         if let Some(open) = self.open.get(&kept.file.name) {
             return Ok(open);
         }
@@ -552,7 +570,7 @@ impl HistoryReader for History {
         &'a self,
         others: &'a dyn OtherCopies,
         kept: &'a KeptFile,
-    ) -> BoxFuture<'a, Result<Arc<dyn OpenHistory>, String>> {
+    ) -> BoxFuture<'a, Result<Arc<dyn OpenHistory>, Unread>> {
         async move { self.read(others, kept).await.map(|open| open as Arc<dyn OpenHistory>) }
             .boxed()
     }
@@ -575,7 +593,7 @@ impl HistoryReader for History {
         &'a self,
         others: &'a dyn OtherCopies,
         kept: &'a KeptFile,
-    ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, String>> {
+    ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, Unread>> {
         async move { self.read_events(others, kept).await.map(|open| open as Arc<dyn OpenRaw>) }
             .boxed()
     }

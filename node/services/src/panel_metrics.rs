@@ -140,6 +140,7 @@ impl PanelMetrics {
         let groups = MetricQuery {
             group_by: definition.dimensions.clone(),
             limit: GROUPS_MAX + 1,
+            refuses_gaps: true,
             ..MetricQuery::new(&asked.metric, day)
         };
         let is_small = match app.queries.run(&caller, groups).await {

@@ -1,9 +1,9 @@
 //! Starts nodes on free ports with temporary directories.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use serde_json::Value;
 use tallymesh_node::boot::{BootError, Machine, RunningNode};
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::ByteSize;
+use tallymesh_storage::clock::{Clock, SystemClock};
 use tallymesh_storage::disk::{Disk, DiskFile, ReadAt, RealDisk, Space};
 use tempfile::TempDir;
 
@@ -189,6 +190,32 @@ impl TestNode {
     }
 }
 
+/// The system's clock, moved forward by a test.
+pub struct ForwardClock {
+    system: SystemClock,
+    forward_ms: AtomicI64,
+}
+
+impl ForwardClock {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self { system: SystemClock::new(), forward_ms: AtomicI64::new(0) })
+    }
+
+    pub fn advance(&self, by_ms: i64) {
+        self.forward_ms.fetch_add(by_ms, Ordering::Relaxed);
+    }
+}
+
+impl Clock for ForwardClock {
+    fn wall_ms(&self) -> i64 {
+        self.system.wall_ms() + self.forward_ms.load(Ordering::Relaxed)
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.system.monotonic()
+    }
+}
+
 /// Returns an HTTP client that skips loading the system's certificates, which is slow.
 pub fn client() -> reqwest::Client {
     reqwest::Client::builder().tls_certs_only([]).build().expect("a client")
@@ -202,6 +229,19 @@ pub async fn in_time<T>(what: &str, wait: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, wait)
         .await
         .unwrap_or_else(|_| panic!("{what}: nothing for {PATIENCE:?}"))
+}
+
+/// The ClickHouse binary for tests, or `None` if it is not installed.
+pub fn clickhouse() -> Option<PathBuf> {
+    let cache = || {
+        std::env::var_os("XDG_CACHE_HOME")
+            .map(PathBuf::from)
+            .or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")))
+    };
+    let named = std::env::var_os("TALLYMESH_CLICKHOUSE").map(PathBuf::from);
+    named
+        .or_else(|| Some(cache()?.join("tallymesh-clickhouse/clickhouse")))
+        .filter(|program| program.exists())
 }
 
 pub async fn answer(request: RequestBuilder) -> Answer {

@@ -1,14 +1,18 @@
 //! Windows that no longer fit into memory are moved to files, and answers stay the same.
 
+#[cfg(feature = "lake")]
+mod archived;
+mod limits;
 mod tables;
 
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
 
-use super::harness::TestNode;
+use super::harness::{ForwardClock, TestNode};
 
 /// 2026-01-01T00:00:00Z.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;
@@ -233,7 +237,12 @@ async fn a_store_that_takes_nothing_shows_in_health_and_hinders_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn where_there_is_no_room_the_oldest_minutes_go_and_events_are_counted_on() {
-    let mut node = TestNode::start_with(roomy).await;
+    // Raw events would go first.
+    let mut node = TestNode::start_with(|config| {
+        roomy(config);
+        config.retention.raw = Keep::For(Period::ZERO);
+    })
+    .await;
     send(&node, 0, 10_000).await;
     node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
     node.until("tallymesh_shard_evicted_windows_total", |windows| windows > 0.0).await;
@@ -249,4 +258,34 @@ async fn where_there_is_no_room_the_oldest_minutes_go_and_events_are_counted_on(
         warnings.contains("lake.disk_max") && warnings.contains("minutes before"),
         "{warnings}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
+    let (clock, lake) = (ForwardClock::new(), tempfile::tempdir().expect("a directory"));
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, crowded).await;
+    send(&node, 0, 20_000).await;
+    node.restart_with(|config| config.lake.url = lake.path().display().to_string()).await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+    let has = |part: &str| {
+        files(lake.path()).into_iter().find(|path| path.to_string_lossy().contains(part))
+    };
+    let stored = has(".parquet").expect("a file was stored");
+    let orphan = stored.with_file_name("0-orphan.parquet");
+    std::fs::write(&orphan, "left by a crash").expect("writes");
+    // A second passes with each look, until a sweep has noted the orphan.
+    let passing = |holds: bool| {
+        clock.advance(if holds { 0 } else { 1_000 });
+        holds
+    };
+    node.until("tallymesh_history_up", |_| passing(has("_orphans/0.json").is_some())).await;
+    assert!(orphan.exists(), "a query may still need it");
+
+    node.stop().await;
+    clock.advance(86_400_000);
+    node.restart_with(|_| {}).await;
+    node.until("tallymesh_history_files_deleted_total", |files| passing(files >= 1.0)).await;
+    assert!(!orphan.exists());
+    assert_eq!(count(&numbers(&node).await), 20_000);
 }

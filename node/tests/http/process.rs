@@ -9,8 +9,9 @@ use super::harness::{in_time, small_config};
 
 mod seed;
 mod sql;
+mod user;
 
-fn program() -> Command {
+pub fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallymesh"));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.env_clear();
@@ -42,16 +43,16 @@ fn run(command: Command) -> (i32, String) {
 }
 
 /// A running node. It is killed when this is dropped.
-struct Running {
+pub struct Running {
     child: Child,
-    url: String,
+    pub url: String,
     /// Kept open: a node exits if it cannot write its log.
     log: BufReader<ChildStderr>,
 }
 
 impl Running {
     /// Starts the node and reads its log up to the line that contains the URL.
-    fn start(mut command: Command) -> Self {
+    pub fn start(mut command: Command) -> Self {
         let mut child = command.spawn().expect("starts");
         let log = BufReader::new(child.stderr.take().expect("piped"));
         let mut running = Self { child, url: String::new(), log };

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::GroupKey;
+use super::gap::{self, GAPS_MAX, Gap};
 use super::request::{ShardQuery, TimeRange};
 use crate::aggregate::{Accumulator, Extra};
 use crate::error::{ErrorCode, Problem};
@@ -89,6 +90,8 @@ pub struct PartialAnswer {
     pub other: OtherEvents,
     /// Whether windows are missing because they were deleted.
     pub is_cut: bool,
+    /// What was left out because it is archived. Empty unless the query allows gaps.
+    pub gaps: Vec<Gap>,
 }
 
 impl PartialAnswer {
@@ -105,6 +108,7 @@ impl PartialAnswer {
         self.groups.iter().all(|group| group.len() == query.group_by.len())
             && self.cells.iter().all(|cell| cell.bucket < query.plan.buckets)
             && self.counts.buckets <= query.plan.buckets
+            && (query.allows_gaps || self.gaps.is_empty())
     }
 }
 
@@ -190,6 +194,12 @@ pub struct Receipt {
     #[schema(nullable = false)]
     pub compared: Option<Covered>,
     pub shards: ShardsAnswered,
+    /// Times whose files were moved to an archive and could not be read, oldest first, in at most
+    /// 64 entries (4 in a header). Steps that they touch have no values. A result without `step`
+    /// counts everything else. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub archived: Vec<Gap>,
     /// Event time up to which all on-time events have been counted. It never moves backwards. Null
     /// if no event has ever arrived.
     #[schema(required, format = DateTime)]
@@ -230,6 +240,12 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// Whether every shard answered and could read all its files. If not, the same query may give
+    /// more later, and the values must not be combined with those of another answer.
+    pub fn has_read_all(&self) -> bool {
+        self.shards.answered == self.shards.asked && self.archived.is_empty()
+    }
+
     /// Combines the receipts of two answers for the same range, where `second` was read later. The
     /// result gives the weaker guarantee of the two.
     pub fn then(self, second: Self) -> Self {
@@ -247,6 +263,7 @@ impl Receipt {
             } else {
                 second.shards
             },
+            archived: gap::bounded([self.archived, second.archived].concat(), GAPS_MAX),
             // Watermarks only advance, so the first one is the lower.
             watermark: self.watermark,
             freshness_ms: (self.freshness_ms + second.took_ms).max(second.freshness_ms),
@@ -489,6 +506,7 @@ mod tests {
             other_share: 0.0,
             sources: vec!["hot".to_owned()],
             grain: "1m".to_owned(),
+            archived: Vec::new(),
             cache_age_ms: None,
             took_ms,
         }

@@ -265,7 +265,8 @@ impl Merged {
         if in_question == 0 {
             0.0
         } else {
-            (self.other.counted + self.other.unjudged) as f64 / in_question as f64
+            // The cells of steps in a gap are gone, but their events may still count in `other`.
+            ((self.other.counted + self.other.unjudged) as f64 / in_question as f64).min(1.0)
         }
     }
 }

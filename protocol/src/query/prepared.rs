@@ -17,6 +17,7 @@ use crate::time::rfc3339;
 pub use self::counted::Counted;
 use super::GroupKey;
 use super::answer::{Answer, Covered, PartialAnswer, Receipt, ShardsAnswered, incomplete};
+use super::gap::{self, GAPS_MAX, Gap};
 use super::merge::{
     EarlierStep, Layout, Merged, Merger, PagePosition, TopCells, lay_out, value_of,
 };
@@ -62,10 +63,17 @@ pub struct Gathered {
     shards: ShardsAnswered,
     /// Whether some shard has already deleted requested windows.
     is_cut: bool,
+    gaps: Vec<Gap>,
 }
 
 impl QueryRange {
-    fn of(plan: QueryPlan, query: &MetricQuery, resolved: &Resolved, tenant: &str) -> Self {
+    fn of(
+        plan: QueryPlan,
+        query: &MetricQuery,
+        resolved: &Resolved,
+        tenant: &str,
+        allows_gaps: bool,
+    ) -> Self {
         let shard_query = Arc::new(ShardQuery {
             tenant: tenant.to_owned(),
             metric: resolved.selector.clone(),
@@ -79,6 +87,7 @@ impl QueryRange {
                 ANSWER_CELLS_MAX
             },
             apart: None,
+            allows_gaps,
         });
         Self { plan, shard_query, lead: 0 }
     }
@@ -114,6 +123,31 @@ impl Gathered {
     /// Whether some shard has already deleted requested windows.
     pub fn is_cut(&self) -> bool {
         self.is_cut
+    }
+
+    /// What the shards left out because it is archived.
+    pub fn gaps(&self) -> &[Gap] {
+        &self.gaps
+    }
+
+    /// Takes away the values of all steps that depend on a gap: a chart would show them as a dip. A
+    /// value for the whole range stays, as it does when a shard is missing.
+    fn forget_gaps(&mut self, range: &QueryRange, running: Option<Running>) {
+        if self.gaps.is_empty() || range.plan.step.is_none() {
+            return;
+        }
+        let steps_affected = match running {
+            None => 1,
+            Some(Running::Average { steps }) => usize::from(steps),
+            Some(Running::Total) => usize::MAX,
+        };
+        let mut unknown = gap::steps_touched(&self.gaps, &range.shard_query.plan);
+        let mut last_touched = None;
+        for (step, is_unknown) in unknown.iter_mut().enumerate() {
+            last_touched = is_unknown.then_some(step).or(last_touched);
+            *is_unknown = last_touched.is_some_and(|touched| step - touched < steps_affected);
+        }
+        self.merged.forget(|step| unknown.get((range.lead + step) as usize) == Some(&true));
     }
 }
 
@@ -173,7 +207,8 @@ impl PreparedQuery {
             } else {
                 Resolved::of(&query, definitions)?
             };
-        let query_range = |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant);
+        let query_range =
+            |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant, !query.refuses_gaps);
         let plans = |step: Step| -> Result<_, Problem> {
             let current = plan(range, step, &query.zone, retention, now_ms)?;
             let before = match query.running {
@@ -242,7 +277,8 @@ impl PreparedQuery {
         now_ms: i64,
     ) -> Result<Self, Problem> {
         let resolved = Resolved::of(&query, definitions)?;
-        let current = QueryRange::of(plan, &query, &resolved, tenant);
+        // Bare cells have no receipt that could tell of a gap.
+        let current = QueryRange::of(plan, &query, &resolved, tenant, false);
         let (range, group_names) = (current.plan.range, resolved.group_names);
         Ok(Self {
             range,
@@ -378,6 +414,7 @@ impl PreparedQuery {
     ) -> Result<Gathered, Problem> {
         let mut merger = Merger::new(ANSWER_CELLS_MAX);
         let (mut answered, mut is_cut) = (0, false);
+        let mut gaps = Vec::new();
         let mut failed: Vec<(ShardId, Problem)> = Vec::new();
         // If only some groups are requested separately, the last one contains all others.
         let rest = self.current.shard_query.apart.as_ref().map(Vec::len);
@@ -388,6 +425,7 @@ impl PreparedQuery {
                         group.clear();
                     }
                     is_cut |= answer.is_cut;
+                    gaps.append(&mut answer.gaps);
                     merger.push(answer)?;
                     answered += 1;
                 }
@@ -398,7 +436,8 @@ impl PreparedQuery {
         if answered < asked && (self.query.partial == Partial::Fail || answered == 0) {
             return Err(incomplete(asked, answered, &failed));
         }
-        let merged = merger.finish(self.top_cells())?;
+        // The largest cells may lie in a gap, and then others take their place.
+        let merged = merger.finish(self.top_cells().filter(|_| gaps.is_empty()))?;
         let named_by_event = match &self.current.shard_query.metric {
             MetricSelector::Event(_) => true,
             MetricSelector::Events(read) => read.names.iter().flatten().eq([&self.query.metric]),
@@ -407,7 +446,7 @@ impl PreparedQuery {
         if named_by_event && !merged.metric_known && answered == asked {
             return Err(unknown_metric(&self.query.metric, [], merged.other.names_beyond));
         }
-        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut })
+        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut, gaps })
     }
 
     /// Returns the `TopCells` optimisation, if only a few cells will be read.
@@ -458,6 +497,7 @@ impl PreparedQuery {
         let covers = |gathered: &Gathered, query_range: &QueryRange| {
             gathered.shards.answered == gathered.shards.asked
                 && !gathered.is_cut
+                && gathered.gaps.is_empty()
                 && !query_range.plan.reaches_expired
         };
         if let Some(running) = self.query.running {
@@ -480,6 +520,12 @@ impl PreparedQuery {
                     is_complete,
                 )?;
             }
+        }
+        current.forget_gaps(&self.current, self.query.running);
+        let mut gaps = current.gaps.clone();
+        if let Some((gathered, query_range)) = earlier.as_mut().zip(self.earlier.as_ref()) {
+            gathered.forget_gaps(query_range, self.query.running);
+            gaps.extend_from_slice(&gathered.gaps);
         }
         let complete = covers(&current, &self.current)
             && earlier
@@ -537,6 +583,7 @@ impl PreparedQuery {
                     .as_ref()
                     .map(|query_range| Covered::of(query_range.plan.range)),
                 shards: current.shards,
+                archived: gap::bounded(gaps, GAPS_MAX),
                 late_open: None,
                 watermark: current.merged.watermark_ms.filter(|_| !is_blank).map(rfc3339),
                 freshness_ms,

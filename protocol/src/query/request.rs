@@ -264,6 +264,9 @@ pub struct ShardQuery {
     /// If set, only these groups are returned separately, in this order, and then one group for all
     /// others.
     pub apart: Option<Vec<GroupKey>>,
+    /// Whether archived files are left out and reported as gaps. Otherwise they are an error. Set
+    /// it only if whoever reads the answer looks at its gaps.
+    pub allows_gaps: bool,
 }
 
 /// The parameter `running=`.

@@ -6,6 +6,9 @@
 //! It is 3 for a query that asks for only some groups separately (`ShardQuery::apart`), and 4 for
 //! one with text patterns. The transport has its own checksum.
 //!
+//! A query that allows gaps is of kind 3, and answers that have gaps are of version 5. Older builds
+//! read neither, so such a query only goes to a node that has offered gaps ([`super::gap::offer`]).
+//!
 //! A body consists of columns, so an answer is a few long arrays of numbers, however many cells it
 //! has. Columns without information are empty.
 //!
@@ -41,6 +44,8 @@ const VERSION: u16 = 2;
 const VERSION_APART: u16 = 3;
 /// Version for queries with text patterns.
 const VERSION_LIKE: u16 = 4;
+/// Version for answers with gaps.
+const VERSION_GAPS: u16 = 5;
 const ALIGN: usize = 16;
 const HEADER_BYTES: usize = 16;
 
@@ -53,7 +58,7 @@ pub enum WireError {
     Magic,
     #[error(
         "version {0} of queries between nodes is not supported (this build reads {VERSION} to \
-         {VERSION_LIKE})"
+         {VERSION_GAPS})"
     )]
     Version(u16),
     #[error("a query or answers between nodes are damaged: {0}")]
@@ -67,12 +72,13 @@ pub enum WireError {
 enum Kind {
     Query = 1,
     Answers = 2,
+    QueryAllowingGaps = 3,
 }
 
 impl Kind {
     const fn bytes_max(self) -> usize {
         match self {
-            Self::Query => WIRE_QUERY_BYTES_MAX,
+            Self::Query | Self::QueryAllowingGaps => WIRE_QUERY_BYTES_MAX,
             Self::Answers => WIRE_ANSWERS_BYTES_MAX,
         }
     }
@@ -83,16 +89,17 @@ impl Kind {
 /// # Errors
 /// [`WireError::TooLarge`]; see [`crate::limits`].
 pub fn encode_query(query: &ShardQuery) -> Result<Bytes, WireError> {
+    let kind = if query.allows_gaps { Kind::QueryAllowingGaps } else { Kind::Query };
     let body = query::WireQuery::of(query)?;
     if query.filters.iter().any(|filter| filter.like.is_some()) {
         let body = query::WireLikeQuery::of(body, query)?;
-        return frame(VERSION_LIKE, Kind::Query, &body, body.bytes_estimate());
+        return frame(VERSION_LIKE, kind, &body, body.bytes_estimate());
     }
     let Some(apart) = &query.apart else {
-        return frame(VERSION, Kind::Query, &body, body.bytes_estimate());
+        return frame(VERSION, kind, &body, body.bytes_estimate());
     };
     let body = query::WireApartQuery::of(body, apart)?;
-    frame(VERSION_APART, Kind::Query, &body, body.bytes_estimate())
+    frame(VERSION_APART, kind, &body, body.bytes_estimate())
 }
 
 /// Decodes a query from bytes of any alignment.
@@ -100,27 +107,24 @@ pub fn encode_query(query: &ShardQuery) -> Result<Bytes, WireError> {
 /// # Errors
 /// See [`WireError`]. Hostile bytes are refused safely.
 pub fn decode_query(bytes: &[u8]) -> Result<ShardQuery, WireError> {
+    let allows_gaps =
+        bytes.get(6..8).is_some_and(|said| said == (Kind::QueryAllowingGaps as u16).to_le_bytes());
+    let kind = if allows_gaps { Kind::QueryAllowingGaps } else { Kind::Query };
+    Ok(ShardQuery { allows_gaps, ..decode_query_of(kind, bytes)? })
+}
+
+fn decode_query_of(kind: Kind, bytes: &[u8]) -> Result<ShardQuery, WireError> {
     let mut copy = AlignedVec::new();
     let is_of = |version: u16| bytes.get(4..6).is_some_and(|said| said == version.to_le_bytes());
     if is_of(VERSION_APART) {
-        return access::<query::ArchivedWireApartQuery>(
-            VERSION_APART,
-            Kind::Query,
-            bytes,
-            &mut copy,
-        )?
-        .read();
+        return access::<query::ArchivedWireApartQuery>(VERSION_APART, kind, bytes, &mut copy)?
+            .read();
     }
     if is_of(VERSION_LIKE) {
-        return access::<query::ArchivedWireLikeQuery>(
-            VERSION_LIKE,
-            Kind::Query,
-            bytes,
-            &mut copy,
-        )?
-        .read();
+        return access::<query::ArchivedWireLikeQuery>(VERSION_LIKE, kind, bytes, &mut copy)?
+            .read();
     }
-    access::<query::ArchivedWireQuery>(VERSION, Kind::Query, bytes, &mut copy)?.read()
+    access::<query::ArchivedWireQuery>(VERSION, kind, bytes, &mut copy)?.read()
 }
 
 /// Encodes the answers of several shards.
@@ -130,6 +134,11 @@ pub fn decode_query(bytes: &[u8]) -> Result<ShardQuery, WireError> {
 pub fn encode_answers(answers: &[(ShardId, ShardResult)]) -> Result<Bytes, WireError> {
     at_most("shards", answers.len(), SHARDS_MAX)?;
     let body = answer::WireAnswers::of(answers)?;
+    if answers.iter().any(|(_, result)| result.as_ref().is_ok_and(|answer| !answer.gaps.is_empty()))
+    {
+        let body = answer::WireGapAnswers::of(body, answers)?;
+        return frame(VERSION_GAPS, Kind::Answers, &body, body.bytes_estimate());
+    }
     frame(VERSION, Kind::Answers, &body, body.bytes_estimate())
 }
 
@@ -141,6 +150,15 @@ pub fn encode_answers(answers: &[(ShardId, ShardResult)]) -> Result<Bytes, WireE
 /// See [`WireError`]. Hostile bytes are refused safely.
 pub fn decode_answers(bytes: &[u8]) -> Result<Vec<(ShardId, ShardResult)>, WireError> {
     let mut copy = AlignedVec::new();
+    if bytes.get(4..6).is_some_and(|said| said == VERSION_GAPS.to_le_bytes()) {
+        return access::<answer::ArchivedWireGapAnswers>(
+            VERSION_GAPS,
+            Kind::Answers,
+            bytes,
+            &mut copy,
+        )?
+        .read();
+    }
     access::<answer::ArchivedWireAnswers>(VERSION, Kind::Answers, bytes, &mut copy)?.read()
 }
 

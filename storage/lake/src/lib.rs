@@ -18,6 +18,7 @@ pub mod events;
 pub mod iceberg;
 pub mod merge;
 pub mod open;
+pub mod orphans;
 pub mod read;
 pub mod rewrite;
 mod schema;

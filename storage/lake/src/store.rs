@@ -70,11 +70,8 @@ pub enum LakeError {
     Timeout { place: String },
     #[error("{name} in {place} is damaged: it has a different checksum than the log says")]
     Damaged { place: String, name: String },
-    #[error(
-        "{name} was archived: bring it back with `aws s3api restore-object --bucket {bucket} \
-         --key {key} --restore-request Days=7`"
-    )]
-    Archived { name: String, bucket: String, key: String },
+    #[error("{name} was archived: bring it back with `{restore}`")]
+    Archived { name: String, restore: String },
     #[error("the history directory {path}: {source}")]
     Directory { path: PathBuf, source: std::io::Error },
 }
@@ -373,8 +370,11 @@ impl Lake {
             Err(LakeError::Store { source, .. }) if format!("{source:?}").contains(ARCHIVED) => {
                 return Err(LakeError::Archived {
                     name: file.name.clone(),
-                    bucket: self.bucket().to_owned(),
-                    key: path.to_string(),
+                    restore: format!(
+                        "aws s3api restore-object --bucket {} --key {path} --restore-request \
+                         Days=7",
+                        self.bucket()
+                    ),
                 });
             }
             read => read?,

@@ -227,6 +227,7 @@ fn query(
         wants,
         cells_max: 100_000,
         apart: None,
+        allows_gaps: false,
     }
 }
 

@@ -3,7 +3,7 @@
 //! [`Tiering::step`] takes an `Input` and returns the next `Effect` to carry out.
 //!
 //! Nothing here has to survive a restart. The state of each shard records what was moved, and the
-//! store is searched regularly for files that no shard refers to.
+//! store is searched regularly for files that no shard refers to ([`crate::orphans`]).
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,9 @@ use tallymesh_protocol::hash::ShardId;
 const TEND_EVERY_MS: i64 = 10_000;
 /// Interval at which the store is searched for files that a shard does not refer to.
 const SWEEP_EVERY_MS: i64 = 6 * 3_600_000;
-/// Time after which an unreferenced file is deleted. Until then a query may still read a file that
-/// was replaced, or a log entry that refers to it may be on its way.
-pub const UNNAMED_MS: i64 = 24 * 3_600_000;
-/// Maximum number of unreferenced files that are remembered per shard.
-const UNNAMED_MAX: usize = 10_000;
+/// Delay of the first search after this node became a shard's leader. It is long enough to notice
+/// a copy of this node that uses the same store, in which case nothing may be deleted.
+const FIRST_SWEEP_MS: i64 = 600_000;
 /// Delay after a failure of the store. It doubles with each further failure.
 const RETRY_MS: i64 = 1_000;
 const RETRY_MAX_MS: i64 = 300_000;
@@ -27,25 +25,11 @@ pub enum Input {
     /// Time has passed. Lists the shards that this node currently leads, in order.
     LedShards(Vec<ShardId>),
     /// Whether there was something to do in a shard.
-    Tended {
-        shard: ShardId,
-        did: bool,
-    },
+    Tended { shard: ShardId, did: bool },
     /// Whether a file was uploaded, or why it could not be.
-    Stored {
-        shard: ShardId,
-        did: Result<bool, String>,
-    },
-    /// Files in the store that the shard does not refer to. The store must be listed first, and the
-    /// shard's references read afterwards.
-    Swept {
-        shard: ShardId,
-        unnamed: Result<Vec<String>, String>,
-    },
-    Deleted {
-        shard: ShardId,
-        done: Result<(), String>,
-    },
+    Stored { shard: ShardId, did: Result<bool, String> },
+    /// How many files were deleted from the store, or why the search failed.
+    Swept { shard: ShardId, deleted: Result<u64, String> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,12 +38,8 @@ pub enum Effect {
     Tend(ShardId),
     /// Upload a file that should be in the store.
     Store(ShardId),
-    /// Search for files that the shard does not refer to.
+    /// Search for files that the shard does not refer to, and delete those that are due.
     Sweep(ShardId),
-    Delete {
-        shard: ShardId,
-        names: Vec<String>,
-    },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,8 +59,6 @@ struct Shard {
     tend_ms: i64,
     store_ms: i64,
     sweep_ms: i64,
-    /// Unreferenced files, with the time at which they were first seen.
-    unnamed: BTreeMap<String, i64>,
 }
 
 /// The state machine; see the module documentation.
@@ -119,7 +97,7 @@ impl Tiering {
                 self.shards.retain(|shard, _| shards.binary_search(shard).is_ok());
                 for shard in shards {
                     let new = || Shard {
-                        sweep_ms: now_ms.saturating_add(SWEEP_EVERY_MS),
+                        sweep_ms: now_ms.saturating_add(FIRST_SWEEP_MS),
                         ..Shard::default()
                     };
                     self.shards.entry(shard).or_insert_with(new);
@@ -155,35 +133,17 @@ impl Tiering {
                     };
                 }
             }
-            Input::Swept { shard: id, unnamed } => {
-                let unnamed = self.hear(id, unnamed, now_ms);
-                let Some(shard) = self.shards.get_mut(&id) else { return self.next(now_ms) };
-                shard.sweep_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
-                if let Some(unnamed) = unnamed {
-                    let known = std::mem::take(&mut shard.unnamed);
-                    let since = |name: String| (known.get(&name).copied().unwrap_or(now_ms), name);
-                    shard.unnamed = unnamed
-                        .into_iter()
-                        .take(UNNAMED_MAX)
-                        .map(since)
-                        .map(|(since_ms, name)| (name, since_ms))
-                        .collect();
-                    let is_old = |since_ms: i64| now_ms.saturating_sub(since_ms) >= UNNAMED_MS;
-                    let names: Vec<String> = shard
-                        .unnamed
-                        .iter()
-                        .filter(|(_, since_ms)| is_old(**since_ms))
-                        .map(|(name, _)| name.clone())
-                        .collect();
-                    if !names.is_empty() {
-                        self.status.deleted += names.len() as u64;
-                        self.is_busy = true;
-                        return Some(Effect::Delete { shard: id, names });
-                    }
+            Input::Swept { shard, deleted } => {
+                self.is_busy = false;
+                match deleted {
+                    // A full bucket allows deletions, so success does not end a failure of uploads.
+                    Ok(files) => self.status.deleted += files,
+                    Err(failure) => self.fail(shard, failure, now_ms),
+                }
+                if let Some(shard) = self.shards.get_mut(&shard) {
+                    shard.sweep_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
                 }
             }
-            // Files that were not deleted are found by the next sweep.
-            Input::Deleted { shard, done } => drop(self.hear(shard, done, now_ms)),
         }
         self.next(now_ms)
     }
@@ -202,13 +162,17 @@ impl Tiering {
                 Some(answer)
             }
             Err(failure) => {
-                self.retry_ms =
-                    now_ms.saturating_add((RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS));
-                self.failures += 1;
-                (self.failed, self.status.failure) = (Some(shard), Some(failure));
+                self.fail(shard, failure, now_ms);
                 None
             }
         }
+    }
+
+    fn fail(&mut self, shard: ShardId, failure: String, now_ms: i64) {
+        self.retry_ms =
+            now_ms.saturating_add((RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS));
+        self.failures += 1;
+        (self.failed, self.status.failure) = (Some(shard), Some(failure));
     }
 
     fn next(&mut self, now_ms: i64) -> Option<Effect> {
@@ -278,7 +242,7 @@ mod tests {
                         asked += 1;
                         Input::Stored { shard, did: Err("away".to_owned()) }
                     }
-                    other => panic!("{other:?} before its time"),
+                    Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
                 };
             }
             now_ms += 500;
@@ -293,7 +257,7 @@ mod tests {
                 Effect::Store(shard) => {
                     Input::Stored { shard, did: Ok(tiering.status().stored == 0) }
                 }
-                other => panic!("{other:?} before its time"),
+                Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
             };
         }
         assert_eq!(
@@ -317,7 +281,7 @@ mod tests {
                         Input::Stored { shard: A, did: Err("away".to_owned()) }
                     }
                     Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
-                    other => panic!("{other:?} before its time"),
+                    Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
                 };
             }
             went_well += u32::from(asked > 0 && tiering.status().failure.is_none());
@@ -338,45 +302,25 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_deleted_only_after_a_long_time_without_references() {
-        let mut tiering = Tiering::new(true);
-        let (mut now_ms, mut deleted) = (0, Vec::new());
-        let was_named = SWEEP_EVERY_MS..3 * SWEEP_EVERY_MS;
-        while now_ms < 4 * UNNAMED_MS {
+    fn a_node_that_is_restarted_every_hour_still_sweeps() {
+        let (mut tiering, mut sweeps_ms) = (Tiering::new(true), Vec::new());
+        for now_ms in (0..10 * 3_600_000).step_by(60_000) {
+            if [3_600_000, 7_200_000].contains(&now_ms) {
+                tiering.begin_again();
+            }
             let mut input = Input::LedShards(vec![A]);
             while let Some(effect) = tiering.step(input, now_ms) {
                 input = match effect {
                     Effect::Tend(shard) => Input::Tended { shard, did: false },
                     Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
                     Effect::Sweep(shard) => {
-                        // One of the files is temporarily referenced again.
-                        let unnamed = if was_named.contains(&now_ms) { 1 } else { 2 };
-                        let left = ["old", "new"]
-                            .into_iter()
-                            .take(unnamed)
-                            .filter(|name| !deleted.iter().any(|(gone, _)| gone == *name));
-                        Input::Swept { shard, unnamed: Ok(left.map(str::to_owned).collect()) }
-                    }
-                    Effect::Delete { shard, names } => {
-                        deleted.extend(names.into_iter().map(|name| (name, now_ms)));
-                        Input::Deleted { shard, done: Ok(()) }
+                        sweeps_ms.push(now_ms - FIRST_SWEEP_MS);
+                        Input::Swept { shard, deleted: Ok(2) }
                     }
                 };
             }
-            now_ms += 60_000;
         }
-        let at = |name: &str| {
-            deleted
-                .iter()
-                .find(|(gone, _)| gone == name)
-                .map(|(_, at)| *at)
-                .expect("it goes in the end")
-        };
-        assert!(
-            at("old") >= UNNAMED_MS + SWEEP_EVERY_MS
-                && at("old") <= UNNAMED_MS + 3 * SWEEP_EVERY_MS
-        );
-        assert!(at("new") >= was_named.end + UNNAMED_MS, "it was needed in between");
-        assert_eq!((deleted.len(), tiering.status().deleted), (2, 2));
+        assert_eq!(sweeps_ms, [0, 3_600_000, 7_200_000, 7_200_000 + SWEEP_EVERY_MS]);
+        assert_eq!(tiering.status().deleted, 8);
     }
 }

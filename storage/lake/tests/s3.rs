@@ -1,7 +1,7 @@
 //! Tests the store with a real S3 server, which `ops/setup.sh --s3` installs: write, read, list,
-//! delete, and an outage.
+//! delete, an outage, and object lock.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -43,17 +43,54 @@ fn program() -> Option<PathBuf> {
     Some(path)
 }
 
-/// Sends a request without a body, and returns the first line of the answer.
-fn request(port: u16, line: &str) -> std::io::Result<String> {
+/// Sends a request, and returns the whole answer. Each of the `headers` ends with a line break.
+fn request(port: u16, line: &str, headers: &str, body: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     write!(
         stream,
-        "{line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: 0\r\nConnection: \
-         close\r\n\r\n"
+        "{line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}Content-Length: {}\r\nConnection: \
+         close\r\n\r\n{body}",
+        body.len()
     )?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    Ok(answer.lines().next().unwrap_or_default().to_owned())
+    Ok(answer)
+}
+
+fn is_ok(answer: &str) -> bool {
+    answer.starts_with("HTTP/1.1 200")
+}
+
+fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0")
+        .and_then(|listener| listener.local_addr())
+        .expect("a free port")
+        .port()
+}
+
+/// Passes one request on to the server, which ends each connection after its answer.
+///
+/// A locked bucket takes only objects with a checksum. moto does not look for the checksum, but for
+/// a header with which Amazon's SDKs announce it, and which `object_store` does not send. It is
+/// added here where there is a checksum, so that an upload without one is still refused.
+fn relay(client: &TcpStream, port: u16) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", port))?;
+    let (mut from, mut line, mut body_bytes) = (BufReader::new(client), String::new(), 0);
+    while line != "\r\n" {
+        line.clear();
+        if from.read_line(&mut line)? == 0 {
+            return Ok(());
+        }
+        server.write_all(line.as_bytes())?;
+        if line.starts_with("x-amz-checksum-sha256:") {
+            server.write_all(b"x-amz-sdk-checksum-algorithm: SHA256\r\n")?;
+        } else if let Some(length) = line.strip_prefix("content-length:") {
+            body_bytes = length.trim().parse().expect("a number");
+        }
+    }
+    std::io::copy(&mut from.take(body_bytes), &mut server)?;
+    let mut to = client;
+    std::io::copy(&mut server, &mut to).map(drop)
 }
 
 impl Server {
@@ -65,7 +102,7 @@ impl Server {
             .spawn();
         let server = Self { child: command.expect("it starts"), port };
         for _ in 0..POLLS_MAX {
-            if request(port, "PUT /bucket").is_ok_and(|line| line.contains("200")) {
+            if request(port, "PUT /bucket", "", "").is_ok_and(|answer| is_ok(&answer)) {
                 return server;
             }
             tokio::time::sleep(POLL).await;
@@ -74,15 +111,17 @@ impl Server {
     }
 
     fn lake(&self, disk: &SimDisk) -> Lake {
-        let url = format!(
-            "s3://bucket/some/prefix?endpoint=http://127.0.0.1:{}&region=us-east-1",
-            self.port
-        );
-        let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Lake::open(&url, keys, "cluster", Arc::new(disk.clone()), "/shelf".into(), 1 << 20)
-            .expect("opens")
+        open("bucket", self.port, disk)
     }
+}
+
+fn open(bucket: &str, port: u16, disk: &SimDisk) -> Lake {
+    let url =
+        format!("s3://{bucket}/some/prefix?endpoint=http://127.0.0.1:{port}&region=us-east-1");
+    let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    Lake::open(&url, keys, "cluster", Arc::new(disk.clone()), "/shelf".into(), 1 << 20)
+        .expect("opens")
 }
 
 fn file(content: &[u8]) -> HistoryFile {
@@ -116,10 +155,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
         eprintln!("no S3 server is here; `make test` gets one");
         return;
     };
-    let port = TcpListener::bind("127.0.0.1:0")
-        .and_then(|listener| listener.local_addr())
-        .expect("a free port")
-        .port();
+    let port = free_port();
     let server = Server::start(&program, port).await;
     let lake = server.lake(&SimDisk::new());
     let file =
@@ -167,4 +203,43 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
     lake.delete(&file.name).await.expect("deletes");
     assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [""; 0]);
     drop(server);
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_takes_and_hides_files_and_keeps_their_versions() {
+    let Some(program) = program() else {
+        eprintln!("no S3 server is here; `make test` gets one");
+        return;
+    };
+    let server = Server::start(&program, free_port()).await;
+    let port = server.port;
+    let ask = |line: &str, headers: &str, body: &str| {
+        request(port, line, headers, body).expect("an answer")
+    };
+    assert!(is_ok(&ask("PUT /locked", "x-amz-bucket-object-lock-enabled: true\r\n", "")));
+    let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>\
+                <DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>\
+                </ObjectLockConfiguration>";
+    assert!(is_ok(&ask("PUT /locked?object-lock", "Content-Type: application/xml\r\n", lock)));
+    let refused = ask("PUT /locked/without-checksum", "", "");
+    assert!(refused.starts_with("HTTP/1.1 400"), "{refused}");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let lake = open("locked", listener.local_addr().expect("is bound").port(), &SimDisk::new());
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            // The store sees a failure as a broken connection.
+            let _ = relay(&client, port);
+        }
+    });
+
+    let file = put(&lake, b"locked for a day", None).await.expect("is taken");
+    put(&lake, b"locked for a day", None).await.expect("the same again is a new version");
+    assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [file.name.as_str()]);
+    lake.delete(&file.name).await.expect("leaves a delete marker");
+    assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [""; 0]);
+    assert!(!lake.has(&file.name).await.expect("answers"));
+
+    let versions = ask("GET /locked?versions", "", "");
+    let found = ["<Version>", "<DeleteMarker>"].map(|tag| versions.matches(tag).count());
+    assert_eq!(found, [2, 1], "{versions}");
 }

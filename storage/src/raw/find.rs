@@ -272,6 +272,11 @@ impl PinnedRaw {
         self.files.iter().find(|file| !reads(file)).map(|file| file.entry.file.name.as_str())
     }
 
+    /// Removes some history files from what is read, and returns them.
+    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
+        self.left.extract_if(.., |kept| is_left_out(kept)).collect()
+    }
+
     /// The pinned history files.
     pub fn left(&self) -> &[Arc<KeptFile>] {
         &self.left

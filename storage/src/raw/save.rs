@@ -12,7 +12,7 @@ use tallymesh_protocol::retention::OwnRetention;
 use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
-use super::{OVERDUE_MS, RawStore, checksum_of};
+use super::{DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
 
@@ -198,6 +198,10 @@ impl RawStore {
             taken_ms: *taken_ms,
             forgot_ms: *forgot_ms,
             files: entries.iter().map(open).collect(),
+            deleted: DeletedEvents {
+                below: entries.first().map_or(*next, |entry| entry.first),
+                ..DeletedEvents::default()
+            },
             ..Self::default()
         }
     }

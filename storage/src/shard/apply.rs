@@ -194,7 +194,9 @@ impl ShardState {
         if let Some(gone_ms) =
             self.raw.advance(self.log_time_ms, self.settings.retention_raw_ms, at_once)
         {
-            self.raw.went.expired += self.windows.expire_raw(gone_ms);
+            let (files, events) = self.windows.expire_raw(gone_ms);
+            self.raw.went.expired += files;
+            self.raw.count_gone(events);
         }
     }
 

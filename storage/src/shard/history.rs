@@ -152,8 +152,8 @@ impl ShardState {
 
     /// Returns history files that should be merged, and the sequence number for the history entry
     /// that merges them.
-    pub fn mergeable(&self) -> Option<(u64, Vec<Arc<KeptFile>>)> {
-        Some((self.windows.moves(), self.windows.mergeable()?))
+    pub fn mergeable(&self, can_read: impl Fn(&str) -> bool) -> Option<(u64, Vec<Arc<KeptFile>>)> {
+        Some((self.windows.moves(), self.windows.mergeable(can_read)?))
     }
 
     /// Start of the oldest window of a grain in memory and local files, UTC milliseconds.
@@ -304,7 +304,9 @@ impl ShardState {
             Move::EvictRaw { before_ms } => {
                 let has_any = self.raw.evict(*before_ms);
                 if has_any {
-                    self.raw.went.evicted += self.windows.expire_raw(*before_ms);
+                    let (files, events) = self.windows.expire_raw(*before_ms);
+                    self.raw.went.evicted += files;
+                    self.raw.count_gone(events);
                 }
                 has_any
             }
@@ -318,6 +320,15 @@ impl ShardState {
                     self.raw.miss(*arrived_ms);
                 }
                 is_lost
+            }
+            Move::Rewrite { name, file } => {
+                // If no event of a file was taken back, those that it loses have expired.
+                let is_it = |kept: &&Arc<KeptFile>| kept.file.name == *name && kept.is_whole();
+                if let Some(before) = self.windows.raw_files().iter().find(is_it) {
+                    let left = file.as_ref().map_or(0, |file| file.events);
+                    self.raw.count_expired(before.file.events.saturating_sub(left));
+                }
+                self.windows.apply_move(what, contents)
             }
             _ => self.windows.apply_move(what, contents),
         };

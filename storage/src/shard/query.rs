@@ -172,6 +172,19 @@ impl Groups {
 const NONE: u32 = u32::MAX;
 
 impl PinnedQuery {
+    /// Gives up reading some history files, and returns those that the query would have read. The
+    /// caller has to report them as gaps.
+    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
+        if let Some(events) = &mut self.events {
+            return events.leave_out(is_left_out);
+        }
+        let left_out = self.history.leave_out(is_left_out);
+        if self.history.is_empty() {
+            self.asked = None;
+        }
+        left_out
+    }
+
     /// Opens the history files that are needed, and returns those that are not on this machine.
     /// They have to be fetched, and the query prepared again.
     pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
@@ -275,6 +288,7 @@ impl PinnedQuery {
             applied_index: self.applied_index,
             other,
             is_cut: self.is_cut,
+            gaps: Vec::new(),
         })
     }
 }

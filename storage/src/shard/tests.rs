@@ -74,6 +74,7 @@ fn count_of(state: &ShardState, name: u8) -> u64 {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     };
     state.query(&query).expect("answers").cells.iter().map(|c| c.values.count).sum()
 }
@@ -243,6 +244,7 @@ fn is_cut(state: &ShardState, day_ms: i64) -> bool {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     };
     state.query(&query).expect("answers").is_cut
 }
@@ -304,6 +306,7 @@ fn an_answer_says_if_the_metric_exists_and_up_to_which_entry() {
         wants: Wants::default(),
         cells_max: 1,
         apart: None,
+        allows_gaps: false,
     };
     let answer = state.query(&query).expect("answers");
     assert_eq!((answer.metric_known, answer.applied_index, answer.groups.len()), (true, 8, 0));
@@ -353,6 +356,7 @@ fn combined_groups_count_each_user_once() {
             cells_max: 3,
             // One of the groups has no events.
             apart: Some(vec![group(3), group(9)]),
+            allows_gaps: false,
         };
         let answer = state.query(&query).expect("three cells at most");
         assert_eq!(answer.groups, [group(3), group(9), vec![None]]);
@@ -390,6 +394,7 @@ fn too_many_cells_and_a_deadline_end_a_query() {
         wants: Wants::default(),
         cells_max: 3,
         apart: None,
+        allows_gaps: false,
     };
     assert_eq!(state.query(&query), Err(QueryFailed::TooManyCells { cells_max: 3 }));
     let allowed = ShardQuery { cells_max: 4, ..query };

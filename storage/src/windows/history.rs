@@ -209,10 +209,12 @@ impl WindowStore {
     }
 
     /// Drops files whose events all arrived before `before_ms`. Returns how many of them were
-    /// local.
-    pub fn expire_raw(&mut self, before_ms: i64) -> u64 {
+    /// local, and the number of events in all of them.
+    pub fn expire_raw(&mut self, before_ms: i64) -> (u64, u64) {
         let gone = self.history.raw.extract_if(.., |kept| kept.file.arrived_ms < Some(before_ms));
-        gone.filter(|kept| !kept.is_stored()).count() as u64
+        gone.fold((0, 0), |(local, events), kept| {
+            (local + u64::from(!kept.is_stored()), events + kept.file.events)
+        })
     }
 
     /// Forgets a file of raw events. Returns `false` if there is none of this name.
@@ -312,14 +314,15 @@ impl WindowStore {
         true
     }
 
-    /// Files that should be merged.
-    pub fn mergeable(&self) -> Option<Vec<Arc<KeptFile>>> {
+    /// Files that should be merged. Only those that `can_read` accepts are considered.
+    pub fn mergeable(&self, can_read: impl Fn(&str) -> bool) -> Option<Vec<Arc<KeptFile>>> {
         let mut months: BTreeMap<_, Vec<&Arc<KeptFile>>> = BTreeMap::new();
         for kept in self
             .history
             .files
             .iter()
             .filter(|kept| kept.file.merges < MERGES_MAX && kept.is_whole())
+            .filter(|kept| can_read(&kept.file.name))
         {
             months
                 .entry((kept.file.tenant.as_str(), kept.file.grain, month_of(kept.file.from_ms)))

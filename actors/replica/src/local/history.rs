@@ -2,6 +2,7 @@
 //! proposes the log entries that move them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryEntry;
+use tallymesh_protocol::query::gap;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::pinned::PinnedWindows;
@@ -36,6 +38,32 @@ pub trait OtherCopies: Send + Sync {
     ) -> BoxFuture<'a, Option<Bytes>>;
 }
 
+/// Why a history file cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unread {
+    pub why: String,
+    /// The command that brings the file back, if it was archived.
+    pub restore: Option<String>,
+}
+
+impl From<String> for Unread {
+    fn from(why: String) -> Self {
+        Self { why, restore: None }
+    }
+}
+
+impl From<Unread> for String {
+    fn from(unread: Unread) -> Self {
+        unread.why
+    }
+}
+
+impl fmt::Display for Unread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.why)
+    }
+}
+
 /// Opens history files.
 pub trait HistoryReader: Send + Sync {
     /// Opens a file that is on this machine. Never uses the network.
@@ -45,14 +73,14 @@ pub trait HistoryReader: Send + Sync {
         &'a self,
         others: &'a dyn OtherCopies,
         kept: &'a KeptFile,
-    ) -> BoxFuture<'a, Result<Arc<dyn OpenHistory>, String>>;
+    ) -> BoxFuture<'a, Result<Arc<dyn OpenHistory>, Unread>>;
     /// Like [`Self::open_kept`], for a file of raw events.
     fn open_raw(&self, kept: &KeptFile) -> Option<Arc<dyn OpenRaw>>;
     fn fetch_raw<'a>(
         &'a self,
         others: &'a dyn OtherCopies,
         kept: &'a KeptFile,
-    ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, String>>;
+    ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, Unread>>;
     fn status(&self) -> HistoryStatus;
 }
 
@@ -79,6 +107,21 @@ pub struct HistoryStatus {
 /// Files that were fetched for a query, by name.
 pub(super) type Fetched = HashMap<String, Arc<dyn OpenHistory>>;
 
+/// What fetching has found out about the files that a metric query needs, by name.
+#[derive(Clone, Default)]
+pub(super) struct QueryFiles {
+    pub windows: Fetched,
+    pub events: HashMap<String, Arc<dyn OpenRaw>>,
+    /// The commands that restore archived files. Empty unless the query allows gaps.
+    pub archived: HashMap<String, String>,
+}
+
+enum Opened {
+    Windows(Arc<dyn OpenHistory>),
+    Events(Arc<dyn OpenRaw>),
+    Archived { restore: String },
+}
+
 impl LocalShards {
     /// Sets the reader for history files. Until it is set, queries that need such a file fail. Only
     /// the first call has an effect.
@@ -97,6 +140,54 @@ impl LocalShards {
 
     pub(super) fn open_raw(&self, kept: &KeptFile) -> Option<Arc<dyn OpenRaw>> {
         self.inner.history.get()?.open_raw(kept)
+    }
+
+    /// Fetches the files that a metric query lacks, and adds them to `files`.
+    ///
+    /// # Errors
+    /// Why one of them is not available before the deadline. With `allows_gaps`, an archived file
+    /// is no error.
+    pub(super) async fn fetch_for_query(
+        &self,
+        others: &dyn OtherCopies,
+        missing: &[Arc<KeptFile>],
+        allows_gaps: bool,
+        files: &mut QueryFiles,
+        until: Instant,
+    ) -> Result<(), Problem> {
+        let reader = self.inner.history.get().ok_or_else(|| {
+            unavailable("a part of the range is in files, which this node cannot read yet")
+        })?;
+        let fetching = missing.iter().map(|kept| async move {
+            let opened = if kept.file.is_raw() {
+                reader.fetch_raw(others, kept).await.map(Opened::Events)
+            } else {
+                reader.fetch(others, kept).await.map(Opened::Windows)
+            };
+            opened.or_else(|Unread { why, restore }| {
+                let problem = unavailable(format!(
+                    "a part of the range is in a file that cannot be read now: {why}"
+                ));
+                match restore {
+                    Some(restore) if allows_gaps => Ok(Opened::Archived { restore }),
+                    Some(_) => Err(gap::offer(problem)),
+                    None => Err(problem),
+                }
+            })
+        });
+        // Downloads go on after one has failed, so that the next attempt finds them in the cache.
+        let opened = tokio::time::timeout_at(until, join_all(fetching))
+            .await
+            .map_err(|_| unavailable("the history store did not answer in time"))?;
+        for (kept, opened) in missing.iter().zip(opened) {
+            let name = kept.file.name.clone();
+            match opened? {
+                Opened::Windows(open) => drop(files.windows.insert(name, open)),
+                Opened::Events(open) => drop(files.events.insert(name, open)),
+                Opened::Archived { restore } => drop(files.archived.insert(name, restore)),
+            }
+        }
+        Ok(())
     }
 
     /// Fetches files of raw events. Returns them by name.

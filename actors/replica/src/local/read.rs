@@ -6,7 +6,7 @@ pub mod events;
 pub mod journeys;
 mod state;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -17,16 +17,16 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::gap::{self, GAPS_MAX, Gap};
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::clock::Clock;
-use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::QueryFailed;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
 use super::append::LEADER_CHECK_INTERVAL;
-use super::history::Fetched;
+use super::history::QueryFiles;
 use super::problems::timed_out;
 use super::replicas::Slot;
 use super::{ClusterContext, LocalShards};
@@ -65,10 +65,7 @@ struct QueryRun {
     local: LocalShards,
     /// The keys that hash users and sessions of the query's tenant.
     identities: Option<IdentityKeys>,
-    /// Files of windows that were fetched for the query.
-    fetched: Arc<Fetched>,
-    /// Files of raw events that were fetched for the query.
-    fetched_events: Arc<HashMap<String, Arc<dyn OpenRaw>>>,
+    files: Arc<QueryFiles>,
     /// Files that the query needs and that are not on this machine. They are fetched later, because
     /// these threads do not wait for the network.
     missing: Arc<Mutex<BTreeMap<String, Arc<KeptFile>>>>,
@@ -99,12 +96,19 @@ impl QueryRun {
                 self.clock.monotonic(),
             )
         };
+        let archived = &self.files.archived;
+        let left_out = prepared.leave_out(&|kept| archived.contains_key(&kept.file.name));
+        let gaps = left_out.iter().filter_map(|kept| {
+            Gap::of(&kept.file, &self.query.plan, archived.get(&kept.file.name)?)
+        });
+        let gaps = gap::bounded(gaps.collect(), GAPS_MAX);
         let mut missing = prepared.open_history(&|kept| {
-            self.fetched.get(&kept.file.name).cloned().or_else(|| self.local.open_kept(kept))
+            self.files.windows.get(&kept.file.name).cloned().or_else(|| self.local.open_kept(kept))
         });
         if matches!(self.query.metric, MetricSelector::Events(_)) {
             let open = |kept: &KeptFile| {
-                self.fetched_events
+                self.files
+                    .events
                     .get(&kept.file.name)
                     .cloned()
                     .or_else(|| self.local.open_raw(kept))
@@ -123,32 +127,31 @@ impl QueryRun {
         } else {
             prepared.run(&|| self.should_stop())
         };
-        let answer =
-            scanned.map(|answer| PartialAnswer { watermark_ms, ..answer }).map_err(|failed| {
-                match failed {
-                    QueryFailed::TooManyCells { cells_max } => Problem::new(
-                        ErrorCode::TooManyCells,
-                        format!(
-                            "the answer has more than {cells_max} cells (groups x steps): ask for \
+        let answer = scanned.map(|answer| PartialAnswer { watermark_ms, gaps, ..answer }).map_err(
+            |failed| match failed {
+                QueryFailed::TooManyCells { cells_max } => Problem::new(
+                    ErrorCode::TooManyCells,
+                    format!(
+                        "the answer has more than {cells_max} cells (groups x steps): ask for \
                              a shorter range, a coarser step or fewer groups"
-                        ),
-                    )
-                    .limit(cells_max as u64),
-                    QueryFailed::Cancelled => timed_out(),
-                    QueryFailed::History => unreadable_file(),
-                    QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
-                        ErrorCode::BadRange,
-                        format!(
-                            "no metric has what is asked, and in one shard of {} it would take {} \
+                    ),
+                )
+                .limit(cells_max as u64),
+                QueryFailed::Cancelled => timed_out(),
+                QueryFailed::History => unreadable_file(),
+                QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
+                    ErrorCode::BadRange,
+                    format!(
+                        "no metric has what is asked, and in one shard of {} it would take {} \
                              MiB of events to answer: ask for a shorter range, or define a metric",
-                            self.local.count(),
-                            bytes >> 20
-                        ),
-                    )
-                    .field("range")
-                    .limit(bytes_max),
-                }
-            });
+                        self.local.count(),
+                        bytes >> 20
+                    ),
+                )
+                .field("range")
+                .limit(bytes_max),
+            },
+        );
         self.answered.fetch_add(u32::from(answer.is_ok()), Ordering::Relaxed);
         (answer, seen_at)
     }
@@ -188,8 +191,7 @@ impl LocalShards {
             cancelled,
             answered,
             local: self.clone(),
-            fetched: Arc::default(),
-            fetched_events: Arc::default(),
+            files: Arc::default(),
             missing: Arc::default(),
         };
 
@@ -228,19 +230,9 @@ impl LocalShards {
             }
             // The shards that need these files are queried again from the start, so that each
             // answer reflects a single point in time.
-            let (events, windows): (Vec<_>, Vec<_>) =
-                missing.into_iter().partition(|kept| kept.file.is_raw());
-            let problem = if events.is_empty() {
-                let mut fetched = Fetched::clone(&run.fetched);
-                let problem =
-                    self.fetch_history(cluster, &windows, &mut fetched, until).await.err();
-                run.fetched = fetched.into();
-                problem
-            } else {
-                // A query never needs files of both kinds.
-                let fetched = self.fetch_raw(cluster, &events, until).await;
-                fetched.map(|fetched| Arc::make_mut(&mut run.fetched_events).extend(fetched)).err()
-            };
+            let (allows_gaps, files) = (run.query.allows_gaps, Arc::make_mut(&mut run.files));
+            let problem =
+                self.fetch_for_query(cluster, &missing, allows_gaps, files, until).await.err();
             let (done, waiting): (Vec<_>, Vec<_>) =
                 computed.into_iter().partition(|(_, answer)| answer.is_ok());
             answers.extend(done);

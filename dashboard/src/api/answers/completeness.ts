@@ -6,9 +6,11 @@ import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";
 import type { Result } from "./useAnswer";
 
-/** Whether every shard has answered. */
+const lacksShards = ({ receipt }: Answer) => receipt.shards.answered < receipt.shards.asked;
+
+/** Whether every shard has answered, and could read all its files. */
 export const isWhole = (answer: Answer | undefined): boolean =>
-  answer !== undefined && answer.receipt.shards.answered >= answer.receipt.shards.asked;
+  answer !== undefined && !lacksShards(answer) && !answer.receipt.archived?.length;
 
 type Part = Pick<Result, "asked" | "data" | "isPlaceholderData">;
 
@@ -52,7 +54,7 @@ export function useLacksShards(): boolean {
   const lacks = () =>
     cache.findAll({ queryKey: [ANSWERS], type: "active" }).some(({ state }) => {
       const answer = state.data as Answer | undefined;
-      return answer !== undefined && !isWhole(answer);
+      return answer !== undefined && lacksShards(answer);
     });
   return useSyncExternalStore(subscribe, lacks);
 }

@@ -1,24 +1,29 @@
 import { useInfiniteQuery } from "@tanstack/react-query";
 import { X } from "lucide-react";
 import { type EventRecord, events, named } from "../../api/events/events";
+import { merged, useNewEvents } from "../../api/events/useNewEvents";
 import { clock, moment } from "../../lib/format";
 import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
+import { endsNow } from "../../search/view";
 import { eventsQuery, metricOf, type Question } from "./question";
 
 type Change = { events?: true | undefined; search?: string | undefined; user?: string | undefined };
 
 /**
  * Lists the events behind the page, the newest first and with all their fields; or one person's
- * events.
+ * events, as they come.
  */
 export function Events({
   question,
+  what,
   tz,
   onChange,
 }: {
   question: Question;
+  /** Describes the events, if the name of their metric does not. */
+  what?: string;
   tz: string;
   onChange: (change: Change) => void;
 }) {
@@ -28,9 +33,23 @@ export function Events({
     queryFn: ({ pageParam, signal }) => events(asked, pageParam, signal),
     initialPageParam: null as string | null,
     getNextPageParam: (page) => page.cursor,
+    // A person's new events are added instead, which keeps the rows that are shown.
+    refetchOnWindowFocus: !question.user,
   });
   const pages = list.data?.pages ?? [];
-  const shown = pages.flatMap((page) => page.data);
+  const live = useNewEvents({
+    asked,
+    receipt: question.user ? pages[0]?.receipt : undefined,
+    endsNow: endsNow(question),
+    restart: list.refetch,
+  });
+  const loaded = pages.flatMap((page) => page.data);
+  // Events older than the last row are left to the pages that follow.
+  const oldest = list.hasNextPage ? loaded.at(-1)?.timestamp : undefined;
+  const shown = merged(
+    loaded,
+    live.events.filter((event) => !oldest || Date.parse(event.timestamp) >= Date.parse(oldest)),
+  );
   const receipt = pages.at(-1)?.receipt;
   const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
   const name = metricOf(question);
@@ -40,11 +59,13 @@ export function Events({
       hint={
         question.user
           ? aboutPerson(shown)
-          : `${name === "*" ? "Every event" : name}, the newest first`
+          : `${what ?? (name === "*" ? "Every event" : name)}, the newest first`
       }
       tz={tz}
+      staleSinceMs={live.staleSinceMs}
       actions={
         <>
+          {live.isLive ? <span className="text-xs text-muted">Live</span> : null}
           <form
             onSubmit={(event) => {
               event.preventDefault();

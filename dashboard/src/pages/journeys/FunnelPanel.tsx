@@ -19,6 +19,7 @@ import { usePanel } from "../../panels/usePanel";
 import { rangeMs, rowsFor, STEP_MS, zoomOf } from "../../search/view";
 import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { ShareOverTime } from "../boards/panels/ShareOverTime";
+import { sourcesOf, useEventsBehind } from "../boards/panels/useEventsBehind";
 import { inWords, queryOf, titleOf } from "../boards/questions";
 import { Compared } from "./Compared";
 import { covered, earlierQuery, funnelQuery } from "./question";
@@ -27,6 +28,7 @@ import { covered, earlierQuery, funnelQuery } from "./question";
 export default function FunnelPanel(props: Shown & { of: Asked }) {
   const { panel: shown, asked, of, actions } = props;
   const panel = usePanel(asked.compare);
+  const behind = useEventsBehind(panel);
   const step = asked.step ?? (rangeMs(panel.view) > 8 * 86_400_000 ? "1d" : "1h");
   const ask = (question: Asked) =>
     panel.inView({ ...queryOf(question), step, fill: "zero", limit: rowsFor(panel.view, step) });
@@ -133,11 +135,17 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
             isPartial={receipt?.isBad ?? false}
             format={(value, of) => (of.key === "rate" ? percent(value, 2) : number(value))}
             onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
+            {...behind.ofChart(
+              [...sourcesOf("whole", of), ...sourcesOf("part", asked)],
+              stepMs,
+              funnel.data?.receipt,
+            )}
           />
         ) : (
           <Skeleton height="h-full" />
         )}
       </PanelBody>
+      {behind.dialog}
       {receipt?.isBad ? <p className="text-xs text-warn">{receipt.text}</p> : null}
     </Panel>
   );

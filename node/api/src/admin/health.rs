@@ -297,9 +297,17 @@ fn raw_events_gone(app: &App) -> Option<String> {
         .map(|kept_ms| app.router.clock().wall_ms().saturating_sub_unsigned(kept_ms));
     (would_be_gone_ms < Some(before_ms)).then(|| {
         let before = rfc3339(before_ms);
+        let evicted: u64 = app.router.status().iter().map(|shard| shard.history.raw_evicted).sum();
+        // The count begins anew with each start, and 0 would read as if nothing were lost.
+        let count = if evicted > 0 {
+            format!(" ({evicted} on this node since it started)")
+        } else {
+            String::new()
+        };
         format!(
             "the disk limit was reached (lake.disk_max), and raw events from before {before} were \
-             deleted before their retention ended; use a larger disk or an object store (lake.url)"
+             deleted before their retention ended{count}; use a larger disk or an object store \
+             (lake.url)"
         )
     })
 }

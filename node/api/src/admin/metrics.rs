@@ -502,7 +502,7 @@ const SHARD_UP: &str = "tallymesh_shard_up";
 
 type ShardGauge = (&'static str, Kind, &'static str, fn(&ShardStatus) -> f64);
 
-const SHARD_GAUGES: [ShardGauge; 31] = [
+const SHARD_GAUGES: [ShardGauge; 33] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
@@ -584,6 +584,19 @@ const SHARD_GAUGES: [ShardGauge; 31] = [
         Kind::Counter,
         "Windows deleted because their retention ended, since the replica was opened.",
         |s| s.history.expired as f64,
+    ),
+    (
+        "tallymesh_shard_evicted_events_total",
+        Kind::Counter,
+        "Raw events deleted before their retention ended, because history exceeded lake.disk_max \
+         or the disk was nearly full, since the replica was opened.",
+        |s| s.history.raw_evicted as f64,
+    ),
+    (
+        "tallymesh_shard_expired_events_total",
+        Kind::Counter,
+        "Raw events deleted because their retention ended, since the replica was opened.",
+        |s| s.history.raw_expired as f64,
     ),
     (
         "tallymesh_shard_raw_events_total",

@@ -246,6 +246,8 @@ async fn usage(
         aggregates: vec![Aggregate::Events, Aggregate::Users, Aggregate::Sessions],
         step: Step::Every(StepWidth::Day),
         fill: Fill::Zero,
+        // Bills may be written from this.
+        refuses_gaps: true,
         ..MetricQuery::new("*", USAGE)
     };
     let query = by_day.with(&QueryParams::from_pairs(pairs)?)?;

@@ -190,8 +190,10 @@ pub fn described(name: &str) -> (&'static str, Value) {
         ),
         "partial" => (
             "What to do if a shard does not respond. `fail`: return an error. `allow`: return a \
-             partial result from the other shards, with `complete: false` in the receipt.",
-            json!({"type": "string", "enum": ["fail", "allow"], "default": "fail"}),
+             partial result from the other shards, with `complete: false` in the receipt. \
+             Without this parameter, a missing shard is an error, but a metric query reports \
+             archived files as gaps (`receipt.archived`). `fail` makes those an error, too.",
+            json!({"type": "string", "enum": ["fail", "allow"]}),
         ),
         "token" => (
             "The `token` from a write response. The result is guaranteed to include that write; \

@@ -60,7 +60,7 @@ use crate::{AppState, access, routes_with};
         (
             name = "tables",
             description = "A read-only Apache Iceberg REST catalogue that lets DuckDB, ClickHouse, \
-                Spark and Python read all data as tables."
+                Python and others read all data as tables."
         ),
         (
             name = "operations",

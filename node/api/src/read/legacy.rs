@@ -152,6 +152,8 @@ fn with_filters(
 /// so `range` ends with the current step.
 fn parse_query(said: &QueryParams, now_ms: i64) -> Result<MetricQuery, Problem> {
     let mut query = MetricQuery::parse(said)?;
+    // Clients of this API read the list, and would not notice a gap in the header.
+    query.refuses_gaps |= said.get("partial").is_none();
     if said.get("limit").is_none() {
         query.limit = ROWS_MAX;
     }
@@ -307,6 +309,7 @@ async fn daily(
         step: Step::Every(StepWidth::Day),
         filters: vec![filter],
         limit: ROWS_MAX,
+        refuses_gaps: true,
         ..MetricQuery::new(
             "*",
             Period::Between(TimeRange {

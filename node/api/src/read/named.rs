@@ -186,7 +186,8 @@ async fn get_named(
     let every_event = every_event(query, query_pairs(&uri)?)?;
     let ttl = every_event.may_be_cached.then(|| app.config.cache.ttl.duration());
     let (now, answer) = answer(&app.queries, &caller, query, every_event, app.now_ms()).await?;
-    let numbers = (now.as_ref().map(|now| &now.row), &answer.data, &answer.receipt.shards);
+    let Receipt { shards, archived, .. } = &answer.receipt;
+    let numbers = (now.as_ref().map(|now| &now.row), &answer.data, shards, archived);
     let kept = cache_headers::CacheHeaders::new(&numbers, &answer.receipt, ttl)?;
     if kept.is_known(&headers) {
         return Ok(kept.not_modified());
@@ -391,9 +392,8 @@ async fn evaluate_ratio(asked: &NamedRequest<'_>, ratio: &Ratio) -> Result<Answe
     // denominator.
     let part = count(&ratio.part).await?;
     let mut whole = count(&ratio.whole).await?;
-    // If shards are missing, the two counts may cover different shards and cannot be divided.
-    let is_whole = |receipt: &Receipt| receipt.shards.answered == receipt.shards.asked;
-    let may_divide = is_whole(&part.receipt) && is_whole(&whole.receipt);
+    // If shards or files are missing, the two counts may lack different ones and cannot be divided.
+    let may_divide = part.receipt.has_read_all() && whole.receipt.has_read_all();
     let counted = |row: &Row| row.values.get("count").copied().flatten();
     let mut parts: BTreeMap<Option<String>, Option<f64>> =
         part.data.iter().map(|row| (row.time.clone(), counted(row))).collect();

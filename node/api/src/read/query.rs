@@ -20,6 +20,7 @@ use serde_json::Value;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERIES_MAX;
 use tallymesh_protocol::query::answer::{Answer, CURSOR_HEADER, RECEIPT_HEADER, Receipt};
+use tallymesh_protocol::query::gap;
 use tallymesh_protocol::query::prepared::too_many_rows;
 use tallymesh_protocol::query::request::{MetricQuery, QueryParams, ResponseFormat};
 use utoipa_axum::router::OpenApiRouter;
@@ -41,6 +42,8 @@ const TOO_MANY_ROWS_HINT: &str = "use fewer groups or more filters, or fetch the
                                   page. `tallymesh query -o csv` does this automatically";
 /// Headers with the receipt and the cursor of an answer that is not a JSON object.
 pub const RECEIPT: HeaderName = HeaderName::from_static(RECEIPT_HEADER);
+/// Maximum number of gaps in that header. Proxies often allow only 4 KiB for all headers.
+const HEADER_GAPS_MAX: usize = 4;
 const CURSOR: HeaderName = HeaderName::from_static(CURSOR_HEADER);
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -172,7 +175,8 @@ async fn respond(
 
 /// Adds receipt and cursor as headers, for answers whose body cannot contain them.
 pub(super) fn put_into_headers(response: &mut Response, receipt: &Receipt, cursor: Option<String>) {
-    let receipt = serde_json::to_string(receipt).ok();
+    let archived = gap::bounded(receipt.archived.clone(), HEADER_GAPS_MAX);
+    let receipt = serde_json::to_string(&Receipt { archived, ..receipt.clone() }).ok();
     for (name, value) in [(RECEIPT, receipt), (CURSOR, cursor)] {
         if let Some(value) = value.and_then(|v| HeaderValue::from_str(&v).ok()) {
             response.headers_mut().insert(name, value);

@@ -2,6 +2,7 @@
 //! the events of one user.
 
 pub mod delete;
+mod follow;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -66,10 +67,15 @@ pub struct GiveUpArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   tallymesh user ada
+  tallymesh user ada --follow
   tallymesh user ada --filter event:purchase --range 90d -o csv > ada.csv")]
 pub struct UserArgs {
     /// User id or anonymous id, as it appears in events
     id: String,
+    /// Print the latest events, the oldest first, and then new ones as they come, including those
+    /// that arrive up to 10 minutes late
+    #[arg(long, short = 'f', conflicts_with = "to")]
+    follow: bool,
     #[command(flatten)]
     which: Which,
 }
@@ -125,6 +131,9 @@ async fn give_up(args: GiveUpArgs) -> Result<(), CliError> {
 }
 
 pub async fn run_user(args: UserArgs) -> Result<(), CliError> {
+    if args.follow {
+        return follow::run(&args.which, args.id).await;
+    }
     show(&args.which, Some(("user", args.id))).await
 }
 
@@ -163,14 +172,7 @@ async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), C
         let mut text = String::new();
         for event in &page.data {
             person.iter_mut().for_each(|person| person.saw(event));
-            let json = serde_json::to_string(event).map_err(|e| CliError::Failed(e.to_string()))?;
-            match which.output.format {
-                Format::Json => text.extend([json.as_str(), "\n"]),
-                Format::Table => {
-                    text.extend([event_text::for_people(&json, with_colour).as_str(), "\n"])
-                }
-                Format::Csv => text.push_str(&event_text::as_csv(&json)),
-            }
+            text.push_str(&as_line(event, which.output.format, with_colour)?);
         }
         print_text(&text)?;
         match page.cursor {
@@ -190,6 +192,15 @@ async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), C
             }
         }
     }
+}
+
+fn as_line(event: &EventRecord, format: Format, with_colour: bool) -> Result<String, CliError> {
+    let json = serde_json::to_string(event).map_err(|e| CliError::Failed(e.to_string()))?;
+    Ok(match format {
+        Format::Json => json + "\n",
+        Format::Table => event_text::for_people(&json, with_colour) + "\n",
+        Format::Csv => event_text::as_csv(&json),
+    })
 }
 
 /// A summary of one user's events.

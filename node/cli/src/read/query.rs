@@ -11,6 +11,7 @@ use tallymesh_protocol::query::answer::{
     Answer, CURSOR_HEADER, LateOpen, RECEIPT_HEADER, Receipt, Row,
 };
 use tallymesh_protocol::query::request::formula::Formula;
+use tallymesh_protocol::time::rfc3339;
 
 use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};
@@ -372,7 +373,7 @@ fn number(value: Option<&Option<f64>>) -> Value {
     }
 }
 
-/// Summarises the receipt in one line.
+/// Summarises the receipt in one line, and one more for each gap.
 fn footer(receipt: &Receipt) -> String {
     let mut parts = vec![format!("{} to {}", receipt.from, receipt.to)];
     parts.extend(
@@ -387,6 +388,9 @@ fn footer(receipt: &Receipt) -> String {
     let shards = receipt.shards;
     parts.push(match (receipt.complete, shards.asked == shards.answered) {
         (true, _) => "complete".to_owned(),
+        (false, true) if !receipt.archived.is_empty() => {
+            "INCOMPLETE: files are archived".to_owned()
+        }
         (false, true) => "INCOMPLETE: the range begins before the retention".to_owned(),
         (false, false) => {
             format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)
@@ -417,13 +421,22 @@ fn footer(receipt: &Receipt) -> String {
         (None, _) => {}
     }
     parts.push(format!("{} ms", receipt.took_ms));
-    parts.join(" · ")
+    let gaps = receipt.archived.iter().map(|gap| {
+        let (from, to) = (rfc3339(gap.from_ms), rfc3339(gap.to_ms));
+        let which = match gap.files {
+            1 => "to bring it back".to_owned(),
+            files => format!("to bring back the first of {files} files"),
+        };
+        format!("\narchived from {from} to {to}; {which}: {}", gap.restore)
+    });
+    std::iter::once(parts.join(" · ")).chain(gaps).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
     use tallymesh_protocol::query::answer::{Compared, ShardsAnswered};
+    use tallymesh_protocol::query::gap::Gap;
 
     use super::*;
 
@@ -513,6 +526,7 @@ mod tests {
             other_share: 0.0,
             sources: vec!["hot".to_owned()],
             grain: "1h".to_owned(),
+            archived: Vec::new(),
             cache_age_ms: None,
             took_ms: 2,
         };
@@ -533,6 +547,11 @@ mod tests {
             footer(&receipt)
         );
         receipt.complete = false;
+        receipt.archived =
+            vec![Gap { from_ms: 0, to_ms: 60_000, restore: "aws".to_owned(), files: 1 }];
+        let told = footer(&receipt);
+        assert!(told.contains("INCOMPLETE: files are archived"), "{told}");
+        assert!(told.ends_with("to 1970-01-01T00:01:00Z; to bring it back: aws"), "{told}");
         receipt.shards.answered = 15;
         assert!(footer(&receipt).contains("INCOMPLETE: 15 of 16 shards"));
     }

@@ -251,6 +251,7 @@ impl Search<'_> {
             timeout_ms: Some(
                 self.until.saturating_duration_since(Instant::now()).as_millis() as u64 + 1,
             ),
+            refuses_gaps: true,
             ..MetricQuery::new(self.metric.clone(), Period::Between(range))
         };
         // Try without `top` first, because it needs an additional query to find the most frequent

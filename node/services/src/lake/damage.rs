@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tallymesh_lake::digest;
 use tallymesh_lake::open::OpenError;
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_replica::local::OtherCopies;
+use tallymesh_replica::local::{OtherCopies, Unread};
 use tallymesh_storage::windows::KeptFile;
 
 use super::History;
@@ -19,9 +19,9 @@ pub(super) fn is_whole(file: &HistoryFile, bytes: &[u8]) -> bool {
 /// Runs a verification off the async threads, as it takes some milliseconds.
 async fn checked<T: Send + 'static, E: ToString + Send + 'static>(
     check: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, Unread> {
     let checked = tokio::task::spawn_blocking(check).await;
-    checked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    checked.map_err(|error| error.to_string())?.map_err(|error| error.to_string().into())
 }
 
 impl History {
@@ -32,7 +32,7 @@ impl History {
         others: &dyn OtherCopies,
         kept: &KeptFile,
         open: impl Fn(&HistoryFile, Bytes) -> Result<Arc<T>, OpenError> + Clone + Send + 'static,
-    ) -> Result<Arc<T>, String> {
+    ) -> Result<Arc<T>, Unread> {
         let here = match self.content(kept).await {
             Ok(bytes) => {
                 let (open, file) = (open.clone(), kept.file.clone());
@@ -66,8 +66,10 @@ impl History {
             }
             here => here,
         };
-        let Err(why) = here else { return here };
-        elsewhere(others, kept).await.ok_or(why)
+        match here {
+            Ok(bytes) => Ok(bytes),
+            Err(unread) => elsewhere(others, kept).await.ok_or(unread.why),
+        }
     }
 }
 

@@ -172,26 +172,23 @@ impl DiskBudget {
     }
 
     /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
-    /// whether a deletion was attempted.
+    /// whether it is their turn, in which case no windows may be deleted.
     async fn drop_raw_events(
         &self,
         router: &ShardRouter,
         has_store_dir: bool,
         now_ms: i64,
     ) -> bool {
-        let (raw, all) = router
-            .status()
-            .iter()
-            .map(usage_of)
-            .fold((0, 0), |sum, shard| (sum.0 + shard.0, sum.1 + shard.1));
-        let oldest_ms = router
-            .local()
-            .oldest_raw_ms(has_store_dir)
-            .filter(|_| router.knows_raw() && raw > all / RAW_SHARE_MIN);
-        let Some(before_ms) =
-            oldest_ms.and_then(|oldest_ms| drop_before(oldest_ms, now_ms, RAW_KEPT_MIN_MS))
-        else {
+        if !router.knows_raw() || !has_much_raw(&router.status(), has_store_dir) {
             return false;
+        }
+        let Some(oldest_ms) = router.local().oldest_raw_ms(has_store_dir) else { return false };
+        // A file stays until its last event is deleted. Steps that began at its first event again
+        // and again might never get there.
+        let oldest_ms = oldest_ms.max(router.agreed().state().evicted_raw_ms.unwrap_or(i64::MIN));
+        let Some(before_ms) = drop_before(oldest_ms, now_ms, RAW_KEPT_MIN_MS) else {
+            // They are old enough at the next check. Windows that went instead would never return.
+            return true;
         };
         let before = rfc3339(before_ms);
         match router.evict_raw(before_ms).await {
@@ -259,6 +256,20 @@ fn usage_of(shard: &ShardStatus) -> (u64, u64) {
     let history = &shard.history;
     let raw = history.raw_bytes + history.raw_here.bytes;
     (raw, raw + shard.window_bytes + history.here.bytes)
+}
+
+/// Whether raw events are a large enough part of history that deleting them helps: of the history
+/// on this node, or, if `with_stored` is set, of that together with the store's.
+fn has_much_raw(shards: &[ShardStatus], with_stored: bool) -> bool {
+    let (mut raw, mut all, mut raw_stored, mut all_stored) = (0, 0, 0, 0);
+    for shard in shards {
+        let here = usage_of(shard);
+        (raw, all) = (raw + here.0, all + here.1);
+        raw_stored += shard.history.raw_stored.bytes;
+        all_stored += shard.history.raw_stored.bytes + shard.history.stored.bytes;
+    }
+    raw > all / RAW_SHARE_MIN
+        || (with_stored && raw + raw_stored > (all + all_stored) / RAW_SHARE_MIN)
 }
 
 /// Whether history exceeds its share, or the disk is nearly full and history is the main reason.

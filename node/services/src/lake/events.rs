@@ -9,7 +9,7 @@ use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile};
 use tallymesh_protocol::retention::OwnRetention;
-use tallymesh_replica::local::OtherCopies;
+use tallymesh_replica::local::{OtherCopies, Unread};
 use tallymesh_storage::raw::LeavingRaw;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
@@ -146,7 +146,7 @@ impl History {
         &self,
         others: &dyn OtherCopies,
         kept: &KeptFile,
-    ) -> Result<Arc<ParquetEvents>, String> {
+    ) -> Result<Arc<ParquetEvents>, Unread> {
         if let Some(open) = self.open_events.get(&kept.file.name) {
             return Ok(open);
         }

@@ -65,7 +65,7 @@ impl History {
             Err(error) => {
                 tracing::warn!(
                     %shard,
-                    error,
+                    %error,
                     "cannot read a history file to remove replaced or expired windows; retrying \
                      later"
                 );

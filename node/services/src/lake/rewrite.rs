@@ -167,7 +167,7 @@ impl History {
             Err(error) => {
                 tracing::warn!(
                     %shard,
-                    error,
+                    %error,
                     "cannot read a file to remove expired or deleted raw events; retrying later"
                 );
                 self.overdue.postpone(&name, is_whole, log_time_ms);

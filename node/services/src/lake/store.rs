@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tallymesh_lake::store::Lake;
+use tallymesh_lake::store::{Lake, LakeError};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::disk::Disk;
 
 use crate::config;
@@ -59,8 +60,14 @@ impl Store {
         self.0.kept(file)
     }
 
-    pub async fn fetch(&self, file: &HistoryFile) -> Result<Bytes, String> {
-        self.0.fetch(file).await.map_err(|error| error.to_string())
+    pub async fn fetch(&self, file: &HistoryFile) -> Result<Bytes, Unread> {
+        self.0.fetch(file).await.map_err(|error| Unread {
+            why: error.to_string(),
+            restore: match error {
+                LakeError::Archived { restore, .. } => Some(restore),
+                _ => None,
+            },
+        })
     }
 
     /// Verifies a file in the store itself. The inner error means that it is missing or damaged

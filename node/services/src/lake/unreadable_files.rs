@@ -34,9 +34,9 @@ impl History {
         };
         let Some(kept) = look(router, shard, find).await.flatten() else { return Ok(()) };
         if kept.file.is_raw() {
-            self.read_events(router, &kept).await.map(drop)
+            self.read_events(router, &kept).await.map(drop).map_err(String::from)
         } else {
-            self.read(router, &kept).await.map(drop)
+            self.read(router, &kept).await.map(drop).map_err(String::from)
         }
     }
 

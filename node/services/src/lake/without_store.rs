@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::disk::Disk;
 
 use crate::config;
@@ -39,7 +40,7 @@ impl Store {
         match *self {}
     }
 
-    pub async fn fetch(&self, _: &HistoryFile) -> Result<Bytes, String> {
+    pub async fn fetch(&self, _: &HistoryFile) -> Result<Bytes, Unread> {
         match *self {}
     }
 

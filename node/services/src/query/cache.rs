@@ -74,7 +74,7 @@ struct CachedAnswer {
 
 /// An answer that is returned but not cached.
 enum Uncacheable {
-    /// Some shards did not answer.
+    /// Some shards did not answer, or lack files that may be restored at any moment.
     Partial(Answer),
     Failed(Problem),
 }
@@ -248,9 +248,7 @@ impl AnswerCache {
         let init = async {
             let began = self.clock.monotonic();
             match evaluate.await {
-                Ok(answer) if answer.receipt.shards.answered < answer.receipt.shards.asked => {
-                    Err(Uncacheable::Partial(answer))
-                }
+                Ok(answer) if !answer.receipt.has_read_all() => Err(Uncacheable::Partial(answer)),
                 Ok(answer) => Ok(Arc::new(self.to_cached(answer, changes, began))),
                 Err(problem) => Err(Uncacheable::Failed(problem)),
             }
@@ -303,7 +301,7 @@ impl AnswerCache {
         let guard = RefreshGuard(kept);
         let began = self.clock.monotonic();
         match evaluate.await {
-            Ok(answer) if answer.receipt.shards.answered == answer.receipt.shards.asked => {
+            Ok(answer) if answer.receipt.has_read_all() => {
                 self.stats.misses.add(1);
                 let next = Arc::new(self.to_cached(answer, changes, began));
                 self.kept.insert(key, next.clone()).await;

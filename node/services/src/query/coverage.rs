@@ -211,6 +211,7 @@ impl Run {
             wants: Wants::default(),
             cells_max: ANSWER_CELLS_MAX,
             apart: None,
+            allows_gaps: false,
         };
         let gathered =
             self.service().shared.router.query(Arc::new(query), self.left(), Partial::Allow).await;

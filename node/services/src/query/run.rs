@@ -10,6 +10,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::{Answer, LateOpen, PartialAnswer};
 use tallymesh_protocol::query::events::{EventsPage, PreparedEvents};
+use tallymesh_protocol::query::gap::{self, GAPS_MAX};
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{
     Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
@@ -107,6 +108,7 @@ impl Run {
     async fn answer_as_planned(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         // All parts of a formula show the same top groups, ranked by the first part.
         let ranked = prepared.parts().first().unwrap_or(prepared);
+        let mut gaps = Vec::new();
         let leaders = match ranked.ranking().map(Arc::new) {
             None => None,
             Some(ranking) => {
@@ -114,6 +116,7 @@ impl Run {
                 let (ranks, _) = asked.map_err(|problem| {
                     if prepared.parts().is_empty() { problem } else { in_formula(problem) }
                 })?;
+                gaps = ranks.gaps().to_vec();
                 Some(ranked.leaders(&ranks))
             }
         };
@@ -121,8 +124,16 @@ impl Run {
             None => prepared.clone(),
             Some(leaders) => Arc::new(prepared.telling_apart(leaders)),
         };
+        // A file may have come back since the groups were ranked without it.
+        let with_gaps = |mut answer: Answer| {
+            if !gaps.is_empty() && answer.receipt.archived.is_empty() {
+                answer.receipt.complete = false;
+                answer.receipt.archived = gap::bounded(gaps, GAPS_MAX);
+            }
+            answer
+        };
         if prepared.parts().is_empty() {
-            return self.answer_one_metric(&led(prepared)).await;
+            return self.answer_one_metric(&led(prepared)).await.map(with_gaps);
         }
         let mut answers = Vec::with_capacity(prepared.parts().len());
         // Query the parts one after the other: if one part counts a subset of the next, events that
@@ -132,7 +143,7 @@ impl Run {
         }
         let rows: usize = answers.iter().map(|answer| answer.data.len()).sum();
         let formula = prepared.clone();
-        offload(rows > INLINE_CELLS_MAX, move || formula.combine(answers)).await
+        offload(rows > INLINE_CELLS_MAX, move || formula.combine(answers)).await.map(with_gaps)
     }
 
     /// Answers a query that is not a formula.
@@ -162,7 +173,8 @@ impl Run {
         })
         .await?;
         answer.receipt.sampled = sampled;
-        if prepared.reads_events() {
+        // A property may occur only in the events that are archived.
+        if prepared.reads_events() && answer.receipt.archived.is_empty() {
             self.check_names(prepared, &answer).await?;
         }
         let late = self.service.shared.router.late_windows();

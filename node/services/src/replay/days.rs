@@ -67,6 +67,7 @@ fn shard_query(
         wants,
         cells_max: ANSWER_CELLS_MAX,
         apart: None,
+        allows_gaps: false,
     }
 }
 

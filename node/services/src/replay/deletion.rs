@@ -94,6 +94,7 @@ async fn count_within(
         wants: Wants::default(),
         cells_max: ANSWER_CELLS_MAX,
         apart: None,
+        allows_gaps: false,
     };
     let mut by_day = ByDay::new();
     for (_, answer) in router.query(Arc::new(query), COUNT_TIME_MAX, Partial::Fail).await.answers {

@@ -131,7 +131,7 @@ async fn look(
                     is_raw: false,
                 })
             };
-            history.fetch(router, kept).await.map_err(unread)?
+            history.fetch(router, kept).await.map_err(String::from).map_err(unread)?
         }
     };
     let keys = open.keys();

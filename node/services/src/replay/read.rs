@@ -145,7 +145,8 @@ impl ShardEvents {
             let opened = history
                 .open_raw(kept)
                 .map_or_else(|| waits.block_on(history.fetch_raw(router, kept)), Ok);
-            let why = opened.as_ref().map_or_else(String::clone, |_| "it is damaged".to_owned());
+            let why =
+                opened.as_ref().map_or_else(ToString::to_string, |_| "it is damaged".to_owned());
             *last.borrow_mut() =
                 Some(UnreadableFile { file: kept.file.name.clone(), why, is_raw: true });
             opened.ok()

@@ -1,12 +1,13 @@
 //! Cluster settings on a single node: all parts of the node use the same values, which can change
 //! at run time.
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{TestNode, in_time};
+use crate::http::harness::{TestNode, answer, in_time};
 
 async fn setting(node: &TestNode, name: &str) -> Value {
     let settings = node.get("/v1/settings").await.body;
@@ -140,6 +141,56 @@ async fn a_metric_can_be_kept_for_less_time_than_others_and_no_answer_takes_it_f
     // A longer retention does not restore anything.
     node.set(json!({"retention.metrics": "{}"})).await;
     assert_eq!(ask(&node, "debug", "5m").await.problem(), (422, "grain_unavailable"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_can_be_kept_for_less_time_than_others() {
+    let node = TestNode::start_with(|config| {
+        config.cluster.shards = 1;
+        config.windows.lateness = Period::ZERO;
+        config.windows.tick = Period::ms(50);
+    })
+    .await;
+    let made = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await;
+    let admin = made.body["key"].as_str().expect("a key");
+    let send = async |key: &str, method: Method, path: &str, body: Value| {
+        let sent = answer(node.request(method, path).bearer_auth(key).json(&body)).await;
+        assert!(sent.is_ok(), "{path}: {sent:?}");
+        sent.body
+    };
+    send(admin, Method::POST, "/v1/tenants", json!({"name": "trial"})).await;
+    let wanted = json!({"scopes": ["ingest", "query"], "tenant": "trial"});
+    let made = send(admin, Method::POST, "/v1/keys", wanted).await;
+    let trial = made["key"].as_str().expect("a key");
+    let hour = Grain::Hour.floor(SystemClock::new().wall_ms()) - 72 * HOUR_MS;
+    let events: Vec<Value> = (0..10)
+        .map(|n| json!({"event": "buy", "event_id": n.to_string(), "timestamp": hour + n * 60_000}))
+        .collect();
+    for key in [admin, trial] {
+        assert_eq!(send(key, Method::POST, "/v1/events", json!(events)).await["count"], 10);
+    }
+    let shorter = json!({"set": {"retention.tenants": "{ trial = { minute = \"1d\" } }"}});
+    send(admin, Method::PUT, "/v1/settings", shorter).await;
+    let get = async |key: &str, path: &str| {
+        answer(node.request(Method::GET, path).bearer_auth(key)).await
+    };
+    let expired = "tallymesh_shard_expired_windows_total{shard=\"0\"} 10\n";
+    in_time("minutes that expire", async {
+        while !get(admin, "/metrics").await.body.as_str().expect("text").contains(expired) {}
+    })
+    .await;
+    let (from, to) = (rfc3339(hour), rfc3339(hour + HOUR_MS));
+    let by =
+        |step: &str| format!("/v1/query?metric=buy&from={from}&to={to}&step={step}&agg=events");
+    assert_eq!(get(trial, &by("15m")).await.problem(), (422, "grain_unavailable"));
+    for (key, step) in [(admin, "15m"), (admin, "1h"), (trial, "1h")] {
+        let kept = get(key, &by(step)).await.body;
+        assert_eq!(
+            (&kept["data"][0]["values"]["events"], &kept["receipt"]["complete"]),
+            (&json!(10), &json!(true)),
+            "{step}: {kept}"
+        );
+    }
 }
 
 /// Minutes dropped by a short retention are not restored by a longer one, and no answer treats them

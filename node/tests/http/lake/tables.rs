@@ -1,6 +1,7 @@
 //! The tables exported for other programs contain the same numbers as the node's answers.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,9 +11,16 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 
 use super::{NEW_YEAR_MS, crowded, files, flip, send};
-use crate::http::harness::{TestNode, TightDisk, answer, in_time, lines};
+use crate::http::harness::{TestNode, TightDisk, answer, clickhouse, in_time, lines};
 
-/// Python with DuckDB, or `None` if the test run does not ask for it.
+/// Quantiles by their names in the API.
+const QUANTILES: [(&str, &str); 3] = [("p10", "0.1"), ("p95", "0.95"), ("p99.9", "0.999")];
+/// Two in each minute of ten days. With half as many, everything stays in memory.
+const PAGE_VIEWS: i64 = 28_800;
+/// More than a window lists, so that it has registers.
+const CROWD_USERS: usize = 1_100;
+
+/// Python with DuckDB and PyIceberg, or `None` if the test run does not ask for it.
 fn duckdb() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("TALLYMESH_DUCKDB")?);
     assert!(
@@ -24,40 +32,153 @@ fn duckdb() -> Option<PathBuf> {
 }
 
 async fn ask(program: &PathBuf, node: &TestNode, sql: &str) -> Value {
-    let mut command = std::process::Command::new(program);
+    let mut command = Command::new(program);
     command
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/lake/attach.py"))
         .arg(node.node().url());
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/lake/duckdb.sql")).arg(sql);
-    let output = in_time(sql, tokio::task::spawn_blocking(move || command.output()))
+    serde_json::from_slice(&run(sql, command).await).expect("JSON")
+}
+
+/// Runs a program to its end, and returns what it printed.
+async fn run(what: &str, mut command: Command) -> Vec<u8> {
+    let output = in_time(what, tokio::task::spawn_blocking(move || command.output()))
         .await
         .expect("no panic")
         .expect("runs");
-    assert!(output.status.success(), "{sql}: {}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("JSON")
+    assert!(output.status.success(), "{what}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
-    let Some(program) = duckdb() else {
-        eprintln!("no DuckDB is here; `make test` gets one");
-        return;
-    };
-    let mut node = TestNode::start_with(|config| {
+/// Starts a node with page views in files and in memory, and with events named `sampled`, of which
+/// each country is a case that a macro can get wrong.
+async fn filled() -> TestNode {
+    let node = TestNode::start_with(|config| {
         crowded(config);
         config.cluster.shards = 2;
     })
     .await;
-    send(&node, 0, 12_000).await;
+    send(&node, 0, PAGE_VIEWS).await;
+    let of = |code: &str, n: i32, w: f64| json!({"country_code": code, "value": n, "weight": w});
     // Some events have a weight above one, others below.
-    let sampled = (0..40).map(|n| {
-        format!(
-            r#"{{"event":"sampled","event_id":"s{n}","timestamp":{NEW_YEAR_MS},"value":{n},"weight":{}}}"#,
-            [0.5, 1.0, 90.0][n % 3]
-        )
+    let mixed = (0..40).map(|n| of("FR", n, [0.5, 1.0, 90.0][n as usize % 3]));
+    // A rank is narrower than one, and the weights are no whole number of ranks.
+    let light = (0..7).map(|n| of("IT", n * 10, [0.1, 0.25, 0.3][n as usize % 3]));
+    // Ranks are far apart.
+    let few = [-100, 0, 3, 101].map(|value| of("ES", value, 1.0));
+    // A single value is in the sum alone.
+    let one = json!({"country_code": "PT", "value": 7});
+    // There are no values, but a property. Twice it does not fit its column, and is in the JSON.
+    let crowd = (0..CROWD_USERS).map(|n| {
+        let seats = ["n/a", "4"].get(n).map_or_else(|| json!(1), |text| json!(text));
+        json!({"country_code": "NL", "user_id": n.to_string(), "properties": {"seats": seats}})
+    });
+    let all = mixed.chain(light).chain(few).chain([one]).chain(crowd);
+    let sampled = all.enumerate().map(|(n, mut event)| {
+        event["event"] = json!("sampled");
+        event["event_id"] = json!(format!("s{n}"));
+        event["timestamp"] = json!(NEW_YEAR_MS);
+        event.to_string()
     });
     assert_eq!(node.post_ndjson(sampled.collect::<Vec<_>>().join("\n")).await.status, 200);
-    for sent in [12_000, 12_500] {
+    node.until("tallymesh_shard_file_bytes", |bytes| bytes > 0.0).await;
+    node
+}
+
+/// SQL for the rows that [`agrees`] takes. It is the same for DuckDB and ClickHouse.
+fn by_country(table: &str) -> String {
+    let quantiles = QUANTILES.map(|(_, q)| format!("tm_quantile(bins, bin_counts, {q})"));
+    format!(
+        "SELECT country_code, sum(events), tm_distinct(users, users_hll), {} FROM {table} GROUP \
+         BY 1",
+        quantiles.join(", ")
+    )
+}
+
+/// Checks rows of country, events, users and [`QUANTILES`] against the node's answer.
+async fn agrees(node: &TestNode, reader: &str, read: &Value) {
+    let names = [&["events", "users"][..], &QUANTILES.map(|(name, _)| name)].concat();
+    let asked = format!(
+        "/v1/query?metric=*&from=2026-01-01&to=2026-01-11&group_by=country_code&agg={}",
+        names.join(",")
+    );
+    let right = node.get(&asked).await.body["data"].take();
+    let [read, right] = [read, &right].map(|rows| rows.as_array().expect("rows"));
+    assert_eq!((read.len(), right.len()), (8, 8), "{reader}: {read:?}");
+    for row in right {
+        let country = &row["group"]["country_code"];
+        let got = read.iter().find(|got| got[0] == *country).unwrap_or_else(|| panic!("{row}"));
+        for (at, &name) in names.iter().enumerate() {
+            // Registers are estimated by a simpler formula than the node's, and two of 300 users
+            // have the same coupon in one of some thousand clusters.
+            let share = match name {
+                "users" if *country == "NL" => 0.05,
+                "users" => 0.01,
+                _ => 1e-9,
+            };
+            let is_equal = match (got[at + 1].as_f64(), row["values"][name].as_f64()) {
+                (Some(got), Some(right)) => (got - right).abs() <= share * right.abs(),
+                (got, right) => got.is_none() && right.is_none(),
+            };
+            assert!(is_equal, "{reader}, {name}: {got} and {row}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
+    let Some(program) = clickhouse() else {
+        eprintln!("no ClickHouse is here; `ops/setup.sh --clickhouse` gets one");
+        return;
+    };
+    let node = filled().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut script = format!(
+        "SET allow_database_iceberg = 1; CREATE DATABASE tm ENGINE = \
+         DataLakeCatalog('{}/iceberg/v1', 'Parquet') SETTINGS catalog_type = 'rest', warehouse = \
+         'tallymesh'; SET output_format_json_quote_64bit_integers = 0;\n{}",
+        node.node().url(),
+        include_str!("../../../../ops/lake/clickhouse.sql")
+    );
+    let events = "SELECT count(), uniqExact(event_id), max(tm_text(seats, properties, 'seats')), \
+                  sum(tm_number(seats, properties, 'seats')) FROM tm.`default.events`";
+    let rollups = by_country("tm.`default.rollups_1m`");
+    for (name, sql) in [("rollups", rollups.as_str()), ("events", events)] {
+        let out = dir.path().join(name);
+        script.push_str(&format!("{sql} INTO OUTFILE '{}' FORMAT JSONCompact;", out.display()));
+    }
+    let mut command = Command::new(program);
+    command.arg("--path").arg(dir.path()).args(["--query", &script]);
+    run("ClickHouse", command).await;
+    let [rollups, events] = ["rollups", "events"].map(|name| {
+        let text = std::fs::read(dir.path().join(name)).expect("an answer");
+        serde_json::from_slice::<Value>(&text).expect("JSON")["data"].take()
+    });
+    agrees(&node, "ClickHouse", &rollups).await;
+    let sent = PAGE_VIEWS as usize + 52 + CROWD_USERS;
+    assert_eq!(events, json!([[sent, sent, "n/a", CROWD_USERS - 2 + 4]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duckdb_and_python_read_what_the_node_answers_from_memory_and_files() {
+    let Some(program) = duckdb() else {
+        eprintln!("no DuckDB is here; `make test` gets one");
+        return;
+    };
+    let mut node = filled().await;
+    let read = ask(&program, &node, &by_country("tm.default.rollups_1d")).await;
+    agrees(&node, "DuckDB", &read).await;
+    let mut python = Command::new(&program);
+    python
+        .args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/lake/load_catalog.py")])
+        .env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/lake"))
+        .arg(node.node().url())
+        .args(QUANTILES.map(|(_, q)| q));
+    let read: Value = serde_json::from_slice(&run("Python", python).await).expect("JSON");
+    agrees(&node, "Python", &read["rollups"]).await;
+    assert_eq!(read["page_views"], PAGE_VIEWS / 10 * 9, "all but those of the first day");
+    let all = PAGE_VIEWS + 500;
+    for sent in [PAGE_VIEWS, all] {
         let asked = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&\
                      group_by=country_code&agg=events,users,sum,p95";
         let right = node.get(asked).await.body["data"].clone();
@@ -105,9 +226,9 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
                       tm.default.events WHERE event = 'page_view'";
         let events = ask(&program, &node, events).await;
         assert_eq!(events, json!([[sent, sent, null]]));
-        if sent == 12_000 {
+        if sent == PAGE_VIEWS {
             // After a restart the node finds its existing tables.
-            send(&node, 12_000, 12_500).await;
+            send(&node, sent, all).await;
             node.restart_with(|config| config.lake.hot = ByteSize::mib(64)).await;
         }
     }
@@ -118,7 +239,7 @@ async fn duckdb_reads_what_the_node_answers_from_memory_and_files() {
                 tm.default.rollups_1h)";
     // Without a restart, the next version of a table would come after a minute.
     node.restart_with(|_| {}).await;
-    assert_eq!(ask(&program, &node, left).await, json!([[12_500, 12_500]]));
+    assert_eq!(ask(&program, &node, left).await, json!([[all, all]]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

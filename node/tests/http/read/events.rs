@@ -143,6 +143,7 @@ async fn a_cluster_that_keeps_none_counts_and_says_so_and_may_change_its_mind() 
     in_time("events that go", async { while !read(&node, "metric=page_view").await.is_empty() {} })
         .await;
     assert_eq!(count(&node, "metric=page_view").await, sent as u64);
+    node.until("tallymesh_shard_expired_events_total", |events| events == 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -325,4 +326,30 @@ async fn what_no_metric_has_is_counted_from_events_as_a_metric_counts_it() {
         (unknown.problem(), unknown.body["did_you_mean"].as_str()),
         ((404, "unknown_metric"), Some("purchase"))
     );
+    many_users_and_accounts_are_counted_exactly(&node).await;
+}
+
+/// Sends more users than a sketch counts exactly. Some are in several shards, and some events have
+/// no account.
+async fn many_users_and_accounts_are_counted_exactly(node: &TestNode) {
+    let visit = |n: usize| {
+        let (account, source) = (format!("a{}", n % 1_201), ["web", "app", "api"][n % 3]);
+        let properties = if n.is_multiple_of(10) { json!({}) } else { json!({"account": account}) };
+        json!({
+            "event": "visit", "event_id": format!("v{n}"), "user_id": format!("u{}", n % 2_999),
+            "source": source, "properties": properties
+        })
+    };
+    let visits: Vec<Value> = (0..4_000).map(visit).collect();
+    assert_eq!(node.post_json("/v1/events", &json!(visits)).await.counts().1, 4_000);
+    let users = async |question: &str| {
+        let answer = node.get(&format!("/v1/query?metric=visit&range=1h&{question}")).await.body;
+        let error = answer["receipt"]["error"]["users"].as_f64();
+        (answer["data"][0]["values"]["users"].as_u64(), error)
+    };
+    assert!(users("agg=users").await.1 > Some(0.0), "without `exact` it is an estimate");
+    assert_eq!(users("agg=users&exact=1").await, (Some(2_999), Some(0.0)));
+    for question in ["agg=users(properties.account)", "agg=users(properties.account)&exact=1"] {
+        assert_eq!(users(question).await, (Some(1_201), Some(0.0)), "{question}");
+    }
 }

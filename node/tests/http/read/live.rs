@@ -5,15 +5,11 @@ mod socket;
 mod stream;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
-use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{TestNode, in_time, lines};
+use crate::http::harness::{ForwardClock, TestNode, in_time, lines};
 use stream::{LiveStream, live_path, rows};
 
 const HOUR: &str = "metric=page_view&range=1h";
@@ -151,26 +147,9 @@ async fn one_evaluation_serves_all_who_watch() {
     node.until("tallymesh_live_subscribers", |watching| watching == 0.0).await;
 }
 
-/// The system's clock, moved forward by a test.
-struct ForwardClock {
-    system: SystemClock,
-    forward_ms: AtomicI64,
-}
-
-impl Clock for ForwardClock {
-    fn wall_ms(&self) -> i64 {
-        self.system.wall_ms() + self.forward_ms.load(Ordering::Relaxed)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.system.monotonic()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_leave_the_range_are_removed_though_nothing_is_written() {
-    let clock =
-        Arc::new(ForwardClock { system: SystemClock::new(), forward_ms: AtomicI64::new(0) });
+    let clock = ForwardClock::new();
     let node =
         TestNode::start_on(Machine { clock: clock.clone(), ..Machine::this_one() }, |_| {}).await;
     send(&node, 0, 2).await;
@@ -178,7 +157,7 @@ async fn rows_that_leave_the_range_are_removed_though_nothing_is_written() {
     let first = stream.next().await.expect("a snapshot");
     let time = first.data["answer"]["data"][0]["time"].clone();
     assert!(time.is_string(), "{first:?}");
-    clock.forward_ms.store(11 * 60_000, Ordering::Relaxed);
+    clock.advance(11 * 60_000);
     let event = stream.next().await.expect("a delta");
     assert_eq!(
         (event.kind.as_str(), &event.data["removed"]),

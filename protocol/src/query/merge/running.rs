@@ -27,6 +27,19 @@ impl Figures {
 }
 
 impl Merged {
+    /// Takes the values of some steps away.
+    pub fn forget(&mut self, is_unknown: impl Fn(u32) -> bool) {
+        let Some(Figures { values, errors }) = &mut self.figures else {
+            self.cells.retain(|cell| !is_unknown(cell.bucket));
+            return;
+        };
+        for (cell, values) in self.cells.iter().zip(values.chunks_mut(errors.len().max(1))) {
+            if is_unknown(cell.bucket) {
+                values.fill(None);
+            }
+        }
+    }
+
     /// Computes a cell for every group and step that has begun; `begun` is the number of these
     /// steps. The first `lead` steps were only read for the averages after them, and are removed.
     /// Unless `is_complete`, missing cells are unknown instead of zero.

@@ -70,8 +70,12 @@ pub(crate) fn combine(
         }
     }
     // If the parts were answered by different sets of shards, their values cannot be combined.
-    let is_whole =
-        answers.iter().all(|answer| answer.receipt.shards.answered == answer.receipt.shards.asked);
+    // Nor can totals with gaps. Steps in a gap have no values, and the others are whole.
+    let has_steps = prepared.current.plan.step.is_some();
+    let is_whole = answers.iter().all(|Answer { receipt, .. }| {
+        receipt.shards.answered == receipt.shards.asked
+            && (has_steps || receipt.archived.is_empty())
+    });
     let is_complete = answers.iter().all(|answer| answer.receipt.complete);
     // Steps begin on whole seconds, so their timestamps can be compared as text.
     let now = rfc3339(prepared.now_ms().div_euclid(SECOND_MS) * SECOND_MS);

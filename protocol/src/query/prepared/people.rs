@@ -109,6 +109,7 @@ impl ShardQuery {
             filters: Vec::new(),
             plan: ScanPlan { slices: Vec::new(), buckets: self.plan.buckets },
             apart: None,
+            allows_gaps: false,
             ..self.clone()
         }
     }

@@ -36,6 +36,7 @@ fn partial(cells: &[(&str, u32, u64)]) -> PartialAnswer {
         applied_index: 1,
         other: OtherEvents::default(),
         is_cut: false,
+        gaps: Vec::new(),
     }
 }
 
@@ -51,6 +52,51 @@ fn answer(
 ) -> Result<Answer, Problem> {
     let answers = shards(answers);
     prepared.answer(prepared.gather(answers.len() as u32, answers)?, None, 3, 2)
+}
+
+/// Answers for the four hours before [`NOW`]. One of two shards lacks the second hour.
+fn with_gap(prepared: &PreparedQuery) -> Answer {
+    let (from_ms, to_ms) = (NOW - 3 * 3_600_000, NOW - 2 * 3_600_000);
+    let gaps = vec![Gap { from_ms, to_ms, restore: "aws".to_owned(), files: 1 }];
+    let steps = prepared.current.shard_query.plan.buckets;
+    let cells: Vec<_> = (0..steps).map(|step| ("", step, 2)).collect();
+    answer(prepared, [Ok(partial(&cells)), Ok(PartialAnswer { gaps, ..partial(&[]) })])
+        .expect("answers")
+}
+
+const FOUR_HOURS: [(&str, &str); 2] =
+    [("from", "2026-01-01T08:00:00Z"), ("to", "2026-01-01T12:00:00Z")];
+
+#[test]
+fn steps_that_depend_on_a_gap_have_no_values() {
+    let counts = |more: &[(&str, &str)]| {
+        let got = with_gap(&prepare(&[&FOUR_HOURS[..], more].concat()).expect("prepares"));
+        assert!(!got.receipt.complete && !got.receipt.has_read_all());
+        let (from, to) = ("2026-01-01T09:00:00Z", "2026-01-01T10:00:00Z");
+        assert_eq!(
+            json!(got.receipt)["archived"],
+            json!([{ "from": from, "to": to, "restore": "aws", "files": 1 }])
+        );
+        got.data.iter().map(|row| row.values["count"]).collect::<Vec<_>>()
+    };
+    let (hourly, two) = (("step", "1h"), Some(2.0));
+    assert_eq!(counts(&[]), [two], "a total counts everything else");
+    assert_eq!(counts(&[hourly, ("fill", "zero")]), [two, None, two, two]);
+    assert_eq!(counts(&[hourly, ("running", "total")]), [two, None, None, None]);
+    assert_eq!(counts(&[hourly, ("running", "2")]), [two, None, None, two]);
+}
+
+#[test]
+fn gaps_are_allowed_unless_whole_data_is_needed() {
+    let allows = |prepared: &PreparedQuery| prepared.current.shard_query.allows_gaps;
+    let unsaid = prepare(&[]).expect("prepares");
+    let strict = prepare(&[("partial", "fail")]).expect("prepares");
+    assert!(allows(&unsaid) && !allows(&strict));
+    assert_ne!(unsaid.query.query_text(), strict.query.query_text(), "they share no answers");
+    let PreparedQuery { query, current, .. } = unsaid;
+    let cells =
+        PreparedQuery::of_windows(query, "default", &DefinitionSet::default(), current.plan, NOW);
+    assert!(!allows(&cells.expect("prepares")), "alerts and PromQL");
 }
 
 #[test]

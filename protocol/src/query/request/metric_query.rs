@@ -86,6 +86,8 @@ pub struct MetricQuery {
     pub limit: usize,
     pub zone: Zone,
     pub partial: Partial,
+    /// Whether an archived file is an error instead of a gap, as with an explicit `partial=fail`.
+    pub refuses_gaps: bool,
     pub fill: Fill,
     /// Whether to count distinct users exactly, from raw events.
     pub exact: bool,
@@ -121,6 +123,7 @@ impl MetricQuery {
             limit: ROWS_DEFAULT,
             zone: Zone::utc(),
             partial: Partial::default(),
+            refuses_gaps: false,
             fill: Fill::default(),
             exact: false,
             as_of_ms: None,
@@ -266,6 +269,8 @@ impl MetricQuery {
                 &[("fail", Partial::Fail), ("allow", Partial::Allow)],
             )?
             .unwrap_or(self.partial),
+            refuses_gaps: choice(params, "partial", &[("fail", true), ("allow", false)])?
+                .unwrap_or(self.refuses_gaps),
             fill: choice(
                 params,
                 "fill",

@@ -100,7 +100,10 @@ impl MetricQuery {
             Fill::Null => Some("null"),
         };
         let compare = self.compare.map(|compare| compare.to_string());
-        let partial = (self.partial == Partial::Allow).then_some("allow");
+        let partial = match self.partial {
+            Partial::Allow => Some("allow"),
+            Partial::Fail => self.refuses_gaps.then_some("fail"),
+        };
         let zone = Some(self.zone.name.as_str()).filter(|name| *name != "UTC");
         let exact = self.exact.then_some("1");
         let running = self.running.map(|running| running.to_string());

@@ -7,14 +7,23 @@ use rkyv::{Archive, Serialize};
 
 use super::cells::WireCells;
 use super::groups::WireGroups;
-use super::{ShardResult, WireError};
+use super::{ShardResult, WireError, at_most};
 use crate::hash::ShardId;
 use crate::limits::{ANSWER_EVENTS_MAX, SHARDS_MAX};
 use crate::query::answer::{OtherEvents, PartialAnswer, StepCounts};
+use crate::query::gap::{GAPS_MAX, Gap};
 
 #[derive(Archive, Serialize)]
 pub(super) struct WireAnswers {
     shards: Vec<WireShard>,
+}
+
+/// Answers of which some have gaps.
+#[derive(Archive, Serialize)]
+pub(super) struct WireGapAnswers {
+    answers: WireAnswers,
+    /// JSON: a list of gaps for each shard, in the order of the answers.
+    gaps: Vec<u8>,
 }
 
 #[derive(Archive, Serialize)]
@@ -67,6 +76,42 @@ impl WireAnswers {
             WireResult::Problem(json) => json.len(),
         };
         self.shards.iter().map(|shard| BYTES_PER_SHARD + columns(shard)).sum()
+    }
+}
+
+impl WireGapAnswers {
+    pub(super) fn of(
+        answers: WireAnswers,
+        results: &[(ShardId, ShardResult)],
+    ) -> Result<Self, WireError> {
+        let mut lists: Vec<&[Gap]> = Vec::with_capacity(results.len());
+        for (_, result) in results {
+            let gaps = result.as_ref().map(|answer| answer.gaps.as_slice()).unwrap_or_default();
+            at_most("gaps", gaps.len(), GAPS_MAX)?;
+            lists.push(gaps);
+        }
+        Ok(Self { answers, gaps: serde_json::to_vec(&lists).unwrap_or_default() })
+    }
+
+    pub(super) fn bytes_estimate(&self) -> usize {
+        self.answers.bytes_estimate() + self.gaps.len()
+    }
+}
+
+impl ArchivedWireGapAnswers {
+    pub(super) fn read(&self) -> Result<Vec<(ShardId, ShardResult)>, WireError> {
+        let mut answers = self.answers.read()?;
+        let lists = serde_json::from_slice::<Vec<Vec<Gap>>>(&self.gaps)
+            .ok()
+            .filter(|lists| lists.len() == answers.len())
+            .ok_or(WireError::Damaged("the gaps do not read"))?;
+        for ((_, result), gaps) in answers.iter_mut().zip(lists) {
+            at_most("gaps", gaps.len(), GAPS_MAX)?;
+            if let Ok(answer) = result {
+                answer.gaps = gaps;
+            }
+        }
+        Ok(answers)
     }
 }
 
@@ -127,6 +172,7 @@ impl ArchivedWireAnswer {
             applied_index: self.applied_index.to_native(),
             other: OtherEvents { counted, unjudged, names_beyond: self.names_beyond },
             is_cut: self.is_cut,
+            gaps: Vec::new(),
         })
     }
 }

@@ -293,6 +293,7 @@ impl ArchivedWireQuery {
             wants: wants_of(self.wants)?,
             cells_max,
             apart: None,
+            allows_gaps: false,
         })
     }
 

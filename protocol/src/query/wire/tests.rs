@@ -11,6 +11,7 @@ use crate::aggregate::{Accumulator, Distinct, IdentitySet, Wants, sketch_of};
 use crate::hash::text_hash;
 use crate::limits::{ANSWER_CELLS_MAX, ANSWER_EXACT_ENTRIES_MAX, FILTERS_MAX, WIRE_CELL_BYTES};
 use crate::query::answer::{Cell, StepCounts};
+use crate::query::gap::Gap;
 use crate::query::merge::Merger;
 
 const GOLDEN_QUERY: &[u8] = include_bytes!("../../../testdata/wire_query_v2.bin");
@@ -336,6 +337,26 @@ fn too_large_messages_are_not_sent() {
         encode_answers(&[answer(ANSWER_CELLS_MAX + 1)]),
         Err(WireError::TooLarge { what: "cells", .. })
     ));
+}
+
+#[test]
+fn gaps_travel_in_forms_of_their_own() {
+    for plain in [sample_query(), sample_apart_query()] {
+        let query = ShardQuery { allows_gaps: true, ..plain };
+        let bytes = encode_query(&query).expect("encodes");
+        assert_eq!((bytes[6], decode_query(&bytes)), (3, Ok(query)));
+    }
+    let mut answers = sample_answers();
+    assert_eq!(encode_answers(&answers).expect("encodes")[4], 2, "older builds read these");
+    let gap = Gap { from_ms: -60_000, to_ms: 60_000, restore: "aws".to_owned(), files: 2 };
+    answers[0].1.as_mut().expect("an answer").gaps = vec![gap.clone()];
+    let bytes = encode_answers(&answers).expect("encodes");
+    assert_eq!(bytes[4], 5, "older builds must not take these for whole");
+    let read = decode_answers(&bytes).expect("decodes");
+    let first = read[0].1.as_ref().expect("an answer");
+    assert_eq!((read.len(), &first.gaps), (answers.len(), &vec![gap]));
+    assert!(first.fits(&ShardQuery { allows_gaps: true, ..sample_query() }));
+    assert!(!first.fits(&sample_query()), "nobody asked for gaps");
 }
 
 #[test]

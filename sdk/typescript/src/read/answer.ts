@@ -18,6 +18,11 @@ export interface Receipt extends Covered {
   /** The earlier range of a comparison. */
   compared?: Covered | undefined;
   shards: { asked: number; answered: number };
+  /**
+   * Times that are missing because their files were archived. `restore` is the command that brings
+   * back the first of an entry's `files`.
+   */
+  archived?: (Covered & { restore: string; files: number })[] | undefined;
   watermark: string | null;
   /** Windows before the watermark that late events have opened again. */
   late_open?: { windows: number; oldest: string } | null | undefined;

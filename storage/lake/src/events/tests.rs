@@ -130,6 +130,7 @@ fn counted_by(
         wants: Wants { values: true, ..Wants::default() },
         cells_max: 100,
         apart: None,
+        allows_gaps: false,
     };
     let mut prepared = state.prepare(&query);
     let opener = |kept: &tallymesh_storage::windows::KeptFile| {

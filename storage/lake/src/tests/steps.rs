@@ -10,7 +10,10 @@ use super::*;
 type Proposal = (HistoryEntry, Vec<Vec<u8>>);
 
 async fn merged(shard: &Shard, lake: &Lake) -> Option<Proposal> {
-    let (number, files) = shard.state.mergeable()?;
+    let (number, files) = shard.state.mergeable(|_| true)?;
+    let unreadable = &files[0].file.name;
+    let others = shard.state.mergeable(|name| name != unreadable).map(|(_, others)| others);
+    assert!(others.iter().flatten().all(|kept| kept.file.name != *unreadable));
     let open = OpenFiles::default();
     let mut inputs = Vec::new();
     for kept in &files {

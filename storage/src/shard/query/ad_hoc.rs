@@ -109,6 +109,10 @@ impl GroupsSeen {
 }
 
 impl EventsRead {
+    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
+        self.pinned.leave_out(is_left_out)
+    }
+
     /// Opens the history files that are needed, and returns those that are not on this machine.
     pub fn open(
         &mut self,

@@ -268,6 +268,7 @@ fn ask(
         wants: Wants { values: true, last: true, users: true, sessions: true, quantiles: true },
         cells_max: 10_000,
         apart: None,
+        allows_gaps: false,
     };
     state.query(&query).expect("answers")
 }

@@ -25,6 +25,7 @@ fn amounts(state: &ShardState) -> u64 {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     };
     state.query(&query).expect("answers").cells.iter().map(|cell| cell.values.count).sum()
 }

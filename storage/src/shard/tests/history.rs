@@ -280,6 +280,7 @@ fn counts(from_ms: i64, to_ms: i64, grain: Grain) -> ShardQuery {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     }
 }
 

@@ -261,6 +261,7 @@ pub fn query() -> impl Strategy<Value = ShardQuery> {
                 wants,
                 cells_max: 100_000,
                 apart: None,
+                allows_gaps: false,
             }
         })
 }

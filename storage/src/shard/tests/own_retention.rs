@@ -26,6 +26,7 @@ fn first_day(state: &ShardState, name: u8, grain: Grain) -> (u64, bool) {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     };
     let answer = state.query(&query).expect("answers");
     (answer.cells.iter().map(|cell| cell.values.count).sum(), answer.is_cut)

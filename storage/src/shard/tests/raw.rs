@@ -10,6 +10,7 @@ use crate::journeys::KnownRows;
 use crate::raw::FindStopped;
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::journeys::{Others, ShardRowsQuery};
 
 fn ids(state: &ShardState) -> Vec<u64> {
@@ -65,6 +66,7 @@ fn few_events_are_also_deleted_soon_after_their_retention() {
         assert_eq!(state.makes_room() - before, goes, "a snapshot is asked for on day {day}");
         save(&mut state, &files);
         assert_eq!(oldest_day(&state), left, "day {day}");
+        assert_eq!(state.stats().raw.expired, left as u64, "one event a day, on day {day}");
     }
     assert_eq!(ids(&state), [6, 7, 8]);
 }
@@ -197,6 +199,90 @@ fn parquet(name: &str, events: u64) -> HistoryFile {
         merges: 0,
         arrived_ms: Some(BASE_MS),
     }
+}
+
+/// A shard with 50 events in a history file, 7 in the file of a snapshot and 3 in memory, which
+/// arrived at intervals of an hour. They are kept for a day.
+fn events_in_every_place(files: &ShardFiles) -> ShardState {
+    let mut state = configured(Some(DAY_MS as u64));
+    state.apply(2, &batch(BASE_MS, 0..50)).expect("applies");
+    save(&mut state, files);
+    let entry = state.leaving_raw(0).expect("some are there").entry(vec![parquet("a", 50)]);
+    state.apply(3, &encode_history(BASE_MS, &entry, &[b"x"])).expect("applies");
+    state.apply(4, &batch(BASE_MS + HOUR_MS, 50..57)).expect("applies");
+    save(&mut state, files);
+    state.apply(5, &batch(BASE_MS + 2 * HOUR_MS, 55..60)).expect("applies");
+    state
+}
+
+#[test]
+fn expired_and_evicted_events_are_counted_once_wherever_they_were() {
+    let counts = |state: &ShardState| (state.stats().raw.expired, state.stats().raw.evicted);
+    let (_, files) = simulated();
+    let mut expiring = events_in_every_place(&files);
+    let mut evicting = events_in_every_place(&simulated().1);
+    assert_eq!(counts(&expiring), (0, 0), "events that moved are not deleted");
+    for (hours, events) in [(0, 50), (1, 57), (2, 60)] {
+        let (index, before_ms) = (6 + hours as u64, BASE_MS + hours * HOUR_MS + 1);
+        expiring.apply(index, &encode_tick(before_ms + DAY_MS)).expect("applies");
+        let entry = evicting.evicting_raw(before_ms).expect("some are older");
+        evicting
+            .apply(index, &encode_history::<&[u8]>(BASE_MS + 3 * HOUR_MS, &entry, &[]))
+            .expect("applies");
+        assert_eq!((counts(&expiring), counts(&evicting)), ((events, 0), (0, events)));
+    }
+    save(&mut expiring, &files);
+    assert_eq!(counts(&expiring), (60, 0));
+    let (mut reopened, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
+    reopened.apply(9, &encode_tick(BASE_MS + 3 * DAY_MS)).expect("applies");
+    assert_eq!(counts(&reopened), (0, 0));
+
+    // A file is rewritten without the events whose own retention has ended.
+    let mut state = events_in_every_place(&simulated().1);
+    let what = Move::Rewrite { name: "a".to_owned(), file: Some(parquet("b", 30)) };
+    let entry = HistoryEntry { number: state.moves(), what };
+    state.apply(6, &encode_history(BASE_MS + 3 * HOUR_MS, &entry, &[b"x"])).expect("applies");
+    assert_eq!(counts(&state), (20, 0));
+}
+
+#[test]
+fn a_query_that_would_read_too_much_is_refused_before_it_opens_a_file() {
+    let mut state = configured(None);
+    // Only the sizes matter, so the files are added without their content.
+    let large = |name: &str| HistoryFile { bytes: 600 << 20, ..parquet(name, 1) };
+    let ask = |state: &ShardState, from_ms: i64| {
+        let read = AdHocQuery {
+            names: None,
+            filters: Vec::new(),
+            fields: Vec::new(),
+            value: "value".to_owned(),
+            users_of: None,
+            is_exact: false,
+            as_of_ms: None,
+        };
+        let slice = Slice { from_ms, to_ms: from_ms + HOUR_MS, grain: Grain::Minute, bucket: 0 };
+        state.prepare(&ShardQuery {
+            tenant: "default".into(),
+            metric: MetricSelector::Events(Box::new(read)),
+            group_by: Vec::new(),
+            filters: Vec::new(),
+            plan: ScanPlan { slices: vec![slice], buckets: 1 },
+            wants: Wants::default(),
+            cells_max: 10,
+            apart: None,
+            allows_gaps: false,
+        })
+    };
+    state.windows.add_files(&[large("a")], b"");
+    assert_eq!(ask(&state, BASE_MS).open_events(None, &|_| None).len(), 1, "one is fetched");
+    state.windows.add_files(&[large("b")], b"");
+    let mut query = ask(&state, BASE_MS);
+    assert!(query.open_events(None, &|_| panic!("a file is opened")).is_empty());
+    assert_eq!(
+        query.run(&|| false).err(),
+        Some(QueryFailed::TooMuch { bytes: 1_200 << 20, bytes_max: 1 << 30 })
+    );
+    assert!(ask(&state, BASE_MS + HOUR_MS).run(&|| false).is_ok(), "files of other times are free");
 }
 
 #[test]

@@ -290,6 +290,7 @@ fn entries_of_format_13_are_still_read_and_written() {
         wants: Wants::default(),
         cells_max: 10,
         apart: None,
+        allows_gaps: false,
     };
     let counts: Vec<u64> =
         state.query(&query).expect("answers").cells.iter().map(|cell| cell.values.count).collect();

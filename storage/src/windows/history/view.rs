@@ -94,6 +94,11 @@ impl HistoryView {
         missing
     }
 
+    /// Removes some files from the view, and returns them.
+    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
+        self.parts.extract_if(.., |part| is_left_out(&part.kept)).map(|part| part.kept).collect()
+    }
+
     /// The files, one after the other.
     pub fn parts(&self) -> impl Iterator<Item = Result<OpenPart<'_>, ScanStopped>> {
         self.parts.iter().map(|part| match &part.open {

@@ -9,6 +9,7 @@ import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
+import { sourcesOf, useEventsBehind } from "./useEventsBehind";
 
 /** How many minutes a person counts as active after an event. */
 const ACTIVE_MINUTES = 5;
@@ -20,6 +21,7 @@ const WORDS = {
 /** Shows the people active now, and per minute over the last hour. */
 export function Now({ panel: shown, asked, actions }: Shown) {
   const panel = usePanel();
+  const behind = useEventsBehind(panel);
   const own = { ...queryOf(asked), agg: ["users", "sessions"] };
   const { compare: _c, from: _f, to: _t, ...ofHour } = panel.inView(own);
   // 61 minutes, because the last one is still in progress.
@@ -80,9 +82,15 @@ export function Now({ panel: shown, asked, actions }: Shown) {
           ]}
           tz={panel.tz}
           stepMs={MINUTE_MS}
+          {...behind.ofChart(
+            sourcesOf("active", { ...asked, range: "1h" }),
+            MINUTE_MS,
+            hour.data?.receipt,
+          )}
           isPartial={hour.data?.receipt.complete === false}
         />
       </PanelBody>
+      {behind.dialog}
     </Panel>
   );
 }

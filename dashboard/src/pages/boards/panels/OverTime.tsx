@@ -22,6 +22,7 @@ import {
 } from "../../explore/question";
 import { aggregatesOf, filtersOf, listOf, queryOf, titleOf, wantedBy } from "../questions";
 import { eventOf, type Shown, withUnit } from "./pictureProps";
+import { sourcesOf, useEventsBehind } from "./useEventsBehind";
 
 const STEP_SAID: Record<string, string> = {
   "1m": "minute",
@@ -36,6 +37,7 @@ const STEP_SAID: Record<string, string> = {
 /** Step by step: one line or bar for each value, or for each of the largest groups. */
 export function OverTime({ panel: shown, asked, actions }: Shown) {
   const panel = usePanel(asked.compare);
+  const behind = useEventsBehind(panel);
   const groups = listOf(asked.group_by);
   const aggregate = aggregatesOf(asked)[0] ?? "count";
   const question: Question = questionSchema.parse({
@@ -76,9 +78,17 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
       : total.data
         ? totalSeries(question, total.data)
         : { series: [] };
+  const groupOf = (key: string) =>
+    parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group;
+  const sources = [
+    ...sourcesOf("all", asked, total.data?.data[0]),
+    ...series.flatMap(({ key }) => {
+      const group = groupOf(key);
+      return group ? sourcesOf(key, asked, total.data?.data[0], group) : [];
+    }),
+  ];
   const filterOf = (key: string) => {
-    const group = parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group;
-    const [dimension, value] = Object.entries(group ?? {})[0] ?? [];
+    const [dimension, value] = Object.entries(groupOf(key) ?? {})[0] ?? [];
     return dimension === undefined
       ? undefined
       : () => panel.addFilter(filterFor(dimension, value ?? null));
@@ -123,9 +133,11 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
                 ],
               })}
           onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
+          {...behind.ofChart(sources, stepMs, total.data?.receipt)}
           pickSeries={(s) => filterOf(s.key)}
         />
       </PanelBody>
+      {behind.dialog}
     </Panel>
   );
 }

@@ -12,6 +12,7 @@ import { addsUp } from "../../explore/question";
 import { aggregatesOf, inWords, listOf, queryOf, titleOf } from "../questions";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
 import { Ranking } from "./Ranking";
+import { sourcesOf, useEventsBehind } from "./useEventsBehind";
 
 const Ring = lazy(() => import("./Ring"));
 
@@ -24,6 +25,7 @@ const LISTED_MAX = 100;
  */
 export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Asked | undefined }) {
   const panel = usePanel(asked.compare);
+  const behind = useEventsBehind(panel);
   const aggregates = aggregatesOf(asked);
   const aggregate = aggregates[0] ?? "count";
   const wholeName = of ? (aggregatesOf(of)[0] ?? "count") : aggregate;
@@ -58,6 +60,7 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     shareOf,
     unit: shown.unit,
     onPick: (name: string | null) => panel.addFilter(filterFor(dimension, name)),
+    onEvents: behind.open && ((row: Row) => behind.open?.(sourcesOf("row", asked, row, row.group))),
   };
   return (
     <Panel
@@ -92,6 +95,7 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
           />
         )}
       </PanelBody>
+      {behind.dialog}
     </Panel>
   );
 }

@@ -3,6 +3,7 @@ import type { ReactNode } from "react";
 import { isShown } from "../../../api/client/session";
 import { number, shareText, shownName } from "../../../lib/format";
 import { Delta } from "../../../panels/Delta";
+import { EventsButton } from "./EventsButton";
 import { withUnit } from "./pictureProps";
 
 interface RankingProps {
@@ -23,6 +24,8 @@ interface RankingProps {
   /** Beside the value, paler. */
   aside?: (row: Row) => ReactNode;
   onPick: (name: string | null) => void;
+  /** Opens the events behind a row; undefined if the visitor may not read events. */
+  onEvents: ((row: Row) => void) | undefined;
 }
 
 /** Groups with a bar each, the largest first; a click shows one of them alone. */
@@ -38,6 +41,7 @@ export function Ranking(props: RankingProps) {
     unit,
     aside,
     onPick,
+    onEvents,
   } = props;
   const max = Math.max(1e-9, ...rows.map((row) => row.values[value] ?? 0));
   return (
@@ -47,13 +51,13 @@ export function Ranking(props: RankingProps) {
         const now = row.values[value] ?? null;
         const before = isOfOthers ? shareOf(row, true) : row.compare?.values[value];
         return (
-          <li key={JSON.stringify(row.group)} className="min-h-5.5 flex-1">
+          <li key={JSON.stringify(row.group)} className="flex min-h-5.5 flex-1">
             <button
               type="button"
               disabled={isShown()}
               onClick={() => onPick(name)}
               title={`Show only ${shownName(name)}`}
-              className="relative flex h-full max-h-10 w-full items-center overflow-hidden rounded-md px-3 text-left hover:bg-raised"
+              className="relative flex max-h-10 min-w-0 flex-1 items-center overflow-hidden rounded-md px-3 text-left hover:bg-raised"
             >
               <span
                 aria-hidden
@@ -78,6 +82,9 @@ export function Ranking(props: RankingProps) {
                 <span className="tabular font-medium">{withUnit(number(now), unit)}</span>
               </span>
             </button>
+            {onEvents ? (
+              <EventsButton name={shownName(name)} onClick={() => onEvents(row)} />
+            ) : null}
           </li>
         );
       })}

@@ -1,6 +1,7 @@
 import type { Row } from "@tallymesh/react";
 import { SERIES_COLORS } from "../../../charts/model";
 import { number, shareText, shownName } from "../../../lib/format";
+import { EventsButton } from "./EventsButton";
 import { PARTS_MAX, withUnit } from "./pictureProps";
 
 const RADIUS = 15.915;
@@ -14,6 +15,8 @@ interface RingProps {
   total: number | null;
   unit: string | undefined;
   onPick: (name: string | null) => void;
+  /** Opens the events behind a row; undefined if the visitor may not read events. */
+  onEvents: ((row: Row) => void) | undefined;
 }
 
 interface Part {
@@ -42,7 +45,8 @@ export function partsOf(
   return isAll ? parts : [...parts, { value: rest(shown), color: "var(--series-8)" }];
 }
 
-export default function Ring({ label, rows, dimension, value, total, unit, onPick }: RingProps) {
+export default function Ring(props: RingProps) {
+  const { label, rows, dimension, value, total, unit, onPick, onEvents } = props;
   const whole = total || 1;
   const parts = partsOf(rows, dimension, value, total ?? 0);
   let begun = 0;
@@ -73,7 +77,7 @@ export default function Ring({ label, rows, dimension, value, total, unit, onPic
         </text>
       </svg>
       <ol aria-label={label} className="flex min-w-0 flex-1 flex-col gap-1">
-        {parts.map((part) => {
+        {parts.map((part, i) => {
           const text = part.name === undefined ? "Other" : shownName(part.name);
           const content = (
             <>
@@ -88,20 +92,26 @@ export default function Ring({ label, rows, dimension, value, total, unit, onPic
             </>
           );
           const { name } = part;
+          const row = name === undefined ? undefined : rows[i];
           return (
-            <li key={part.color}>
+            <li key={part.color} className="flex">
               {name === undefined ? (
-                <span className="flex items-center gap-2 px-2 py-1 text-muted">{content}</span>
+                <span
+                  className={`flex min-w-0 flex-1 items-center gap-2 px-2 py-1 text-muted ${onEvents ? "mr-7" : ""}`}
+                >
+                  {content}
+                </span>
               ) : (
                 <button
                   type="button"
                   title={`Show only ${text}`}
-                  className="flex w-full items-center gap-2 rounded-md px-2 py-1 text-left hover:bg-raised"
+                  className="flex min-w-0 flex-1 items-center gap-2 rounded-md px-2 py-1 text-left hover:bg-raised"
                   onClick={() => onPick(name)}
                 >
                   {content}
                 </button>
               )}
+              {onEvents && row ? <EventsButton name={text} onClick={() => onEvents(row)} /> : null}
             </li>
           );
         })}

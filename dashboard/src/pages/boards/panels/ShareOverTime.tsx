@@ -9,7 +9,7 @@ import { columnAt, share, smoothed, sum, timesOf } from "../../../panels/columns
 import { Delta } from "../../../panels/Delta";
 import { Panel } from "../../../panels/Panel";
 import { Held, PanelBody } from "../../../panels/PanelBody";
-import { ShardsMissing } from "../../../panels/states";
+import { FilesArchived, ShardsMissing } from "../../../panels/states";
 import { usePanel } from "../../../panels/usePanel";
 import {
   FINE_DAYS_MAX,
@@ -23,6 +23,7 @@ import {
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
+import { sourcesOf, useEventsBehind } from "./useEventsBehind";
 
 /** With more steps than this, the trend is hard to see, so a moving average is drawn as well. */
 const NOISY_STEPS = 240;
@@ -49,6 +50,7 @@ const digitsOf = (value: number | null) => (value !== null && value < 0.1 ? 2 : 
 /** Shows one number divided by another per step; the bar version shows both numbers. */
 export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of: Asked }) {
   const panel = usePanel(asked.compare);
+  const behind = useEventsBehind(panel);
   const isBars = shown.picture === "bar";
   // A minute has plenty of events overall, but so few of any one kind that their share is noisy.
   const isOfMany = of.metric === "*" && filtersOf(of).length === 0;
@@ -145,6 +147,10 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
       isFaint: true,
     });
   }
+  const sources = [
+    ...sourcesOf("part", asked, part?.data[0]),
+    ...sourcesOf("whole", of, whole?.data[0]),
+  ];
   const limit = shown.threshold;
   const isOver =
     limit !== undefined && now.over !== null && now.over > limit && shown.good !== "up";
@@ -195,7 +201,11 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
         isEmpty={!now.all && !now.some && Boolean(whole?.receipt.complete)}
       >
         {shownTogether.state === "partial" ? (
-          <ShardsMissing />
+          shownTogether.answers.some((answer) => answer?.receipt.archived) ? (
+            <FilesArchived />
+          ) : (
+            <ShardsMissing />
+          )
         ) : (
           <Chart
             summary={`${name}; ${percent(now.over, digits)} over the range`}
@@ -210,9 +220,11 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
             isPartial={shownTogether.state === "held" || whole?.receipt.complete === false}
             format={(value, s) => (isBars && s.key !== "rate" ? number(value) : percent(value, 2))}
             onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
+            {...behind.ofChart(sources, stepMs, whole?.receipt)}
           />
         )}
       </PanelBody>
+      {behind.dialog}
     </Panel>
   );
 }

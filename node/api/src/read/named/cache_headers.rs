@@ -68,6 +68,8 @@ impl CacheHeaders {
 /// The remaining time for which the answer may be cached. Without a `ttl`, clients have to
 /// revalidate it each time.
 fn control(ttl: Option<Duration>, receipt: &Receipt) -> String {
+    // An archived file may be restored at any moment.
+    let ttl = ttl.filter(|_| receipt.archived.is_empty());
     let Some(ttl) = ttl else { return "no-cache".to_owned() };
     let left = ttl.saturating_sub(Duration::from_millis(receipt.cache_age_ms.unwrap_or(0)));
     let is_over = receipt.watermark.as_ref().is_some_and(|watermark| receipt.to <= *watermark);

@@ -63,6 +63,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         other_share: 0.0,
         sources: Vec::new(),
         grain: "1m".to_owned(),
+        archived: Vec::new(),
         cache_age_ms: None,
         took_ms: 0,
     };

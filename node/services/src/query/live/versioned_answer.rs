@@ -228,6 +228,7 @@ fn put_list<'a>(out: &mut BytesMut, items: impl Iterator<Item = &'a Bytes>) {
 fn promises_the_same(one: &Receipt, other: &Receipt) -> bool {
     one.complete == other.complete
         && one.shards == other.shards
+        && one.archived == other.archived
         && one.error == other.error
         && one.sampled == other.sampled
         && one.other_share == other.other_share

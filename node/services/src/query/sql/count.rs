@@ -91,6 +91,7 @@ impl Part {
             wants,
             cells_max: CELLS_MAX,
             apart: None,
+            allows_gaps: false,
         };
         Self { query, values: Vec::new(), is_check: false }
     }

@@ -1,12 +1,11 @@
 //! Funnel semantics, case by case, compared with ClickHouse's `windowFunnel`.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS};
 
-use crate::http::harness::TestNode;
+use crate::http::harness::{TestNode, clickhouse};
 
 /// A test case. In `did`, letters are events and numbers are their times in seconds.
 struct Case {
@@ -112,19 +111,6 @@ async fn each_comes_as_far_as_the_rules_say() {
         200
     );
     assert_eq!(people().await, [2, 2], "it came late");
-}
-
-/// The ClickHouse binary for tests, or `None` if it is not installed.
-fn clickhouse() -> Option<PathBuf> {
-    let cache = || {
-        std::env::var_os("XDG_CACHE_HOME")
-            .map(PathBuf::from)
-            .or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")))
-    };
-    let named = std::env::var_os("TALLYMESH_CLICKHOUSE").map(PathBuf::from);
-    named
-        .or_else(|| Some(cache()?.join("tallymesh-clickhouse/clickhouse")))
-        .filter(|program| program.exists())
 }
 
 #[test]

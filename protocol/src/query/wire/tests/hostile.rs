@@ -9,7 +9,7 @@ use crate::limits::POINTS_PER_GROUP_MAX;
 fn foreign_bytes_are_recognised() {
     for (golden, kind) in [(GOLDEN_QUERY, Kind::Query), (GOLDEN_ANSWERS, Kind::Answers)] {
         let decode = |bytes: &[u8]| match kind {
-            Kind::Query => decode_query(bytes).map(drop),
+            Kind::Query | Kind::QueryAllowingGaps => decode_query(bytes).map(drop),
             Kind::Answers => decode_answers(bytes).map(drop),
         };
         let changed = |at: usize| {

@@ -48,6 +48,7 @@ pub(super) fn sample_query() -> ShardQuery {
         wants: Wants { values: true, last: false, users: true, sessions: false, quantiles: true },
         cells_max: 2_000_000,
         apart: None,
+        allows_gaps: false,
     }
 }
 
@@ -105,6 +106,7 @@ pub(super) fn sample_answers() -> Vec<(ShardId, ShardResult)> {
         applied_index: u64::MAX,
         other,
         is_cut: true,
+        gaps: Vec::new(),
     };
     let problem =
         Problem::new(ErrorCode::ShardUnavailable, "no leader is known").retry_after_ms(250);
@@ -175,6 +177,7 @@ pub(super) fn queries() -> impl Strategy<Value = ShardQuery> {
             wants,
             cells_max,
             apart: None,
+            allows_gaps: false,
         },
     )
 }
@@ -254,6 +257,7 @@ pub(super) fn answers() -> impl Strategy<Value = Vec<(ShardId, ShardResult)>> {
                         watermark_ms,
                         other,
                         is_cut: !other.names_beyond,
+                        gaps: Vec::new(),
                         ..answer_of(events, wants, dimensions)
                     })
                 };

@@ -70,6 +70,7 @@ impl Source for Fake {
                 other_share: 0.0,
                 sources: Vec::new(),
                 grain: "1m".to_owned(),
+                archived: Vec::new(),
                 cache_age_ms: None,
                 took_ms: 0,
             },

@@ -22,6 +22,7 @@ fn receipt(answered: u32, watermark: u32) -> Receipt {
         other_share: 0.0,
         sources: vec!["hot".to_owned()],
         grain: "1m".to_owned(),
+        archived: Vec::new(),
         cache_age_ms: None,
         took_ms: 1,
     }

@@ -1,0 +1,92 @@
+import type { Page } from "@playwright/test";
+import { complaints, expect, test } from "../fixtures/node";
+import { seed } from "../fixtures/seed";
+
+const listed = (page: Page) =>
+  page.getByRole("list", { name: "Events, the newest first" }).getByRole("listitem");
+
+test("a bar, a point and a row of the overview open their events, by keyboard too", async ({
+  page,
+  untouched,
+}) => {
+  const wrong = complaints(page);
+  await page.goto(`${untouched.url}/?tz=UTC`);
+  const dialog = page.getByRole("dialog", { name: "The events behind it" });
+  const row = page.getByRole("button", { name: "The events behind export" });
+  await row.press("Enter");
+  await expect(listed(page)).toHaveCount(
+    seed.events.filter((e) => e.properties.feature === "export").length,
+  );
+  await page.keyboard.press("Escape");
+  await expect(row).toBeFocused();
+
+  const errors = page.getByRole("region", { name: "Error rate" });
+  await errors.locator("canvas").click({ force: true });
+  await expect(dialog.getByText("error_occurred, the newest first")).toBeVisible();
+  await dialog.getByRole("button", { name: "Close the events" }).click();
+  await errors.getByRole("button", { name: /^Events/ }).press("Enter");
+  await expect(listed(page)).toHaveText(Array(3).fill(/^error_occurred/));
+  await page.keyboard.press("Escape");
+
+  // The first bar is the earliest hour in which somebody began to sign up.
+  const hours = seed.events
+    .filter((e) => e.event === "signup_started")
+    .map((e) => e.timestamp.slice(0, "2026-01-31T09".length))
+    .sort();
+  const ofHour = Array(hours.filter((hour) => hour === hours[0]).length).fill(/^signup_started/);
+  const funnel = page.getByRole("region", { name: "Sign-up funnel" });
+  await funnel.locator(".recharts-bar-rectangle path").first().click({ force: true });
+  await expect(listed(page)).toHaveText(ofHour);
+  await page.keyboard.press("Escape");
+
+  await funnel.getByRole("button", { name: /^Table/ }).press("Enter");
+  const steps = funnel.getByRole("rowheader").getByRole("button");
+  await steps.first().press("ArrowDown");
+  await expect(steps.nth(1)).toBeFocused();
+  await page.keyboard.press("Enter");
+  await expect(page).not.toHaveURL(/from=|filter=/);
+  await dialog.getByRole("button", { name: "Zoom in" }).click();
+  await expect(page).toHaveURL(/from=.*to=/);
+  await expect(dialog).toHaveCount(0);
+  expect(wrong).toEqual([]);
+});
+
+test("Ctrl K finds a person, whose new events appear above what is being read", async ({
+  page,
+  untouched,
+}) => {
+  const ofAda = (event: string, secondsAgo: number) => ({
+    ...seed.oneMore(`${event} ${secondsAgo}`),
+    event,
+    user_id: "ada-7",
+    timestamp: new Date(Date.now() - secondsAgo * 1_000).toISOString(),
+  });
+  // More than one page.
+  await untouched.send(Array.from({ length: 60 }, (_, i) => ofAda("login", 60 + i)));
+  await page.goto(untouched.url);
+  await expect(page.getByTestId("conversion-signup")).toHaveText(seed.conversion);
+  await page.keyboard.press("Control+k");
+  await page.getByPlaceholder("or type a user id").fill("ada-7");
+  await page.keyboard.press("Enter");
+  await expect(page.getByRole("heading", { name: "What ada-7 did" })).toBeVisible();
+  await page.getByRole("button", { name: "Show older ones" }).click();
+  await expect(listed(page)).toHaveCount(60);
+  await listed(page).last().locator("summary").click();
+
+  await untouched.send([ofAda("purchase", 1), ofAda("came_late", 90), seed.oneMore("another")]);
+  await expect(listed(page)).toHaveCount(62);
+  await expect(listed(page).first()).toContainText("purchase");
+  await expect(listed(page).last().getByText('"event_id": "login 119"')).toBeVisible();
+});
+
+test("By offers a property that nobody defined, and counts by it", async ({ page, untouched }) => {
+  await untouched.send(["pro", "pro", "free"].map((plan) => ({ event: "upgrade", plan })) as never);
+  await page.goto(`${untouched.url}/explore?metric=upgrade&picture=breakdown`);
+  await page.getByRole("button", { name: "By: nothing" }).click();
+  await page.getByRole("option", { name: /^plan/ }).click();
+  await page.keyboard.press("Escape");
+  const rows = page.getByRole("list", { name: "in order" }).getByRole("listitem");
+  await expect(rows).toHaveText(["pro67 %2", "free33 %1"]);
+  await rows.first().getByRole("button").click();
+  await expect(listed(page)).toHaveText([/plan: pro/, /plan: pro/]);
+});

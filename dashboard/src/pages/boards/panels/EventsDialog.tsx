@@ -1,0 +1,100 @@
+import type { MetricQuery } from "@tallymesh/react";
+import { useNavigate } from "@tanstack/react-router";
+import { ZoomIn } from "lucide-react";
+import { useState } from "react";
+import { Dialog } from "../../../components/Dialog";
+import { moment } from "../../../lib/format";
+import { useView } from "../../../search/useView";
+import { heldOf, rangeName, stepSpanOf, zoomOf } from "../../../search/view";
+import { Events } from "../../explore/Events";
+import type { Question } from "../../explore/question";
+
+/** One kind of events that a panel counts. */
+export interface Source {
+  /** The key of the series that draws them. */
+  key: string;
+  label: string;
+  query: MetricQuery;
+}
+
+export interface Behind {
+  sources: Source[];
+  /** The key of the series that was clicked. */
+  key?: string | undefined;
+  /** The step that was clicked; absent for the whole range. */
+  step?: { startMs: number; stepMs: number } | undefined;
+  /** The range that was counted, which may begin or end within a step. */
+  read?: { from: string; to: string } | undefined;
+}
+
+function timeOf({ step, read }: Behind, query: MetricQuery, tz: string): Question {
+  if (!step) return { range: query.range, from: query.from, to: query.to };
+  const { from, to } = stepSpanOf(step.startMs, step.stepMs, tz);
+  const fromMs = Math.max(Date.parse(from), Date.parse(read?.from ?? from));
+  const toMs = Math.min(Date.parse(to), Date.parse(read?.to ?? to));
+  if (fromMs >= toMs) return { from, to };
+  return { from: new Date(fromMs).toISOString(), to: new Date(toMs).toISOString() };
+}
+
+export default function EventsDialog({ behind, onClose }: { behind: Behind; onClose: () => void }) {
+  const { sources, step } = behind;
+  const { view, tz, set } = useView();
+  const navigate = useNavigate();
+  const [source, setSource] = useState(sources.find((s) => s.key === behind.key) ?? sources[0]);
+  const [search, setSearch] = useState<string>();
+  if (!source) return null;
+  const { metric, filters } = source.query;
+  const time = timeOf(behind, source.query, tz);
+  const when =
+    time.from && time.to
+      ? `${moment(Date.parse(time.from), tz)} to ${moment(Date.parse(time.to), tz)}`
+      : rangeName(time.range ?? "").replace(/^\d/, "The last $&");
+  const control = "rounded-md border border-line bg-surface px-2.5 py-1 text-xs hover:bg-raised";
+  return (
+    <Dialog label="The events behind it" isWide onClose={onClose}>
+      <div className="flex flex-wrap items-center gap-2 border-b border-line px-4 py-3">
+        <p className="mr-auto font-medium">{when}</p>
+        {sources.length > 1 ? (
+          <select
+            aria-label="Which events"
+            className={`${control} max-w-64`}
+            value={sources.indexOf(source)}
+            onChange={(event) => setSource(sources[Number(event.target.value)])}
+          >
+            {sources.map(({ key, label }, i) => (
+              <option key={`${key} ${label}`} value={i}>
+                {label}
+              </option>
+            ))}
+          </select>
+        ) : null}
+        {step ? (
+          <button
+            type="button"
+            className={`${control} inline-flex items-center gap-1.5`}
+            onClick={() => {
+              onClose();
+              void set(zoomOf(step.startMs, step.stepMs, tz));
+            }}
+          >
+            <ZoomIn size={13} aria-hidden /> Zoom in
+          </button>
+        ) : null}
+      </div>
+      <div className="max-h-[68vh] overflow-y-auto *:border-0">
+        <Events
+          question={{ ...time, week: view.week, metric, only: filters, search }}
+          what={source.label}
+          tz={tz}
+          onChange={(change) => {
+            if (change.user) {
+              const person = { ...heldOf(view), events: true, user: change.user };
+              void navigate({ to: "/explore", search: person as never });
+            } else if ("events" in change) onClose();
+            else setSearch(change.search);
+          }}
+        />
+      </div>
+    </Dialog>
+  );
+}

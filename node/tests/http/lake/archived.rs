@@ -1,0 +1,118 @@
+//! A file that somebody archived is a gap in the answer, and an error for whoever needs all data.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::IntoResponse;
+use serde_json::Value;
+use tallymesh_node::config::units::ByteSize;
+
+use super::{crowded, files, send};
+use crate::http::harness::{TestNode, answer, client, in_time};
+use crate::http::process::{Running, program};
+
+const MINUTES: &str =
+    "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=1m&fill=zero&limit=1440";
+const DAYS: &str = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&step=1d";
+const FROM_EVENTS: &str =
+    "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&agg=users&exact=1";
+
+/// The folders whose files get archived.
+const ARCHIVED: [&str; 2] = ["/rollups_1m/", "/events/"];
+
+/// Serves a directory as a bucket that can only be read. Returns its URL.
+async fn bucket(dir: PathBuf, is_restored: Arc<AtomicBool>) -> String {
+    let respond = move |method: Method, uri: Uri| {
+        let key = uri.path().trim_start_matches("/bucket/").replace("%3D", "=");
+        let is_archived = !is_restored.load(Ordering::SeqCst)
+            && ARCHIVED.iter().any(|folder| key.contains(folder));
+        let refusal = |code: &str| {
+            (StatusCode::FORBIDDEN, format!("<Error><Code>{code}</Code></Error>")).into_response()
+        };
+        let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
+        std::future::ready(match std::fs::read(dir.join(&key)) {
+            _ if method != Method::GET => refusal("AccessDenied"),
+            Ok(_) if is_archived => refusal("InvalidObjectState"),
+            Ok(content) => (headers, content).into_response(),
+            Err(_) => StatusCode::NOT_FOUND.into_response(),
+        })
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(respond)).await });
+    format!("s3://bucket?endpoint=http://{address}&region=none")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archived_file_is_a_gap_until_it_is_restored() {
+    // The files go to a directory first, so that none of them is in the node's cache.
+    let lake = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(|config| {
+        crowded(config);
+        (config.lake.raw, config.lake.url) = (ByteSize::mib(1), lake.path().display().to_string());
+    })
+    .await;
+    send(&node, 0, 40_000).await;
+    let is_stored = |folder: &&str| {
+        files(lake.path()).iter().any(|path| path.to_string_lossy().contains(*folder))
+    };
+    node.until("tallymesh_shard_file_bytes", |_| ARCHIVED.iter().all(is_stored)).await;
+    node.until("tallymesh_shard_file_bytes", |bytes| bytes == 0.0).await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
+    let whole = node.get(MINUTES).await.body["data"].clone();
+    node.stop().await;
+
+    // Credentials come from the environment, so this has to be a process of its own.
+    let is_restored = Arc::new(AtomicBool::new(false));
+    let url = bucket(lake.path().to_owned(), is_restored.clone()).await;
+    let mut command = program();
+    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
+    command.args(["serve", "--http", "127.0.0.1:0", "--data-dir", &node.config.node.data_dir]);
+    for setting in [
+        &format!("lake.url={url}"),
+        "cluster.shards=1",
+        "dedup.memory=16MiB",
+        "disk.readonly_below=1MiB",
+        "retention.minute=forever",
+        "retention.hour=forever",
+        "retention.day=forever",
+    ] {
+        command.args(["--set", setting]);
+    }
+    let (running, client) = (Running::start(command), client());
+    let get = async |path: &str| {
+        in_time(path, answer(client.get(format!("{}{path}", running.url)))).await
+    };
+
+    let cached = format!("{MINUTES}&cache=on");
+    let got = get(&cached).await;
+    assert!(got.is_ok() && got.body["receipt"]["complete"] == false, "{got:?}");
+    let gaps = got.body["receipt"]["archived"].as_array().expect("gaps");
+    let restore = gaps[0]["restore"].as_str().expect("a command");
+    assert!(restore.starts_with("aws s3api restore-object --bucket bucket --key "), "{restore}");
+    let rows = got.body["data"].as_array().expect("rows");
+    assert_eq!(rows.len(), 1_440);
+    for (row, whole) in rows.iter().zip(whole.as_array().expect("rows")) {
+        let time = row["time"].as_str();
+        let is_in_gap =
+            gaps.iter().any(|gap| gap["from"].as_str() <= time && time < gap["to"].as_str());
+        let expected = if is_in_gap { &Value::Null } else { &whole["values"]["count"] };
+        assert_eq!(&row["values"]["count"], expected, "{row}");
+    }
+    let receipt = get(DAYS).await.body["receipt"].clone();
+    assert!(receipt["complete"] == true && receipt.get("archived").is_none(), "{receipt}");
+    let receipt = get(FROM_EVENTS).await.body["receipt"].clone();
+    let restore = receipt["archived"][0]["restore"].to_string();
+    assert!(receipt["complete"] == false && restore.contains("/events/"), "{receipt}");
+
+    let refused = get(&format!("{MINUTES}&partial=fail")).await;
+    assert_eq!(refused.problem(), (503, "shard_unavailable"), "{refused:?}");
+    assert!(refused.body["detail"].to_string().contains("restore-object"), "{refused:?}");
+
+    // The answer with the gap must not have been cached.
+    is_restored.store(true, Ordering::SeqCst);
+    let got = get(&cached).await.body;
+    assert!(got["receipt"]["complete"] == true && got["data"] == whole, "{}", got["receipt"]);
+}

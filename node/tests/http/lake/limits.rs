@@ -1,0 +1,142 @@
+//! History when the disk has no room for it, and when its store is away.
+
+use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
+use tallymesh_node::config::units::{ByteSize, Share};
+use tallymesh_protocol::hash::text_hash;
+use tallymesh_protocol::time::MINUTE_MS;
+
+use super::{NEW_YEAR_MS, numbers, roomy, send};
+use crate::http::harness::{ForwardClock, TestNode, in_time};
+
+const LARGE_EVENTS: i64 = 3_000;
+
+/// Events at intervals of a minute. Together they take more than 1 MiB, even when compressed.
+fn large_events() -> String {
+    let event = |n: i64| {
+        let word = |at: i64| format!("{:016x}", text_hash(&(n * 64 + at).to_le_bytes()));
+        let (time_ms, note) = (NEW_YEAR_MS + n * MINUTE_MS, (0..64).map(word).collect::<String>());
+        format!(r#"{{"event_id":"{n}","event":"page_view","timestamp":{time_ms},"note":"{note}"}}"#)
+    };
+    (0..LARGE_EVENTS).map(event).collect::<Vec<_>>().join("\n")
+}
+
+async fn warnings(node: &TestNode) -> String {
+    node.get("/health").await.body["warnings"].to_string()
+}
+
+/// A node checks its disk when it starts and then once a minute, so each restart is one step.
+async fn raw_events_go_before_minutes(has_store: bool) {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.counts().1, LARGE_EVENTS as u64);
+    if has_store {
+        let url = node.dir().join("lake").display().to_string();
+        node.restart_with(|config| (config.lake.raw, config.lake.url) = (ByteSize::mib(1), url))
+            .await;
+        node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+        node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
+    }
+    // Events of the last minute are never deleted.
+    node.stop().await;
+    clock.advance(2 * MINUTE_MS);
+    node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
+    node.until("tallymesh_shard_evicted_events_total", |events| events == LARGE_EVENTS as f64)
+        .await;
+    let told = warnings(&node).await;
+    assert!(
+        told.contains("raw events from before")
+            && told.contains(&format!("({LARGE_EVENTS} on this node"))
+            && !told.contains("minutes before"),
+        "{told}"
+    );
+    assert_eq!(node.metric("tallymesh_shard_expired_events_total").await, 0.0);
+    let page = node.get("/v1/events?metric=page_view&from=2026-01-01&to=2026-01-04").await.body;
+    assert!(page["data"] == json!([]) && page["receipt"]["kept_since"].is_string(), "{page}");
+    let by_minutes = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=5m&agg=events";
+    let minutes = node.get(by_minutes).await;
+    assert_eq!(minutes.body["data"][0]["values"]["events"], 5, "{minutes:?}");
+
+    node.restart_with(|_| {}).await;
+    node.until("tallymesh_shard_evicted_windows_total", |windows| windows > 0.0).await;
+    assert_eq!(node.get(by_minutes).await.problem(), (422, "grain_unavailable"));
+    let told = warnings(&node).await;
+    assert!(told.contains("raw events from before") && told.contains("minutes before"), "{told}");
+    let days =
+        node.get("/v1/query?metric=page_view&from=2026-01-01&to=2026-01-04&agg=events").await;
+    assert_eq!(days.body["data"][0]["values"]["events"], LARGE_EVENTS, "{days:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_events_beside_the_shards_go_before_minutes() {
+    raw_events_go_before_minutes(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_events_in_a_directory_go_before_minutes() {
+    raw_events_go_before_minutes(true).await;
+}
+
+/// Days that begin at 18:15 UTC, which only minutes can tell.
+async fn days_of_kathmandu(node: &TestNode) -> Value {
+    let days = node
+        .get(
+            "/v1/query?metric=page_view&from=2026-01-02&to=2026-01-09&step=1d&tz=Asia/Kathmandu&\
+             group_by=country_code&agg=events,users,sum,min,max,last,p95",
+        )
+        .await
+        .body;
+    let (receipt, rows) = (&days["receipt"], days["data"].as_array().expect("rows"));
+    assert!(
+        receipt["complete"] == true
+            && receipt["rounded"] == false
+            && receipt["from"] == "2026-01-01T18:15:00Z"
+            && rows.len() == 7 * 3
+            && rows.iter().all(|row| row["values"]["events"] == 2 * 1_440 / 3),
+        "{days}"
+    );
+    days["data"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_returns_gets_the_backlog_and_numbers_stay_in_any_time_zone() {
+    let lake = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(|config| {
+        roomy(config);
+        config.lake.url = lake.path().display().to_string();
+    })
+    .await;
+    send(&node, 0, 28_800).await;
+    let asked = async |node: &TestNode| (numbers(node).await, days_of_kathmandu(node).await);
+    let in_memory = asked(&node).await;
+
+    // Nothing can be written where a file stands in place of a folder, whoever runs the test.
+    let folder = lake.path().join(node.node().app().router.cluster_id());
+    let hidden = lake.path().join("hidden");
+    in_time("the node's folder", async {
+        while !folder.exists() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    node.stop().await;
+    std::fs::rename(&folder, &hidden).expect("renames");
+    std::fs::write(&folder, b"").expect("writes");
+    node.restart_with(|config| config.lake.hot = ByteSize::mib(1)).await;
+    node.until("tallymesh_shard_file_bytes", |bytes| bytes > 0.0).await;
+    node.until("tallymesh_history_up", |up| up == 0.0).await;
+    let told = warnings(&node).await;
+    assert!(told.contains("cannot be written"), "{told}");
+    assert_eq!(asked(&node).await, in_memory, "from the files that wait");
+
+    // A link replaces the file in one step, so that the node cannot make a new folder meanwhile.
+    let link = lake.path().join("link");
+    std::os::unix::fs::symlink(&hidden, &link).expect("links");
+    std::fs::rename(&link, &folder).expect("renames");
+    node.until("tallymesh_shard_stored_bytes", |bytes| bytes > 0.0).await;
+    node.until("tallymesh_shard_file_bytes", |bytes| bytes == 0.0).await;
+    node.until("tallymesh_history_up", |up| up == 1.0).await;
+    assert_eq!(warnings(&node).await, "null");
+    assert_eq!(asked(&node).await, in_memory, "from the store");
+}
