@@ -116,6 +116,14 @@ impl View {
         self.nodes.get(&node).is_some_and(|node| node.alive)
     }
 
+    /// The processes that count as alive here, but that gossip no longer lists. Another process with
+    /// the same node id does not stand in for one: it may run on a copy of the data directory.
+    pub fn unlisted<'a>(&'a self, live_nodes: &'a LiveNodes) -> impl Iterator<Item = &'a NodeInfo> {
+        self.alive().filter(|known| {
+            live_nodes.alive.iter().all(|seen| (seen.node, seen.boot) != (known.node, known.boot))
+        })
+    }
+
     pub fn step(&mut self, live_nodes: &LiveNodes, now: Duration) -> Vec<Effect> {
         let mut effects = Vec::new();
         let seen = self.newest(live_nodes, &mut effects);

@@ -17,7 +17,7 @@ mod store_users;
 pub mod tables;
 pub mod unreadable_files;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,13 +76,19 @@ pub struct History {
     classes: Vec<(i64, String)>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
-    /// Files that could not be read for an upload or a merge, with the time of the next attempt in
-    /// UTC milliseconds. Until then they are passed over, so that other files do not wait for them.
-    postponed: Mutex<HashMap<String, i64>>,
+    /// Files whose upload, merge or change of storage class failed for a reason of their own, by
+    /// name. They are passed over for a while, so that other files do not wait for them.
+    postponed: Mutex<BTreeMap<String, Postponed>>,
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
     next_checks: Mutex<HashMap<ShardId, [i64; 5]>>,
     overdue: rewrite::RewriteSchedule,
+}
+
+struct Postponed {
+    /// Time of the next attempt, UTC milliseconds.
+    until_ms: i64,
+    why: String,
 }
 
 const KEYS: usize = 0;
@@ -147,13 +153,15 @@ impl History {
     async fn run_tiering(&self, router: &ShardRouter, mut context: Context) {
         self.tiering.lock().begin_again();
         let clock = router.clock();
-        let mut failure = None;
+        let mut failure: Option<String> = None;
         while context.pause(TICK).await {
             let mut input = Input::LedShards(led(router));
             loop {
                 // Enforce the disk budget in the inner loop, because that loop may never run out of
                 // work.
-                if context.wait(self.disk_budget.enforce(router, clock.wall_ms())).await.is_none() {
+                let takes_files = self.store.is_some() && failure.is_none();
+                let enforced = self.disk_budget.enforce(router, takes_files, clock.wall_ms());
+                if context.wait(enforced).await.is_none() {
                     return;
                 }
                 let (effect, now) = {
@@ -216,7 +224,7 @@ impl History {
         {
             return true;
         }
-        let bytes_max = self.shard_bytes_max;
+        let bytes_max = self.shard_bytes_max.min(self.disk_budget.shard_bytes_max());
         if self.offload_windows(router, shard, move |state| state.leaving(bytes_max)).await {
             return true;
         }
@@ -308,13 +316,34 @@ impl History {
     /// Names of the files that are not to be read now.
     fn postponed(&self, now_ms: i64) -> BTreeSet<String> {
         let mut postponed = self.postponed.lock();
-        postponed.retain(|_, next_ms| now_ms < *next_ms);
+        postponed.retain(|_, file| now_ms < file.until_ms);
         postponed.keys().cloned().collect()
     }
 
-    fn postpone(&self, kept: &KeptFile, now_ms: i64) {
+    fn postpone(&self, kept: &KeptFile, why: String, now_ms: i64) {
         let pause_ms = if kept.is_stored() { RECHECK_STORED_MS } else { RECHECK_MS };
-        self.postponed.lock().insert(kept.file.name.clone(), now_ms.saturating_add(pause_ms));
+        let until_ms = now_ms.saturating_add(pause_ms);
+        self.postponed.lock().insert(kept.file.name.clone(), Postponed { until_ms, why });
+    }
+
+    /// Problems with history that do not keep files from being uploaded.
+    fn warnings(&self, place: &str) -> Vec<String> {
+        let duplicate = self.users.have_duplicate().then(|| {
+            format!(
+                "another node uses {place} with a copy of this node's data: give one of them \
+                 another lake.url; until then nothing is deleted there"
+            )
+        });
+        let postponed = self.postponed.lock();
+        let postponed = postponed.values().next().map(|first| {
+            format!(
+                "{} history files cannot be uploaded, merged or moved to their storage class, and \
+                 are tried again later; the first of them: {}",
+                postponed.len(),
+                first.why
+            )
+        });
+        duplicate.into_iter().chain(postponed).chain(self.disk_budget.warning()).collect()
     }
 
     /// Merges small files into one. Returns whether there were any.
@@ -336,7 +365,7 @@ impl History {
                         %error,
                         "cannot read small history files to merge them; retrying later"
                     );
-                    self.postpone(kept, now_ms);
+                    self.postpone(kept, error.into(), now_ms);
                     self.recheck_at(shard, FILES, 0);
                     return false;
                 }
@@ -407,11 +436,25 @@ impl History {
                     "cannot read a history file to upload it or change its storage class; retrying \
                      later"
                 );
-                self.postpone(&kept, now_ms);
+                self.postpone(&kept, error.to_string(), now_ms);
                 return Ok(false);
             }
         };
-        store.put(&kept.file, content, class.as_deref()).await?;
+        match (store.put(&kept.file, content, class.as_deref()).await, &class) {
+            (Err(error), Some(class)) => {
+                tracing::error!(
+                    %shard,
+                    class,
+                    error,
+                    "cannot move a history file to its storage class (lake.storage_class); \
+                     retrying later"
+                );
+                let why = format!("it cannot be moved to {class} (lake.storage_class): {error}");
+                self.postpone(&kept, why, now_ms);
+                return Ok(false);
+            }
+            (put, _) => put?,
+        }
         let what = Move::Store { name: kept.file.name.clone(), class };
         // If the shard has no majority, that is not the store's fault.
         Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
@@ -603,12 +646,7 @@ impl HistoryReader for History {
         let (shelf_files, shelf_bytes) = self.store.as_ref().map(Store::shelf).unwrap_or_default();
         let place = self.store.as_ref().map(|store| store.place().to_owned()).unwrap_or_default();
         HistoryStatus {
-            warning: self.users.have_duplicate().then(|| {
-                format!(
-                    "another node uses {place} with a copy of this node's data: give one of them \
-                     another lake.url; until then nothing is deleted there"
-                )
-            }),
+            warnings: self.warnings(&place),
             place,
             stored: tiering.stored,
             stored_ms: tiering.stored_ms,

@@ -376,7 +376,13 @@ impl Disk for TightDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         RealDisk.sync_dir(dir)
     }
-    fn space(&self, _: &Path) -> io::Result<Space> {
+    fn space(&self, path: &Path) -> io::Result<Space> {
+        if path.ends_with(ON_A_HUGE_DISK) {
+            return Ok(Space { free_bytes: 1 << 60, total_bytes: 1 << 60 });
+        }
         Ok(Space { free_bytes: self.free_bytes.load(Ordering::Relaxed), total_bytes: 1 << 40 })
     }
 }
+
+/// Name of a folder that a [`TightDisk`] reports as being on another, far larger disk.
+pub const ON_A_HUGE_DISK: &str = "huge-disk";

@@ -265,7 +265,7 @@ async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
     let (clock, lake) = (ForwardClock::new(), tempfile::tempdir().expect("a directory"));
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let mut node = TestNode::start_on(machine, crowded).await;
-    send(&node, 0, 20_000).await;
+    send(&node, 0, 30_000).await;
     node.restart_with(|config| config.lake.url = lake.path().display().to_string()).await;
     node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
     let has = |part: &str| {
@@ -287,5 +287,5 @@ async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
     node.restart_with(|_| {}).await;
     node.until("tallymesh_history_files_deleted_total", |files| passing(files >= 1.0)).await;
     assert!(!orphan.exists());
-    assert_eq!(count(&numbers(&node).await), 20_000);
+    assert_eq!(count(&numbers(&node).await), 30_000);
 }

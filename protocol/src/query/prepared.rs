@@ -494,11 +494,13 @@ impl PreparedQuery {
                 merged.groups.push(vec![None; group_names.len()]);
             }
         }
-        let covers = |gathered: &Gathered, query_range: &QueryRange| {
+        let covers_but_gaps = |gathered: &Gathered, query_range: &QueryRange| {
             gathered.shards.answered == gathered.shards.asked
                 && !gathered.is_cut
-                && gathered.gaps.is_empty()
                 && !query_range.plan.reaches_expired
+        };
+        let covers = |gathered: &Gathered, query_range: &QueryRange| {
+            covers_but_gaps(gathered, query_range) && gathered.gaps.is_empty()
         };
         if let Some(running) = self.query.running {
             let query_ranges = [
@@ -511,7 +513,9 @@ impl PreparedQuery {
             {
                 let begun = query_range.lead
                     + query_range.plan.starts.partition_point(|start| *start <= self.now_ms) as u32;
-                let is_complete = covers(gathered, query_range);
+                // An empty step outside the gaps is a zero, and belongs into the averages. Steps
+                // that depend on a gap lose their values below.
+                let is_complete = covers_but_gaps(gathered, query_range);
                 gathered.merged = std::mem::take(&mut gathered.merged).run(
                     running,
                     &self.query.aggregates,

@@ -255,8 +255,7 @@ impl Shared {
             let is_missing =
                 |info: &&NodeInfo| live_nodes.alive.iter().all(|seen| seen.node != info.node);
             let is_heard = |info: &&NodeInfo| (self.options.heard_recently)(info.node, info.boot);
-            suspects =
-                self.view.borrow().alive().filter(is_missing).filter(is_heard).cloned().collect();
+            suspects = self.view.borrow().unlisted(&live_nodes).filter(is_heard).cloned().collect();
             let missing = before.iter().filter(is_missing).chain(&suspects);
             self.update_view(&LiveNodes {
                 alive: live_nodes.alive.iter().chain(missing).cloned().collect(),

@@ -87,6 +87,20 @@ fn duplicate_name_or_id_is_reported_once() {
 }
 
 #[test]
+fn a_node_that_is_still_heard_yields_to_its_restart_but_not_to_its_copy() {
+    let copy = NodeInfo { peer: "copy:1".to_owned(), ..info(OTHER, 5) };
+    for (listed, counts) in [(copy, BootId(1)), (info(OTHER, 5), BootId(5))] {
+        let mut view = View::new(ME);
+        see(&mut view, &[info(OTHER, 1)], 0);
+        let mut live_nodes = LiveNodes { alive: vec![listed] };
+        let heard: Vec<NodeInfo> = view.unlisted(&live_nodes).cloned().collect();
+        live_nodes.alive.extend(heard);
+        view.step(&live_nodes, Duration::from_secs(1));
+        assert_eq!(view.nodes[&OTHER].info.boot, counts);
+    }
+}
+
+#[test]
 fn dead_nodes_are_forgotten_and_live_ones_never() {
     let mut view = View::new(ME);
     see(&mut view, &[info(ME, 1), info(OTHER, 1)], 0);

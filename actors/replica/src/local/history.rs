@@ -97,8 +97,8 @@ pub struct HistoryStatus {
     pub deleted: u64,
     /// The current upload error, if uploads are failing.
     pub failure: Option<String>,
-    /// Any other problem with the store.
-    pub warning: Option<String>,
+    /// All other problems with history.
+    pub warnings: Vec<String>,
     /// The number of files from a bucket that are cached on this machine.
     pub shelf_files: u64,
     pub shelf_bytes: u64,

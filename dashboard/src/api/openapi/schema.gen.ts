@@ -13,7 +13,7 @@ export interface paths {
         };
         /**
          * Open the dashboard
-         * @description A web application. Its pages are `/dashboards`, `/explore`, `/cluster`, `/audit`,
+         * @description Serves the web application. Its pages are `/dashboards`, `/explore`, `/cluster`, `/audit`,
          *     `/dead-letters`, `/schemas` and `/keys`.
          */
         get: operations["get_dashboard"];
@@ -34,7 +34,7 @@ export interface paths {
         };
         /**
          * Get users and events by day
-         * @description Numbers of one source for each day (UTC) and event name. `start` and `end` are inclusive.
+         * @description Returns counts for one source, by day (UTC) and event name. `start` and `end` are inclusive.
          */
         get: operations["get_daily"];
         put?: never;
@@ -54,7 +54,8 @@ export interface paths {
         };
         /**
          * Get the API documentation
-         * @description An HTML page. The `type` of an error links to the explanation of its code here.
+         * @description Returns an HTML page. The `type` of each error links to the explanation of its code on this
+         *     page.
          */
         get: operations["get_docs"];
         put?: never;
@@ -76,7 +77,7 @@ export interface paths {
         put?: never;
         /**
          * Send events (alias)
-         * @description The same as `/v1/events`.
+         * @description Alias for `/v1/events`.
          */
         post: operations["send_events_old_address"];
         delete?: never;
@@ -94,7 +95,7 @@ export interface paths {
         };
         /**
          * Get the health of the node
-         * @description Needs no key. Without one, the response has no messages and no number of events.
+         * @description Does not require a key. Without a key, the response omits messages and the event count.
          */
         get: operations["get_health"];
         put?: never;
@@ -114,8 +115,8 @@ export interface paths {
         };
         /**
          * Get the catalogue's configuration
-         * @description The first request of Iceberg clients. They need the URL of the node with the path `/iceberg`;
-         *     `tallymesh lake url` prints it.
+         * @description The first request that an Iceberg client makes. Configure clients with the node's URL and the
+         *     path `/iceberg`, as printed by `tallymesh lake url`.
          */
         get: operations["get_catalogue"];
         put?: never;
@@ -135,7 +136,7 @@ export interface paths {
         };
         /**
          * List namespaces
-         * @description There is one namespace, the tenant of the key. It has no others below it.
+         * @description There is a single namespace: the key's tenant. It has no child namespaces.
          */
         get: operations["list_namespaces"];
         put?: never;
@@ -189,9 +190,10 @@ export interface paths {
         };
         /**
          * Get a table
-         * @description Returns the metadata of a table, with the locations of its files, which clients read themselves.
-         *     The table includes everything up to a minute or two ago, each event once. If nobody asked for it
-         *     recently, it is written first. That takes some seconds, or fails with 503; then try again.
+         * @description Returns a table's metadata, including the locations of its files, which clients read directly.
+         *     The table contains each event once and is current to within a minute or two. If it has not been
+         *     requested recently, it is written first. This takes a few seconds and may fail with status 503,
+         *     in which case you should retry.
          */
         get: operations["get_table"];
         put?: never;
@@ -211,7 +213,7 @@ export interface paths {
         };
         /**
          * List views
-         * @description Always empty, but some clients ask for it.
+         * @description Always returns an empty list. Provided because some clients request it.
          */
         get: operations["list_views"];
         put?: never;
@@ -231,8 +233,8 @@ export interface paths {
         };
         /**
          * Check liveness
-         * @description For supervisors that restart a process that hangs. Returns 200 as long as the process responds,
-         *     even if something else is wrong, because a restart would not bring back a majority or a disk.
+         * @description For supervisors that restart hung processes. Returns 200 as long as the process responds, even
+         *     if something else is wrong, because a restart would not restore a lost quorum or a failed disk.
          */
         get: operations["get_live"];
         put?: never;
@@ -251,10 +253,9 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get numbers of a metric, or metrics of the node
-         * @description With `name`, returns a simple list of numbers, for dashboards that were built for an older API
-         *     of this form. Without it, returns the metrics of this node in the exposition format of
-         *     Prometheus.
+         * Get metric values or node metrics
+         * @description With `name`, returns a flat list of values, for dashboards built against the legacy API. Without
+         *     `name`, returns this node's own metrics in the Prometheus exposition format.
          */
         get: operations["get_numbers"];
         put?: never;
@@ -274,8 +275,8 @@ export interface paths {
         };
         /**
          * Get the OpenAPI document
-         * @description The description of this API in OpenAPI 3.1, for programs and code generators. `/docs` shows the
-         *     same for people.
+         * @description Returns the OpenAPI 3.1 description of this API, for tools and code generators. `/docs` is the
+         *     human-readable version.
          */
         get: operations["get_openapi"];
         put?: never;
@@ -293,7 +294,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Check that the Prometheus API is here */
+        /** Check that the Prometheus API is available */
         get: operations["prometheus_greeting"];
         put?: never;
         post?: never;
@@ -330,8 +331,8 @@ export interface paths {
         /**
          * Get other information
          * @description `format_query` formats the expression in `query`, and `parse_query` returns its syntax tree.
-         *     `rules` and `alerts` have the alert rules of this cluster. The others are empty, as for a
-         *     Prometheus that has none of these.
+         *     `rules` and `alerts` return this cluster's alert rules. The other endpoints return empty
+         *     results, like a Prometheus server with nothing to report.
          */
         get: operations["prometheus_other"];
         put?: never;
@@ -352,8 +353,8 @@ export interface paths {
         };
         /**
          * List label values
-         * @description The values that occur in events of the time range, by default the last day. For `__name__`,
-         *     these are the metrics.
+         * @description Returns the label's values among the events in the time range, which defaults to the past day.
+         *     For `__name__`, returns the metric names.
          */
         get: operations["prometheus_label_values"];
         put?: never;
@@ -389,7 +390,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List metadata of metrics */
+        /** List metric metadata */
         get: operations["prometheus_metadata"];
         put?: never;
         post?: never;
@@ -407,14 +408,14 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Evaluate PromQL at one moment
-         * @description Metrics are event names and defined metrics, and each event is a sample. Ranges end with the
-         *     last full minute. `increase` and `rate` count exactly, without extrapolation. A plain selector
-         *     returns the events of the last 5 minutes.
+         * Run an instant PromQL query
+         * @description Metrics are event names and defined metrics, and each event is a sample. Ranges end at the last
+         *     full minute. `increase` and `rate` are exact, with no extrapolation. A plain selector returns
+         *     the events in the last 5 minutes.
          */
         get: operations["prometheus_query"];
         put?: never;
-        /** Evaluate PromQL at one moment (form) */
+        /** Run an instant PromQL query (form) */
         post: operations["post_prometheus_query"];
         delete?: never;
         options?: never;
@@ -430,13 +431,13 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Evaluate PromQL over time
-         * @description Evaluates the expression at `start`, and at every `step` after it up to `end`. A plain selector
-         *     returns the events of the step before each point.
+         * Run a PromQL range query
+         * @description Evaluates the expression at `start` and then every `step` until `end`. A plain selector returns
+         *     the events in the step preceding each point.
          */
         get: operations["prometheus_query_range"];
         put?: never;
-        /** Evaluate PromQL over time (form) */
+        /** Run a PromQL range query (form) */
         post: operations["post_prometheus_query_range"];
         delete?: never;
         options?: never;
@@ -453,7 +454,8 @@ export interface paths {
         };
         /**
          * List series
-         * @description The label sets of all series with events in the time range, by default the last day.
+         * @description Returns the label sets of all series with events in the time range, which defaults to the past
+         *     day.
          */
         get: operations["prometheus_series"];
         put?: never;
@@ -474,7 +476,7 @@ export interface paths {
         };
         /**
          * Get status information
-         * @description Parts that do not exist in Tallymesh are empty.
+         * @description Sections that do not apply to Tallymesh are empty.
          */
         get: operations["prometheus_status"];
         put?: never;
@@ -511,8 +513,8 @@ export interface paths {
         };
         /**
          * Check readiness
-         * @description For load balancers. Returns 200 if this node can take writes: its log works, and it can reach a
-         *     majority of the nodes. `/health` reports single shards without a majority.
+         * @description For load balancers. Returns 200 if this node can accept writes: its log is working and it can
+         *     reach a majority of the nodes. Individual shards without a majority are reported by `/health`.
          */
         get: operations["get_ready"];
         put?: never;
@@ -553,14 +555,15 @@ export interface paths {
         get?: never;
         /**
          * Save an alert rule
-         * @description A new rule is immediately applied to the last day, so that incidents from that time are listed.
-         *     Nobody is notified about those that are already over.
+         * @description A new rule is immediately evaluated over the past day, so incidents from that period are listed.
+         *     No notifications are sent for incidents that have already ended.
          */
         put: operations["put_alert"];
         post?: never;
         /**
          * Delete an alert rule
-         * @description If an incident is still open, the channels that were notified are told that it is over.
+         * @description If an incident is still open, the channels that were notified of it receive a resolution
+         *     message.
          */
         delete: operations["remove_alert"];
         options?: never;
@@ -579,11 +582,12 @@ export interface paths {
         put?: never;
         /**
          * Silence an alert
-         * @description Incidents are still listed, but nobody is notified. If one is still open when the silence ends,
-         *     its channels are notified then. A second silence for the same groups replaces the first one.
+         * @description Incidents are still listed, but no notifications are sent. If an incident is still open when the
+         *     silence ends, its channels are notified then. A new silence for the same groups replaces the
+         *     existing one.
          */
         post: operations["silence_alert"];
-        /** Lift the silences of an alert */
+        /** Lift an alert's silences */
         delete: operations["lift_silence"];
         options?: never;
         head?: never;
@@ -598,8 +602,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * List templates for alert rules
-         * @description Rules for typical kinds of products, which can be saved as they are.
+         * List alert rule templates
+         * @description Returns ready-to-save rules for common types of products.
          */
         get: operations["list_alert_templates"];
         put?: never;
@@ -621,8 +625,8 @@ export interface paths {
         put?: never;
         /**
          * Test an alert rule
-         * @description Applies the rule to the past, with the data that was known at each moment. Nothing is saved, and
-         *     nobody is notified.
+         * @description Evaluates the rule against historical data, using only what was known at each point in time.
+         *     Nothing is saved and no notifications are sent.
          */
         post: operations["test_alert"];
         delete?: never;
@@ -643,8 +647,8 @@ export interface paths {
         put?: never;
         /**
          * Add an annotation
-         * @description Every chart shows it. Deployment scripts can use this, for example. The newest 5,000 annotations
-         *     are kept.
+         * @description Adds an annotation to every chart, for example from a deployment script. The newest 5,000
+         *     annotations are kept.
          */
         post: operations["add_annotation"];
         delete?: never;
@@ -687,8 +691,8 @@ export interface paths {
         put?: never;
         /**
          * Start an audit
-         * @description Compares the given time range, by default the last 30 days, on all nodes. This replaces a
-         *     running audit. Replicas are compared one after another, without blocking writes or queries.
+         * @description Audits the given time range (the last 30 days by default) on all nodes, replacing any audit in
+         *     progress. Replicas are compared one at a time, without blocking writes or queries.
          */
         post: operations["begin_audit"];
         /** Cancel the running audit */
@@ -707,8 +711,8 @@ export interface paths {
         };
         /**
          * Get the audit log
-         * @description Changes of keys, tenants, metrics, settings and shard placement, and who made them. With
-         *     `format=ndjson` there is one entry per line, to store them elsewhere.
+         * @description Returns changes to keys, tenants, metrics, settings and shard placement, and who made them. Use
+         *     `format=ndjson` to export one entry per line.
          */
         get: operations["get_audit_log"];
         put?: never;
@@ -727,21 +731,23 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get the state of backups
-         * @description Returns the progress of a backup that this node is making, and the newest complete backup of the
-         *     cluster. `tallymesh backup list` shows all backups in a place.
+         * Get backup status
+         * @description Returns the progress of any backup running on this node, and the cluster's newest complete
+         *     backup. To list all backups at a destination, use `tallymesh backup list`.
          */
         get: operations["get_backups"];
         put?: never;
         /**
          * Start a backup
-         * @description This node makes a backup with every write that was acknowledged before. Only what no earlier
-         *     backup has is copied. A backup that was not completed cannot be restored.
+         * @description Starts a backup on this node that includes every write acknowledged before the request. Backups
+         *     are incremental: only data that no earlier backup contains is copied. An incomplete backup
+         *     cannot be restored.
          */
         post: operations["begin_backup"];
         /**
          * Cancel the running backup
-         * @description Only cancels a backup that this node is making. The next one reuses what was copied already.
+         * @description Cancels the backup only if it is running on this node. The next backup reuses the data already
+         *     copied.
          */
         delete: operations["cancel_backup"];
         options?: never;
@@ -780,8 +786,8 @@ export interface paths {
         get?: never;
         /**
          * Describe a metric
-         * @description Replaces the description. An empty one deletes it. Events can be described before the first one
-         *     arrives.
+         * @description Replaces the metric's description. An empty description deletes it. You can describe an event
+         *     name before any such event has arrived.
          */
         put: operations["describe_metric"];
         post?: never;
@@ -818,7 +824,7 @@ export interface paths {
         get?: never;
         /**
          * Save a channel
-         * @description Secrets that are left out keep their values.
+         * @description Omitted secrets keep their current values.
          */
         put: operations["put_channel"];
         post?: never;
@@ -843,7 +849,7 @@ export interface paths {
         put?: never;
         /**
          * Send a test message
-         * @description Sends one message immediately. For PagerDuty, the incident is resolved right afterwards.
+         * @description Sends one message immediately. For PagerDuty, the test incident is then resolved right away.
          */
         post: operations["test_channel"];
         delete?: never;
@@ -878,8 +884,8 @@ export interface paths {
         };
         /**
          * List actors
-         * @description The supervision trees of all nodes that can be reached, including the replicas of shards. An
-         *     actor that fails is restarted.
+         * @description Returns the supervision trees of all reachable nodes, including shard replicas. Failed actors
+         *     are restarted.
          */
         get: operations["list_actors"];
         put?: never;
@@ -901,8 +907,8 @@ export interface paths {
         put?: never;
         /**
          * Drain a node
-         * @description Moves the leadership of its shards to other nodes at once, and its replicas if there are nodes
-         *     that can take them. No write fails because of this.
+         * @description Immediately transfers leadership of the node's shards to other nodes, and moves its replicas if
+         *     other nodes can take them. Draining does not cause any writes to fail.
          */
         post: operations["drain_node"];
         delete?: never;
@@ -938,8 +944,8 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Show how the cluster will be balanced
-         * @description The cluster balances itself, one shard at a time. This returns the remaining steps.
+         * Get the rebalancing plan
+         * @description The cluster rebalances automatically, one shard at a time. This returns the remaining steps.
          */
         post: operations["rebalance"];
         delete?: never;
@@ -958,10 +964,10 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Continue without lost nodes
-         * @description Use this after most replicas of some shard, or most nodes, are lost for good. This node
-         *     continues with its own data, and other nodes can join it. Data that only the lost nodes had is
-         *     gone.
+         * Recover from lost nodes
+         * @description Use this after permanently losing a majority of a shard's replicas or a majority of the nodes.
+         *     This node continues with its own data, and other nodes can join it. Data that existed only on
+         *     the lost nodes cannot be recovered.
          */
         post: operations["recover"];
         delete?: never;
@@ -981,9 +987,9 @@ export interface paths {
         put?: never;
         /**
          * Remove a node
-         * @description For nodes that are lost for good, or drained and empty. Missing replicas are created on other
-         *     nodes. The node cannot come back with its id, but its name can be used again. This is refused as
-         *     long as a shard needs the node.
+         * @description Removes a node that is permanently lost, or drained and empty. Missing replicas are recreated on
+         *     other nodes. The node cannot rejoin with the same id, but its name can be reused. The request is
+         *     rejected while any shard still needs the node.
          */
         post: operations["remove_node"];
         delete?: never;
@@ -1018,21 +1024,21 @@ export interface paths {
         };
         /**
          * Get a dashboard
-         * @description The `ETag` is the version. Send it as `If-Match` with a change. The page at `/` shows the
-         *     dashboard `overview`, or builds itself from the events if there is none.
+         * @description The `ETag` is the version. Send it as `If-Match` with an update. The page at `/` shows the
+         *     dashboard named `overview`, or one generated from your events if that does not exist.
          */
         get: operations["get_dashboard_document"];
         /**
          * Save a dashboard
-         * @description Creates a dashboard, or replaces the version in `If-Match`. If somebody else has changed it in
-         *     the meantime, nothing is saved and the status is 412.
+         * @description Creates a dashboard, or replaces the version given in `If-Match`. If the dashboard has changed
+         *     since that version, nothing is saved and the status is 412.
          */
         put: operations["put_dashboard"];
         post?: never;
         /**
          * Delete a dashboard
-         * @description This deletes all its versions, too. Links to it end for good, even if there is a dashboard with
-         *     the same name later.
+         * @description Also deletes all of its versions. Its share links stop working permanently, even if a dashboard
+         *     with the same name is created later.
          */
         delete: operations["remove_dashboard"];
         options?: never;
@@ -1051,7 +1057,7 @@ export interface paths {
         put?: never;
         /**
          * Restore an earlier version
-         * @description It becomes the newest version. No version is lost.
+         * @description The restored version becomes the newest version. No versions are lost.
          */
         post: operations["restore_dashboard"];
         delete?: never;
@@ -1108,8 +1114,8 @@ export interface paths {
         put?: never;
         /**
          * Retry rejected events
-         * @description Processes the events again. Those that are accepted now are no longer dead letters. An event
-         *     counts only once, even if it is sent again several times.
+         * @description Reprocesses the events. Accepted events are removed from the dead letters. Each event is counted
+         *     only once, even if it is retried several times.
          */
         post: operations["retry_dead_letters"];
         delete?: never;
@@ -1165,18 +1171,18 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get the events behind a number
-         * @description Returns single events, newest first. `metric`, the time range and `filter` select exactly the
-         *     events that `/v1/query` counts; `filter` also takes properties and ids. If much has to be read,
-         *     a page may end before it is full, and its `cursor` continues there.
+         * List raw events
+         * @description Returns individual events, newest first. `metric`, the time range and `filter` select exactly
+         *     the events that `/v1/query` counts; `filter` also accepts properties and ids. If there is a lot
+         *     of data to scan, a page may be returned before it is full. Use its `cursor` to continue.
          */
         get: operations["get_events"];
         put?: never;
         /**
          * Send events
-         * @description The body is a JSON array, one object, or one object per line. The response is sent when all
-         *     events are durable and can be queried. After any error, it is safe to send the same request
-         *     again, if the events have ids or the request has an `Idempotency-Key`.
+         * @description The body is a JSON array, a single object, or one object per line. The response is sent once all
+         *     events are durable and queryable. After any error, the request is safe to retry if the events
+         *     have ids or the request has an `Idempotency-Key`.
          */
         post: operations["send_events"];
         delete?: never;
@@ -1196,10 +1202,10 @@ export interface paths {
         put?: never;
         /**
          * Delete events
-         * @description Deletes an import, or events of some name, for example because they contain a mistake. All
-         *     numbers are recomputed without them, and change together when everything is ready. Their ids are
-         *     forgotten, so that corrected events can be sent. This is only possible if all raw events of
-         *     those days are still stored. Events that arrive in the meantime are kept.
+         * @description Deletes an import or the events with a given name, for example because they contain bad data.
+         *     All metrics are recomputed without them, and the new values take effect together once they are
+         *     ready. The events' ids are released so that corrected events can be sent. All raw events for the
+         *     affected days must still be stored. Events that arrive during the deletion are kept.
          */
         post: operations["delete_events"];
         delete?: never;
@@ -1236,7 +1242,7 @@ export interface paths {
         put?: never;
         /**
          * Forget several people
-         * @description The same as `DELETE /v1/users/{user}`, but all events are read only once.
+         * @description Like `DELETE /v1/users/{user}`, but handles several people in a single pass over the events.
          */
         post: operations["forget_users"];
         delete?: never;
@@ -1255,9 +1261,10 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Give up a file of raw events
-         * @description For a file that is lost or damaged for good, and that a deletion or a replay is waiting for. The
-         *     events in it are lost for searches, funnels and later replays. What was counted stays.
+         * Mark a raw event file as lost
+         * @description Use this when a deletion or replay is blocked on a file that is permanently lost or damaged. The
+         *     file's events are no longer available to searches, funnels and later replays. Existing counts
+         *     are not affected.
          */
         post: operations["give_up_file"];
         delete?: never;
@@ -1275,11 +1282,11 @@ export interface paths {
         };
         /**
          * Get a funnel
-         * @description How many people did one event after another, within a `window` after the first. Each person
-         *     counts once, with the attempt that led furthest. What somebody did anonymously counts for the
-         *     user as soon as one event has both ids. People who still have time are `open`, not lost. Funnels
-         *     are computed from the events themselves, for as long as these are stored (`retention.raw`), so
-         *     nothing has to be defined in advance.
+         * @description Returns how many people completed a sequence of events within `window` of the first event. Each
+         *     person counts once, based on the attempt that got furthest. Anonymous activity is attributed to
+         *     a user as soon as one event has both ids. People who still have time to convert are counted as
+         *     `open`, not as dropped. Funnels are computed from raw events, within their retention period
+         *     (`retention.raw`), so nothing has to be defined in advance.
          */
         get: operations["get_funnel"];
         put?: never;
@@ -1299,8 +1306,8 @@ export interface paths {
         };
         /**
          * Explain where people left a funnel
-         * @description For one person (`user`), or for the last people who left the funnel at a step (`at`, `state`):
-         *     their events, how far they came, and a sentence that says why they came no further.
+         * @description Explains the outcome for one person (`user`), or for the most recent people to leave the funnel
+         *     at a step (`at`, `state`). Returns their events, how far they got, and why they got no further.
          */
         get: operations["explain_funnel"];
         put?: never;
@@ -1320,7 +1327,7 @@ export interface paths {
         };
         /**
          * List incidents
-         * @description Returns the open incidents of all rules, and the last ones that are over.
+         * @description Returns the open and most recently resolved incidents of all rules.
          */
         get: operations["list_incidents"];
         put?: never;
@@ -1340,9 +1347,9 @@ export interface paths {
         };
         /**
          * Find the cause of an incident
-         * @description Compares every value of every property with all others, and finds the moment when one of them
-         *     began to differ, even if the alert noticed it much later. The result is stored with the
-         *     incident. The first search may take some seconds.
+         * @description Compares each value of each property against the rest and finds when one of them began to
+         *     deviate, even if the alert fired much later. The result is stored with the incident. The first
+         *     request may take a few seconds.
          */
         get: operations["find_cause"];
         put?: never;
@@ -1362,14 +1369,15 @@ export interface paths {
         };
         /**
          * List keys
-         * @description Returns the keys of the tenant, or of all tenants for keys that may administer the cluster.
+         * @description Returns the tenant's keys. If the caller can administer the cluster, returns the keys of all
+         *     tenants.
          */
         get: operations["list_keys"];
         put?: never;
         /**
          * Create a key
-         * @description The response is the only place where the key is ever shown. As soon as there is a key, every
-         *     request needs one. So the first one has to be an admin key.
+         * @description The secret key is shown only once, in this response. Once any key exists, every request requires
+         *     one, so the first key must be an admin key.
          */
         post: operations["create_key"];
         delete?: never;
@@ -1390,7 +1398,7 @@ export interface paths {
         post?: never;
         /**
          * Revoke a key
-         * @description Within a second, every node refuses it and closes its open streams.
+         * @description Within a second, every node rejects the key and closes its open streams.
          */
         delete: operations["revoke_key"];
         options?: never;
@@ -1408,9 +1416,9 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Replace a key
-         * @description Creates a new key with the same permissions. The old one works until the overlap is over;
-         *     `last_used` shows whether somebody still uses it.
+         * Rotate a key
+         * @description Creates a new key with the same permissions. The old key keeps working until the overlap period
+         *     ends. Check `last_used` to see whether it is still in use.
          */
         post: operations["rotate_key"];
         delete?: never;
@@ -1428,15 +1436,15 @@ export interface paths {
         };
         /**
          * Watch queries
-         * @description A stream with the answers of several queries and their changes, within a second, as server-sent
-         *     events. `event: snapshot` has a complete answer: `{"query": i, "answer": {…}}`, where `i` is the
-         *     position of the query. `event: delta` has
-         *     `{"query": i, "changed": […], "removed": […], "cursor": …, "receipt": {…}}`, with complete new
-         *     or changed rows, and the time and group of removed ones. Time and group identify a row; the
-         *     order is that of the query. `event: problem` has `{"query": i, "problem": {…}}`: there is no
-         *     newer answer until the next message about this query. `event: heartbeat` is sent if nothing else
-         *     happens. A client that reconnects with the last `id` gets the changes since then, or a snapshot
-         *     if they are no longer known. A slow client gets several changes in one message.
+         * @description Streams the results of several queries as server-sent events, with updates delivered within a
+         *     second. `event: snapshot` contains a complete result: `{"query": i, "answer": {…}}`, where `i`
+         *     is the position of the query. `event: delta` contains `{"query": i, "changed": […], "removed":
+         *     […], "cursor": …, "receipt": {…}}`, with new or changed rows in full, and the time and group of
+         *     removed rows. A row is identified by its time and group, and rows follow the query's sort order.
+         *     `event: problem` contains `{"query": i, "problem": {…}}` and means that no newer result is
+         *     available until the next message for that query. `event: heartbeat` is sent when the stream is
+         *     idle. A client that reconnects with the last `id` receives the changes since then, or a snapshot
+         *     if they are no longer available. For slow clients, several changes are merged into one message.
          */
         get: operations["watch_answers"];
         put?: never;
@@ -1456,7 +1464,7 @@ export interface paths {
         };
         /**
          * List metrics
-         * @description Defined metrics, then one for each event name that has arrived, each by name.
+         * @description Returns defined metrics followed by one metric per event name received, each sorted by name.
          */
         get: operations["list_metrics"];
         put?: never;
@@ -1476,7 +1484,7 @@ export interface paths {
         };
         /**
          * List named queries
-         * @description The built-in queries, those in files of this node, and those that were saved.
+         * @description Returns built-in queries, queries from files on this node, and saved queries.
          */
         get: operations["list_named"];
         put?: never;
@@ -1496,30 +1504,30 @@ export interface paths {
         };
         /**
          * Run a named query
-         * @description Most named queries are SQL. `/v1/named` lists their parameters, and with `format=csv` they
-         *     return a table. `Cache-Control` says how long the answer may be reused.
+         * @description Most named queries are written in SQL. `/v1/named` lists their parameters, and with `format=csv`
+         *     they return a table. `Cache-Control` indicates how long the response may be cached.
          *
-         *     The built-in queries have a form of their own. `active_users`: distinct sessions of the last 5
-         *     minutes, and of each minute of the range. `signup_funnel`: started and completed sign-ups by
-         *     hour, and their ratio. `top_features`: the ten features with the most users. `error_rate`:
-         *     errors and all events by minute, and their ratio.
+         *     The built-in queries have their own response format. `active_users`: distinct sessions in the
+         *     last 5 minutes and in each minute of the range. `signup_funnel`: started and completed sign-ups
+         *     by hour, and their ratio. `top_features`: the ten features with the most users. `error_rate`:
+         *     errors and total events by minute, and their ratio.
          *
-         *     Their `ETag` depends only on the numbers, and is the same on every node. With `cache=on`, a CDN
-         *     may reuse the answer for as long as `Cache-Control` says.
+         *     Their `ETag` depends only on the values and is the same on every node. With `cache=on`, a CDN
+         *     may cache the response for as long as `Cache-Control` allows.
          */
         get: operations["get_named"];
         /**
          * Save a named query
-         * @description Creates a query, or replaces the version in `If-Match`. The first lines of the text can describe
-         *     it: `-- title: …`, `-- about: …`, `-- cache: 5m`, and for each `$days` in it a line
-         *     `-- parameter days: integer = 30`. Types are text, integer, number, boolean, timestamp, date and
-         *     interval.
+         * @description Creates a query, or replaces the version given in `If-Match`. Leading comments in the SQL can
+         *     describe the query: `-- title: …`, `-- about: …`, `-- cache: 5m`, and one line per parameter,
+         *     such as `-- parameter days: integer = 30` for `$days`. The parameter types are text, integer,
+         *     number, boolean, timestamp, date and interval.
          */
         put: operations["put_named"];
         post?: never;
         /**
          * Delete a saved query
-         * @description This deletes all its versions, too.
+         * @description Also deletes all of its versions.
          */
         delete: operations["remove_named"];
         options?: never;
@@ -1555,8 +1563,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get the OpenAPI document of named queries
-         * @description An OpenAPI 3.1 document with one operation for each named query in SQL, including its
+         * Get the OpenAPI document for named queries
+         * @description Returns an OpenAPI 3.1 document with one operation for each named SQL query, including its
          *     parameters.
          */
         get: operations["get_named_openapi"];
@@ -1577,8 +1585,8 @@ export interface paths {
         };
         /**
          * Get paths
-         * @description What people do next, beginning with their first `start`. Repetitions of the same step count as
-         *     one. Each column includes everybody, so that the numbers add up.
+         * @description Returns what people did next, starting from their first `start` event. Repeats of the same step
+         *     count as one. Every column includes everyone, so the counts add up.
          */
         get: operations["get_paths"];
         put?: never;
@@ -1600,9 +1608,9 @@ export interface paths {
         put?: never;
         /**
          * Send profiles
-         * @description The body is a JSON object, a list, or one object per line. Properties are added to the existing
-         *     profile; `null` removes one. The response is sent when everything is durable. Events that arrive
-         *     afterwards are counted by the new profile.
+         * @description The body is a JSON object, an array, or one object per line. Properties are merged into the
+         *     existing profile; `null` removes a property. The response is sent once all updates are durable.
+         *     Events that arrive afterwards use the new profile.
          */
         post: operations["set_profiles"];
         delete?: never;
@@ -1618,18 +1626,18 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Get the profile of a user */
+        /** Get a user's profile */
         get: operations["get_profile"];
         /**
-         * Send the profile of a user
-         * @description Properties are added to the existing profile; `null` removes one.
+         * Update a user's profile
+         * @description Properties are merged into the existing profile; `null` removes a property.
          */
         put: operations["set_profile"];
         post?: never;
         /**
-         * Delete the profile of a user
-         * @description For 30 days, older values that arrive late cannot bring it back. What was counted stays, and
-         *     events keep their values for as long as they are stored (`retention.raw`).
+         * Delete a user's profile
+         * @description For 30 days, late-arriving older values cannot recreate the profile. Existing counts are not
+         *     affected, and raw events keep their profile values until they expire (`retention.raw`).
          */
         delete: operations["forget_profile"];
         options?: never;
@@ -1646,8 +1654,8 @@ export interface paths {
         };
         /**
          * List running queries
-         * @description The queries of all nodes that can be reached. Live queries are listed as long as somebody
-         *     watches them.
+         * @description Returns the queries on all reachable nodes. Live queries are listed for as long as a client is
+         *     subscribed.
          */
         get: operations["list_queries"];
         put?: never;
@@ -1670,8 +1678,8 @@ export interface paths {
         post?: never;
         /**
          * Cancel a query
-         * @description Stops the query on every shard. Its client gets the error `query_cancelled`. A live query ends
-         *     for everybody who watches it.
+         * @description Stops the query on every shard. Its client receives a `query_cancelled` error. A live query ends
+         *     for all of its subscribers.
          */
         delete: operations["cancel_query"];
         options?: never;
@@ -1688,16 +1696,16 @@ export interface paths {
         };
         /**
          * Run a query
-         * @description The answer includes every write that was acknowledged before, and its receipt says what it
-         *     covers.
+         * @description The result includes every write acknowledged before the request, and its receipt describes what
+         *     it covers.
          */
         get: operations["query"];
         put?: never;
         /**
-         * Run one query or several
-         * @description The body has the same names as the query string; lists may be arrays. If there are several
-         *     queries, each succeeds or fails on its own, and the answers are JSON. With
-         *     `Accept: application/x-ndjson`, each result is sent on a line of its own as soon as it is ready:
+         * Run one or more queries
+         * @description The body fields have the same names as the query string parameters, and lists may be arrays.
+         *     With several queries, each succeeds or fails independently, and the results are JSON. With
+         *     `Accept: application/x-ndjson`, each result is sent on its own line as soon as it is ready:
          *     `{"query": i, "answer": {…}}` or `{"query": i, "problem": {…}}`, where `i` is the position of
          *     the query.
          */
@@ -1719,8 +1727,8 @@ export interface paths {
         put?: never;
         /**
          * Turn a query into a metric
-         * @description Defines a metric that can answer the query, if there is none, and counts its past from the
-         *     stored raw events. Until that is done, the query is answered from the events.
+         * @description Defines a metric that can serve the query, unless one exists, and backfills it from the stored
+         *     raw events. Until the backfill completes, the query is served from raw events.
          */
         post: operations["keep_query"];
         delete?: never;
@@ -1741,9 +1749,9 @@ export interface paths {
         put?: never;
         /**
          * Start a replay
-         * @description Recomputes the windows of a metric from the stored raw events, while everything else continues.
-         *     Only days of which all events are still stored can be recomputed; the others are listed and stay
-         *     as they are. Queries use the old numbers until all new ones are ready.
+         * @description Recomputes a metric's windows from the stored raw events, in the background. A day can be
+         *     recomputed only if all of its events are still stored; other days are listed and left unchanged.
+         *     Queries return the old values until all new values are ready.
          */
         post: operations["begin_replay"];
         delete?: never;
@@ -1778,9 +1786,9 @@ export interface paths {
         };
         /**
          * Get retention
-         * @description Groups people by the period in which they first did `start`, and returns how many of them did
-         *     `return` in each following period. Periods that are not over are marked, and do not count for
-         *     the mean.
+         * @description Groups people into cohorts by the period of their first `start` event, and returns how many had
+         *     a `return` event in each subsequent period. Periods still in progress are marked as incomplete
+         *     and excluded from the mean.
          */
         get: operations["get_retention"];
         put?: never;
@@ -1800,17 +1808,17 @@ export interface paths {
         };
         /**
          * List schemas
-         * @description Returns the schemas of all event names and how events differ from them, including names without
-         *     a schema.
+         * @description Returns every event name with its schemas and how events differ from them. Event names without a
+         *     schema are included.
          */
         get: operations["list_schemas"];
         put?: never;
         /**
          * Register a schema
-         * @description Adds a schema or a new version of it. A version that forbids what was allowed needs a new major
-         *     number in `version`, unless the previous one was in mode `observe`. Without a `version` it gets
-         *     the next one. The schema is also tried on the samples of the last day; with `dry_run=true`, that
-         *     is all.
+         * @description Adds a schema or a new version of one. A version that rejects previously valid events requires a
+         *     new major number in `version`, unless the previous version was in `observe` mode. If `version`
+         *     is omitted, the next version is assigned. The schema is also tested against samples from the
+         *     past day. With `dry_run=true`, it is only tested and not saved.
          */
         post: operations["register_schema"];
         delete?: never;
@@ -1831,7 +1839,7 @@ export interface paths {
         post?: never;
         /**
          * Delete an event's schemas
-         * @description Its events are no longer checked.
+         * @description Events with this name are no longer validated.
          */
         delete: operations["remove_schema"];
         options?: never;
@@ -1848,8 +1856,8 @@ export interface paths {
         };
         /**
          * Suggest a schema
-         * @description Derives a schema from the samples of the last day on this node. Samples do not contain the ids
-         *     of people.
+         * @description Derives a schema from this node's samples from the past day. Samples do not contain ids that
+         *     identify people.
          */
         get: operations["suggest_schema"];
         put?: never;
@@ -1869,9 +1877,9 @@ export interface paths {
         };
         /**
          * Count sessions
-         * @description A session consists of somebody's events without a pause longer than `gap`. Nothing else ends it,
-         *     and it counts for the step of time in which it began. With `by=id`, the ids that clients sent
-         *     decide instead.
+         * @description A session is a sequence of one person's events with no pause longer than `gap`. Nothing else
+         *     ends a session, and it is counted in the time step in which it began. With `by=id`, sessions are
+         *     defined by the session ids that clients sent instead.
          */
         get: operations["get_sessions"];
         put?: never;
@@ -1891,15 +1899,15 @@ export interface paths {
         };
         /**
          * Get the cluster's settings
-         * @description Returns the settings that all nodes share and that can be changed while they are running. All
-         *     others are in the configuration of each node.
+         * @description Returns the settings that are shared by all nodes and can be changed at runtime. All other
+         *     settings are in each node's configuration.
          */
         get: operations["get_settings"];
         /**
          * Change the cluster's settings
-         * @description All nodes apply the change within a moment, without a restart. A longer retention or
-         *     deduplication horizon only applies from now on. Data that was already deleted stays unknown, and
-         *     is never reported as zero.
+         * @description All nodes apply the change almost immediately, without a restart. A longer retention period or
+         *     deduplication horizon is not retroactive. Data that was already deleted remains unknown and is
+         *     never reported as zero.
          */
         put: operations["change_settings"];
         post?: never;
@@ -1937,9 +1945,9 @@ export interface paths {
         put?: never;
         /**
          * Run an SQL statement
-         * @description Statements use the dialect of PostgreSQL and can only read. There are the tables `events`,
-         *     `rollups_1m`, `rollups_1h` and `rollups_1d`; `/v1/sql/schema` lists their columns, and the
-         *     functions. The answer includes every write that was acknowledged before.
+         * @description Statements use the PostgreSQL dialect and are read-only. The tables are `events`, `rollups_1m`,
+         *     `rollups_1h` and `rollups_1d`; `/v1/sql/schema` lists their columns and the available functions.
+         *     The result includes every write acknowledged before the request.
          */
         post: operations["post_sql"];
         delete?: never;
@@ -1957,7 +1965,8 @@ export interface paths {
         };
         /**
          * Get the SQL schema
-         * @description Lists tables with their columns, and functions, for completion in editors and for people.
+         * @description Lists the tables, their columns and the available functions, for reference and editor
+         *     autocompletion.
          */
         get: operations["get_sql_schema"];
         put?: never;
@@ -1977,8 +1986,8 @@ export interface paths {
         };
         /**
          * Watch incoming events
-         * @description A stream of accepted events, as server-sent events. `event: event` has one event as JSON.
-         *     `event: lagged` with `{"missed": n}` says that n events were skipped, because the client was too
+         * @description Streams accepted events as server-sent events. `event: event` contains one event as JSON.
+         *     `event: lagged` with `{"missed": n}` means that n events were skipped because the client was too
          *     slow.
          */
         get: operations["watch_events"];
@@ -2022,8 +2031,8 @@ export interface paths {
         };
         get?: never;
         /**
-         * Set the limits of a tenant
-         * @description Replaces all its limits, from the next request on.
+         * Set a tenant's limits
+         * @description Replaces all of the tenant's limits. The new limits apply from the next request.
          */
         put: operations["limit_tenant"];
         post?: never;
@@ -2041,9 +2050,9 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get the usage of a tenant
-         * @description Number of counted events for each of the last 30 days, unless the request has another range.
-         *     Only keys that may see the cluster can read the usage of other tenants.
+         * Get a tenant's usage
+         * @description Returns the number of events counted per day, for the last 30 days by default. Reading another
+         *     tenant's usage requires a key that can view the cluster.
          */
         get: operations["get_usage"];
         put?: never;
@@ -2066,9 +2075,9 @@ export interface paths {
         post?: never;
         /**
          * Forget a person
-         * @description Deletes the raw events and the profile of a person, who then no longer appears in funnels,
-         *     sessions, retention and paths. What was counted stays. If the deleted events are sent again,
-         *     they do not come back; new events count and are stored.
+         * @description Deletes a person's raw events and profile, so that they no longer appear in funnels, sessions,
+         *     retention or paths. Existing counts are not affected. Resending the deleted events does not
+         *     restore them, but new events are counted and stored.
          */
         delete: operations["forget_user"];
         options?: never;
@@ -2084,8 +2093,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Get the permissions of this request
-         * @description Returns what the key of this request may do.
+         * Get the caller's permissions
+         * @description Returns the permissions of the key used for this request.
          */
         get: operations["who_am_i"];
         put?: never;
@@ -2105,13 +2114,13 @@ export interface paths {
         };
         /**
          * Watch queries over a WebSocket
-         * @description The same as `/v1/live`, but queries can be added and removed at any time. Send
-         *     `{"subscribe": "metric=page_view&range=1h", "id": "a"}` to add a query, with the
-         *     `"last_event_id"` of an earlier connection to continue there, and `{"unsubscribe": "a"}` to
-         *     remove it. The node sends `{"type": "snapshot", "id": "a", "event_id": …, "answer":
-         *     {…}}`, `{"type": "delta", "id": "a", "event_id": …, "changed": […], "removed": […], "cursor": …,
-         *     "receipt": {…}}`, `{"type": "error", "id": "a", "problem": {…}}` and `{"type": "heartbeat"}`.
-         *     Web pages from other origins need a key, or have to be listed in `http.cors_origins`.
+         * @description Like `/v1/live`, but queries can be added and removed at any time. To add a query, send
+         *     `{"subscribe": "metric=page_view&range=1h", "id": "a"}`. Include the `"last_event_id"` from an
+         *     earlier connection to resume from that point. To remove the query, send `{"unsubscribe": "a"}`.
+         *     The node sends `{"type": "snapshot", "id": "a", "event_id": …, "answer": {…}}`, `{"type":
+         *     "delta", "id": "a", "event_id": …, "changed": […], "removed": […], "cursor": …, "receipt":
+         *     {…}}`, `{"type": "error", "id": "a", "problem": {…}}` and `{"type": "heartbeat"}`. Web pages on
+         *     other origins must use a key or be listed in `http.cors_origins`.
          */
         get: operations["watch_answers_over_websocket"];
         put?: never;
@@ -2126,12 +2135,12 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
-        /** @description The response to events. */
+        /** @description The response to an ingest request. */
         Ack: {
             /**
              * Format: int64
-             * @description Newly counted events that are older than the deduplication horizon (`dedup.horizon`). If
-             *     they had been sent before, they count again. Omitted if there are none.
+             * @description Number of newly counted events that are older than the deduplication horizon
+             *     (`dedup.horizon`). Any that were sent before are counted again. Omitted if there are none.
              */
             beyond_horizon?: number;
             /**
@@ -2143,61 +2152,62 @@ export interface components {
             dead_letters?: components["schemas"]["LettersKept"];
             /**
              * Format: int64
-             * @description Events that had been counted before, or occur twice in this batch.
+             * @description Number of events that were already counted or are repeated within this batch.
              */
             duplicates: number;
             /**
              * Format: int32
-             * @description Events without an id of their own.
+             * @description Number of events that were sent without an id.
              */
             generated_ids: number;
             /**
              * Format: int32
-             * @description Events that were read and not counted: those of bots if these are excluded
-             *     (`visitors.bots`), and those left out by `sampling`. Omitted if there are none.
+             * @description Number of events that were parsed but not counted: bot traffic, if it is excluded
+             *     (`visitors.bots`), and events dropped by `sampling`. Omitted if there are none.
              */
             left_out?: number;
-            /** @description Rejected events, at most the first 1,000. */
+            /** @description The rejected events, up to the first 1,000. */
             rejected: components["schemas"]["Refusal"][];
             /**
              * Format: int64
-             * @description Number of all rejected events. Absent if `rejected` lists them all.
+             * @description Total number of rejected events. Absent if `rejected` lists them all.
              */
             rejected_total?: number;
             /**
-             * @description Events that were counted without a value that could not be read (`NaN`, half a character,
-             *     text as `value`), the first 1 000 of them. Omitted if there are none.
+             * @description Events that were counted after an unreadable value was dropped (`NaN`, an incomplete
+             *     character, a non-numeric `value`), up to the first 1,000. Omitted if there are none.
              */
             repaired?: components["schemas"]["Repaired"][];
             /** @description Whether any event was accepted. */
             status: components["schemas"]["AckStatus"];
-            /** @description Identifies this write, so that a later query can ask to see it (read your writes). */
+            /** @description Identifies this write. Pass it to a later query to read your own writes. */
             token: string;
             /**
-             * @description Differences from schemas in warn mode (`/v1/schemas`), the first 1 000 of them. Omitted if
+             * @description Violations of schemas in `warn` mode (`/v1/schemas`), up to the first 1,000. Omitted if
              *     there are none.
              */
             warnings?: components["schemas"]["SchemaWarning"][];
             /**
              * Format: int32
-             * @description Events that were counted without the profiles of their users, because these were not
-             *     available in time. Omitted if there are none.
+             * @description Number of events that were counted without their user's profile because it was not available
+             *     in time. Omitted if there are none.
              */
             without_profile?: number;
             /**
              * Format: int32
-             * @description Events without a timestamp, which count at the time of their arrival.
+             * @description Number of events without a timestamp. They are counted at their arrival time.
              */
             without_time: number;
         };
         /**
-         * @description Result of a request. `rejected` means that there were events, and every one was rejected.
+         * @description Result of a request. `rejected` means that the request contained events and all of them were
+         *     rejected.
          * @enum {string}
          */
         AckStatus: "accepted" | "rejected";
         /** @description An actor. */
         Actor: {
-            /** @description Why it last failed. Null if it never has. */
+            /** @description Reason for the actor's last failure. Null if it has never failed. */
             failure: string | null;
             /** @description Name of the actor. */
             name: string;
@@ -2214,20 +2224,21 @@ export interface components {
             state: components["schemas"]["ActorState"];
             waiting: components["schemas"]["Waiting"] | null;
         };
-        /** @description Actors of all nodes. */
+        /** @description The actors on all nodes. */
         Actors: {
-            /** @description The actors by node and supervisor. */
+            /** @description The actors, by node and supervisor. */
             data: components["schemas"]["Actor"][];
         };
         /**
-         * @description State of an actor. `running`; `restarting`: it failed and will be restarted in a moment;
-         *     `failed`: it stays stopped until the node restarts; `ended`: it has finished its work.
+         * @description State of an actor. `running`: it is working normally. `restarting`: it failed and will be
+         *     restarted shortly. `failed`: it stays stopped until the node restarts. `ended`: it has finished
+         *     its work.
          * @enum {string}
          */
         ActorState: "running" | "restarting" | "failed" | "ended";
         /** @description An alert rule with its state. */
         Alert: {
-            /** @description Id of the key that changed it. Null if none was needed. */
+            /** @description Id of the key that last changed the rule. Null if no key was required. */
             by: string | null;
             /**
              * Format: date-time
@@ -2237,8 +2248,8 @@ export interface components {
             incident: components["schemas"]["Incident"] | null;
             /**
              * Format: date-time
-             * @description When there will be enough history to judge the rule. Null if there already is, or if that is
-             *     unknown.
+             * @description When there will be enough history to evaluate the rule. Null if there is already enough, or
+             *     if the time is unknown.
              */
             judged_from: string | null;
             /** @description Name of the rule. */
@@ -2247,7 +2258,7 @@ export interface components {
             rule: components["schemas"]["AlertRule"];
             /**
              * Format: date-time
-             * @description Since when it is pending, firing or unknown. Null if it is `ok`.
+             * @description When the rule became pending, firing or unknown. Null if it is `ok`.
              */
             since: string | null;
             /** @description Its state. */
@@ -2259,12 +2270,12 @@ export interface components {
             troubles: string[];
             /**
              * Format: int64
-             * @description Version of the rule, which increases with every change. Send it as `version` with a change,
-             *     so that you do not overwrite somebody else's.
+             * @description Version of the rule, incremented on every change. Send it as `version` with an update to
+             *     avoid overwriting a concurrent change.
              */
             version: number;
         };
-        /** @description What an alert rule observes. Fields have the same meaning as in a query. */
+        /** @description What an alert rule monitors. Fields have the same meaning as in a query. */
         AlertQuery: {
             /**
              * @description The aggregate, such as `count`, `users` or `p95`. A rule has only one.
@@ -2272,143 +2283,146 @@ export interface components {
              */
             agg: string;
             /**
-             * @description Filters, written as in a query: `country_code:DE`. They also apply to the metrics of `per`
+             * @description Filters in query syntax, such as `country_code:DE`. They also apply to the metrics in `per`
              *     and `formula`.
              */
             filter?: string[];
             /**
-             * @description A formula of several metrics, instead of `metric`, `agg` and `per`, such as
-             *     `(refund + chargeback) / purchase`.
+             * @description A formula over several metrics, such as `(refund + chargeback) / purchase`. Use instead of
+             *     `metric`, `agg` and `per`.
              */
             formula?: string;
             /**
-             * @description The steps of a funnel, instead of `metric`, `agg`, `per`, `formula` and `promql`, written as
-             *     for `/v1/funnel`: `signup_started,signup_completed`. The value is the share of people who
-             *     reached the last step, of those who began within `over` (a day by default).
+             * @description Funnel steps in the syntax of `/v1/funnel`, such as `signup_started,signup_completed`. Use
+             *     instead of `metric`, `agg`, `per`, `formula` and `promql`. The value is the conversion rate
+             *     of the people who entered the funnel within `over` (one day by default).
              */
             funnel?: string;
-            /** @description Dimensions to group by. Each group is judged on its own. */
+            /** @description Dimensions to group by. Each group is evaluated separately. */
             group_by?: string[];
             /**
              * @description Name of an event or a defined metric, or `*` for all events.
              * @example error_occurred
              */
             metric?: string;
-            /** @description Name of the value in messages. By default it is the metric or the formula. */
+            /** @description Name of the value in notifications. Defaults to the metric or the formula. */
             name?: string;
             /**
-             * @description The time before each minute from which the value is computed; `1m` to `1d`. Conditions such
-             *     as `dropped > 20% hour` have a time of their own.
+             * @description The lookback window over which the value is computed each minute, from `1m` to `1d`.
+             *     Conditions such as `dropped > 20% hour` define their own window.
              * @default 5m
              */
             over: string;
             /**
-             * @description The denominator, if the value is a share: with `page_view` here, `error_occurred` is
-             *     observed as errors per page view.
+             * @description The denominator, if the value is a ratio. For example, `error_occurred` with `per` set to
+             *     `page_view` monitors errors per page view.
              * @example page_view
              */
             per?: string;
             /**
-             * @description A PromQL expression, instead of all other fields. It is evaluated at the end of each minute,
-             *     and its labels identify the groups. Without `when`, every series that it returns is an
-             *     incident, as in Prometheus.
+             * @description A PromQL expression, used instead of all other fields. It is evaluated at the end of each
+             *     minute, and its labels identify the groups. Without `when`, the rule fires for every series
+             *     that the expression returns, as in Prometheus.
              */
             promql?: string;
             /**
-             * @description IANA time zone for the condition `unusual`, which compares with the same time of the week;
-             *     UTC by default.
+             * @description IANA time zone for the `unusual` condition, which compares against the same time of the
+             *     week. Defaults to UTC.
              * @example Europe/Berlin
              */
             tz?: string;
             /**
-             * @description How much time people have for the `funnel`; an hour by default. They are only judged when it
-             *     has passed.
+             * @description How long people have to complete the `funnel`. Defaults to one hour. A person is evaluated
+             *     only after this time has passed.
              * @example 1h
              */
             window?: string;
         };
-        /** @description An alert rule: what it observes, when that is an incident, and which channels are notified. */
+        /** @description An alert rule: what it monitors, when it fires, and which channels it notifies. */
         AlertRule: {
-            /** @description Value at which an incident ends, such as `1%`. By default it is the limit in `when`. */
+            /**
+             * @description Threshold at which an incident is resolved, such as `1%`. Defaults to the threshold in
+             *     `when`.
+             */
             clear?: string;
-            /** @description Text for messages, such as what the incident means. */
+            /** @description Text to include in notifications, such as what the incident means. */
             description?: string;
             /**
-             * @description A condition about the cluster itself, instead of `query` and `when`. Only for keys that may
-             *     administer the cluster: `disk_free < 10%`, `shards_without_majority > 0`, `nodes_down > 0`,
-             *     `lag > 1000`, `certificate < 14d`, `clock_off > 1s`.
+             * @description A condition on the cluster itself, used instead of `query` and `when`: `disk_free < 10%`,
+             *     `shards_without_majority > 0`, `nodes_down > 0`, `lag > 1000`, `certificate < 14d` or
+             *     `clock_off > 1s`. Requires a key that can administer the cluster.
              */
             fleet?: string;
             /**
-             * @description How long the condition has to hold, in every minute, before an incident begins; at most
-             *     `1d`.
+             * @description How long the condition must hold continuously before an incident is opened. At most `1d`.
              * @default 0s
              */
             for: string;
             /**
-             * @description How long the value has to be normal before the incident ends; at most `1d`.
+             * @description How long the value must be back to normal before the incident is resolved. At most `1d`.
              * @default 5m
              */
             keep: string;
             /**
              * Format: int64
-             * @description Minimum number of events for a judgement; those of `per`, if the rule has it. With fewer,
-             *     the state stays as it was.
+             * @description Minimum number of events required to evaluate the rule. If the rule has `per`, this applies
+             *     to the events of that metric. With fewer events, the state does not change.
              */
             min_events?: number;
-            /** @description What the rule observes. Left out if the rule has `fleet`. */
+            /** @description What the rule monitors. Omitted if the rule has `fleet`. */
             query?: components["schemas"]["AlertQuery"];
             /**
-             * @description How often channels are notified again while the incident lasts; at least `5m`. Without it,
-             *     they are notified once.
+             * @description Interval between repeat notifications while the incident is open. At least `5m`. If omitted,
+             *     channels are notified once.
              * @example 4h
              */
             repeat?: string;
-            /** @description Web address of instructions, for messages. */
+            /** @description URL of a runbook to include in notifications. */
             runbook?: string;
-            /** @description How serious an incident is. Channels pass it on. */
+            /** @description Severity of the rule's incidents. It is passed on to the channels. */
             severity?: components["schemas"]["Severity"];
-            /** @description Names of the channels that are notified, at most 10. */
+            /** @description Names of the channels to notify, at most 10. */
             to?: string[];
             /**
-             * @description What happens if the numbers are unknown: the state stays as it was (`keep`), or an incident
-             *     begins (`alert`).
+             * @description What to do when the value cannot be determined: keep the current state (`keep`) or open an
+             *     incident (`alert`).
              */
             unknown?: components["schemas"]["AlertUnknown"];
             /**
-             * @description The condition for an incident: `> 100`, `< 2%`, `dropped > 20% hour` (also `rose` and
-             *     `changed`, and `day` and `week`), `unusual` or `absent`. Not needed with `promql`: then
-             *     every series that the expression returns is an incident.
+             * @description The condition that triggers an incident: `> 100`, `< 2%`, `dropped > 20% hour` (also with
+             *     `rose` or `changed`, and `day` or `week`), `unusual` or `absent`. Optional with `promql`, in
+             *     which case the rule fires for every series that the expression returns.
              * @example dropped > 20% hour
              */
             when?: string;
         };
         /** @description Alert rules with their states. */
         Alerts: {
-            /** @description The rules, by name. */
+            /** @description The rules, sorted by name. */
             data: components["schemas"]["Alert"][];
         };
         /** @description A saved alert rule. */
         AlertSaved: {
             /** @description The rule with its state. */
             alert: components["schemas"]["Alert"];
-            /** @description Probable mistakes in the rule. */
+            /** @description Likely mistakes in the rule. */
             warnings: string[];
         };
         /**
-         * @description State of an alert rule. `ok`; `pending`: the condition holds, but not for long enough yet;
-         *     `firing`: there is an incident; `silenced`: there is one, but nobody is notified; `unknown`: the
-         *     numbers are unknown, or there is not enough history.
+         * @description State of an alert rule. `ok`: the condition is not met. `pending`: the condition is met, but has
+         *     not held long enough yet. `firing`: an incident is open. `silenced`: an incident is open, but
+         *     notifications are suppressed. `unknown`: the value cannot be determined, or there is not enough
+         *     history.
          * @enum {string}
          */
         AlertState: "ok" | "pending" | "firing" | "silenced" | "unknown";
-        /** @description A set of alert rules for a kind of product. */
+        /** @description A set of alert rules for one type of product. */
         AlertTemplate: {
             /** @description Identifier of the template. */
             name: string;
-            /** @description The rules. They name no channels yet. */
+            /** @description The rules, with no channels set. */
             rules: components["schemas"]["NamedRule"][];
-            /** @description Name of the template for people. */
+            /** @description Display name of the template. */
             title: string;
         };
         /** @description Templates for alert rules. */
@@ -2416,39 +2430,39 @@ export interface components {
             /** @description The templates. */
             data: components["schemas"]["AlertTemplate"][];
         };
-        /** @description What a rule would have done. */
+        /** @description The result of testing a rule against historical data. */
         AlertTest: {
             /**
              * Format: date-time
              * @description Start of the tested time range.
              */
             from: string;
-            /** @description The incidents that there would have been, oldest first. */
+            /** @description The incidents that the rule would have opened, oldest first. */
             incidents: components["schemas"]["Incident"][];
-            /** @description Values over time of up to ten groups, those with incidents first. */
+            /** @description Time series for up to ten groups. Groups with incidents come first. */
             lines: components["schemas"]["AlertTestLine"][];
             /**
              * Format: int32
-             * @description Number of messages to each channel.
+             * @description Number of notifications that each channel would have received.
              */
             messages: number;
             /**
              * Format: int64
-             * @description For a chart: width of the steps in `lines`, in seconds.
+             * @description Step size of `lines`, in seconds, for charting.
              */
             step_s: number;
             /**
              * Format: date-time
-             * @description End of that range.
+             * @description End of the tested time range.
              */
             to: string;
-            /** @description Probable mistakes in the rule. */
+            /** @description Likely mistakes in the rule. */
             warnings: string[];
             young: components["schemas"]["AlertTestYoung"] | null;
         };
         /** @description Values of one group over time. */
         AlertTestLine: {
-            /** @description The expected value in each step, if the rule is about a change. */
+            /** @description The expected value in each step, if the rule detects changes. */
             expected: (number | null)[];
             /** @description Value of each dimension. */
             group: {
@@ -2467,11 +2481,11 @@ export interface components {
             /** @description The rule. */
             rule: components["schemas"]["AlertRule"];
         };
-        /** @description There is not enough history to compare with. */
+        /** @description Indicates that there is not enough history to compare against. */
         AlertTestYoung: {
             /**
              * Format: date-time
-             * @description When there will be enough. Null if there were no such events yet.
+             * @description When there will be enough history. Null if no matching events have arrived yet.
              */
             judged_from: string | null;
             /**
@@ -2481,48 +2495,48 @@ export interface components {
             needs: string;
         };
         /**
-         * @description What happens if the numbers of a rule are unknown, for example because a shard does not answer.
-         *     `keep`: the state stays as it was. `alert`: an incident begins once they have been unknown for
-         *     as long as `for` says, and for at least five minutes.
+         * @description What to do when a rule's value cannot be determined, for example because a shard does not
+         *     respond. `keep`: keep the current state. `alert`: open an incident once the value has been
+         *     unknown for the `for` duration, and for at least five minutes.
          * @enum {string}
          */
         AlertUnknown: "keep" | "alert";
-        /** @description A note that charts show. */
+        /** @description An annotation shown on charts. */
         Annotation: {
             /**
              * Format: date-time
-             * @description The time that it is about.
+             * @description The time that the annotation refers to.
              */
             at: string;
-            /** @description Name of the key that saved it. Null if none was needed. */
+            /** @description Name of the key that saved it. Null if no key was required. */
             by: string | null;
-            /** @description Id of the note. */
+            /** @description Id of the annotation. */
             id: string;
-            /** @description Web address with more information. Null if there is none. */
+            /** @description URL with more information. Null if there is none. */
             link: string | null;
-            /** @description Its text. */
+            /** @description Text of the annotation. */
             text: string;
             /**
              * Format: date-time
-             * @description End of that time, if it is about a time range. Null otherwise.
+             * @description End time, if the annotation covers a time range. Null otherwise.
              */
             until: string | null;
         };
-        /** @description The note to add. */
+        /** @description The annotation to add. */
         AnnotationRequest: {
             /**
-             * @description The time that it is about: RFC 3339 or epoch milliseconds; now by default.
+             * @description The time that the annotation refers to, as RFC 3339 or epoch milliseconds. Defaults to now.
              * @example 2026-01-01T12:00:00Z
              */
             at?: string;
             /**
-             * @description An id of your choice. A note with the same id replaces the first one, so that a script can
-             *     be repeated.
+             * @description An id of your choice. An annotation replaces any existing one with the same id, so scripts
+             *     are safe to rerun.
              * @example release-4.2
              */
             id?: string;
             /**
-             * @description Web address with more information.
+             * @description URL with more information.
              * @example https://example.com/releases/4.2
              */
             link?: string;
@@ -2531,27 +2545,27 @@ export interface components {
              * @example release 4.2
              */
             text: string;
-            /** @description End of that time, if it is about a time range. */
+            /** @description End time, if the annotation covers a time range. */
             until?: string;
         };
-        /** @description Notes that charts show. */
+        /** @description A list of annotations. */
         Annotations: {
-            /** @description The notes, in order of time. */
+            /** @description The annotations, in chronological order. */
             data: components["schemas"]["Annotation"][];
         };
-        /** @description The answer to a query. */
+        /** @description The result of a query. */
         Answer: {
-            /** @description Cursor for the next page. Null on the last one. */
+            /** @description Cursor for the next page. Null on the last page. */
             cursor: string | null;
             data: components["schemas"]["Row"][];
             receipt: components["schemas"]["Receipt"];
         };
         /**
          * Format: binary
-         * @description An Arrow IPC stream with the columns `time` (timestamp in milliseconds, UTC), one text column for each dimension, `events` as `uint64`, and other values as `float64`. The metadata of the schema has the `receipt` as JSON, and a `cursor` if there are more rows.
+         * @description An Arrow IPC stream with these columns: `time` (timestamp in milliseconds, UTC), one string column per dimension, `events` as `uint64`, and other values as `float64`. The schema metadata contains the `receipt` as JSON, and a `cursor` if there are more rows.
          */
         ArrowStream: string;
-        /** @description The last audit, with the results of all nodes. */
+        /** @description The most recent audit, with results from all nodes. */
         Audit: {
             /**
              * Format: date-time
@@ -2562,20 +2576,20 @@ export interface components {
             differences: components["schemas"]["AuditDifference"][];
             /**
              * Format: int64
-             * @description Number of all differences.
+             * @description Total number of differences.
              */
             differences_total: number;
             differs_in: components["schemas"]["AuditLayer"] | null;
             /**
              * Format: date-time
-             * @description Start of the compared range of event time.
+             * @description Start of the audited range, in event time.
              */
             from: string | null;
-            /** @description Results by layer, in the order in which an event passes them. */
+            /** @description Results by layer, in the order that events pass through the layers. */
             layers: components["schemas"]["AuditedLayer"][];
             /**
              * Format: date-time
-             * @description When the next scheduled audit begins. Null without a schedule, or before the first audit.
+             * @description When the next scheduled audit starts. Null if there is no schedule or no audit has run yet.
              */
             next: string | null;
             /** @description The nodes, and whether they took part. */
@@ -2584,14 +2598,14 @@ export interface components {
             result: components["schemas"]["AuditResult"];
             /**
              * Format: int64
-             * @description Identifies the audit. It is the time when it was requested, in epoch milliseconds. This and
-             *     the next four fields are null if there was no audit yet.
+             * @description Identifies the audit: the time it was requested, in epoch milliseconds. If no audit has run
+             *     yet, this field, `began`, `took_ms`, `from` and `to` are null.
              */
             run: number | null;
             running: components["schemas"]["RunningAudit"] | null;
             /**
              * Format: date-time
-             * @description End of that range, exclusive.
+             * @description End of the time range, exclusive.
              */
             to: string | null;
             /**
@@ -2602,46 +2616,46 @@ export interface components {
         };
         /** @description A difference between two layers. */
         AuditDifference: {
-            /** @description What to do about it. */
+            /** @description Recommended action. */
             advice: string;
             /**
              * Format: int64
-             * @description Events that the layer should have. This and `found` are null if the number of events is
-             *     right, and only other values, users or sessions differ.
+             * @description Number of events that the layer should contain. This field and `found` are null if the event
+             *     count is correct and only other values, users or sessions differ.
              */
             expected: number | null;
             /**
              * Format: int64
-             * @description Events that the window has.
+             * @description Number of events found in the window.
              */
             found: number | null;
             grain: components["schemas"]["Grain"] | null;
-            /** @description Whether that is a defined metric, not an event name. */
+            /** @description Whether `metric` is a defined metric rather than an event name. */
             is_defined: boolean;
             /** @description The layer with the wrong data. */
             layer: components["schemas"]["AuditLayer"];
-            /** @description Name of the metric. Null if the difference does not concern a single metric. */
+            /** @description Name of the metric. Null if the difference is not specific to one metric. */
             metric: string | null;
             /** @description Name of the node with the wrong data. */
             node: string;
             /**
              * Format: int32
-             * @description Number of the shard.
+             * @description Shard number.
              */
             shard: number;
-            /** @description What differs, as a sentence. */
+            /** @description Human-readable description of the difference. */
             what: string;
             /**
              * Format: date-time
-             * @description Start of the window. Null if the difference does not concern a single window.
+             * @description Start of the window. Null if the difference is not specific to one window.
              */
             window: string | null;
         };
-        /** @description Result for one layer, over all audited replicas. */
+        /** @description Result for one layer, across all audited replicas. */
         AuditedLayer: {
             /**
              * Format: int64
-             * @description Their size on disk, in bytes.
+             * @description Size on disk of the items that were read, in bytes.
              */
             bytes: number;
             /**
@@ -2651,19 +2665,20 @@ export interface components {
             compared: number;
             /**
              * Format: int64
-             * @description Events in this layer, each counted once, however many replicas have it. Null if they were
-             *     not counted, or not everywhere.
+             * @description Number of events in this layer, each counted once regardless of replication. Null if the
+             *     count is unavailable or incomplete.
              */
             events: number | null;
             /**
              * Format: int64
-             * @description Events that it should have according to the other layers. Null if unknown.
+             * @description Number of events that the layer should contain according to the other layers. Null if
+             *     unknown.
              */
             expected: number | null;
             /**
              * Format: date-time
-             * @description Event time since when everything was compared, if older windows are in files that the node
-             *     does not have. Null if the whole requested range was compared.
+             * @description Event time from which all data was compared, if older windows are in files that the node
+             *     does not have. Null if the entire requested range was compared.
              */
             from: string | null;
             /**
@@ -2675,47 +2690,51 @@ export interface components {
             layer: components["schemas"]["AuditLayer"];
             /**
              * Format: int64
-             * @description Number of replicas for which it could not be compared. That does not mean that they agree.
+             * @description Number of replicas for which this layer could not be compared. They may or may not be
+             *     consistent.
              */
             unknown: number;
-            /** @description Why not, for one of these replicas. Null if there are none. */
+            /**
+             * @description Why the layer could not be compared on one of the `unknown` replicas. Null if there are
+             *     none.
+             */
             why_unknown: string | null;
         };
         /** @description A node in an audit. */
         AuditedNode: {
-            /** @description Why the result of this node is missing or incomplete. Null if it is complete. */
+            /** @description Why this node's result is missing or incomplete. Null if it is complete. */
             missing: string | null;
             /** @description Name of the node. */
             node: string;
         };
         /**
-         * @description The places where data is stored, in the order in which an event reaches them. Look for an error
-         *     at the first one that differs. `log`: the write-ahead log since the last snapshot, read from
-         *     disk and counted again. `memory`: what queries read. `snapshot`: the files that a restart begins
-         *     with. `replicas`: copies of a shard on other nodes. `warm`: local history files. `cold`: history
-         *     files in the store of `lake.url`. `tables`: open tables that are kept up to date. `clickhouse`:
-         *     the export to ClickHouse.
+         * @description A layer in which data is stored. Layers are listed in the order that events reach them, so start
+         *     troubleshooting at the first one that differs. `log`: the write-ahead log since the last
+         *     snapshot, read from disk and recounted. `memory`: the data that queries read. `snapshot`: the
+         *     files loaded on restart. `replicas`: copies of a shard on other nodes. `warm`: local history
+         *     files. `cold`: history files in the store at `lake.url`. `tables`: open tables that are kept up
+         *     to date. `clickhouse`: the ClickHouse export.
          * @enum {string}
          */
         AuditLayer: "log" | "memory" | "snapshot" | "replicas" | "warm" | "cold" | "tables" | "clickhouse";
         /** @description The newest entries of the audit log. */
         AuditLog: {
-            /** @description Hash of the entry before the first one in `data`. */
+            /** @description Hash of the entry that precedes the first one in `data`. */
             before: string;
-            /** @description The entries, oldest first. Old ones are deleted. */
+            /** @description The entries, oldest first. Older entries are eventually deleted. */
             data: components["schemas"]["Entry"][];
             /**
              * Format: int64
-             * @description Number of all entries that were ever written.
+             * @description Total number of entries ever written.
              */
             total: number;
-            /** @description Whether the hashes are correct, so that no entry was changed or removed. */
+            /** @description Whether the hash chain is intact, meaning that no entry was modified or removed. */
             whole: boolean;
         };
         /**
-         * @description Result of an audit. `agrees`: every layer of every replica was compared, and nothing differs.
-         *     `differs`: there are differences. `unknown`: no differences were found, but not everything could
-         *     be compared. `none`: there was no audit yet.
+         * @description Result of an audit. `agrees`: every layer of every replica was compared and no differences were
+         *     found. `differs`: differences were found. `unknown`: no differences were found, but not
+         *     everything could be compared. `none`: no audit has run yet.
          * @enum {string}
          */
         AuditResult: "agrees" | "differs" | "unknown" | "none";
@@ -2730,19 +2749,19 @@ export interface components {
             encrypted: boolean;
             /**
              * Format: int64
-             * @description Number of events in it.
+             * @description Number of events ever counted as of this backup, including events that were later deleted.
              */
             events: number;
             /** @description Id of the backup, for `tallymesh restore`. */
             id: string;
             /**
              * Format: date-time
-             * @description When it began. It contains every write that was acknowledged before.
+             * @description When the backup started. It contains every write acknowledged before this time.
              */
             made: string;
             /**
              * Format: int64
-             * @description How much of that was copied for this backup, in bytes.
+             * @description Number of bytes newly copied for this backup.
              */
             new_bytes: number;
             /** @description Name of the node that made it. */
@@ -2768,7 +2787,7 @@ export interface components {
         /** @description The result of a backup. */
         BackupOutcome: {
             backup: components["schemas"]["Backup"] | null;
-            /** @description Whether the size was only computed, without copying anything. */
+            /** @description Whether this was a dry run, which computes the size without copying anything. */
             dry_run: boolean;
             /** @description Why it failed. Null if it succeeded. */
             failure: string | null;
@@ -2779,7 +2798,7 @@ export interface components {
             number: number;
             /** @description Number of old backups that were deleted. */
             removed: number;
-            /** @description What went wrong after the backup was complete. Null if nothing did. */
+            /** @description A problem that occurred after the backup completed. Null if there was none. */
             warning: string | null;
         };
         /** @description Where to store the backup. */
@@ -2788,8 +2807,8 @@ export interface components {
             dry_run?: boolean;
             /**
              * Format: int32
-             * @description Number of the cluster's backups to keep there; older ones are deleted. By default all are
-             *     kept.
+             * @description Number of this cluster's backups to keep at the destination. Older backups are deleted. By
+             *     default, all are kept.
              */
             keep?: number;
             /**
@@ -2798,7 +2817,7 @@ export interface components {
              */
             url?: string | null;
         };
-        /** @description The state of backups. */
+        /** @description Backup status. */
         Backups: {
             failure: components["schemas"]["BackupFailure"] | null;
             last: components["schemas"]["Backup"] | null;
@@ -2807,20 +2826,23 @@ export interface components {
         };
         /** @description The cancelled query. */
         CancelledQuery: {
-            /** @description Its id. */
+            /** @description Id of the query. */
             id: string;
         };
         /** @description All metrics that can be queried. */
         Catalogue: {
-            /** @description Defined metrics, then those of events, each by name. */
+            /** @description Defined metrics followed by event metrics, each sorted by name. */
             metrics: components["schemas"]["Metric"][];
         };
-        /** @description A channel as it is configured. Secrets are never returned; a change that omits them keeps them. */
+        /**
+         * @description The configuration of a notification channel. Secrets are never returned. If an update omits
+         *     them, they keep their current values.
+         */
         Channel: {
             /** @enum {string} */
             kind: "slack";
             /**
-             * @description Address of the webhook.
+             * @description URL of the webhook.
              * @example https://hooks.slack.com/services/T0/B0/x
              */
             url?: string;
@@ -2830,15 +2852,14 @@ export interface components {
             /** @enum {string} */
             kind: "pagerduty";
             /**
-             * @description Address of the API. For accounts in the EU:
-             *     `https://events.eu.pagerduty.com/v2/enqueue`.
+             * @description URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`.
              * @default https://events.pagerduty.com/v2/enqueue
              */
             url: string;
         } | {
             /** @enum {string} */
             kind: "webhook";
-            /** @description Key for the signature in `X-Tallymesh-Signature`. */
+            /** @description Secret used to compute the signature in `X-Tallymesh-Signature`. */
             secret?: string;
             /**
              * @description The URL.
@@ -2861,7 +2882,7 @@ export interface components {
              */
             server?: string;
             /**
-             * @description Addresses of the recipients.
+             * @description Recipient addresses.
              * @example [
              *       "ops@example.com"
              *     ]
@@ -2870,19 +2891,19 @@ export interface components {
         };
         /** @description Channels. */
         Channels: {
-            /** @description The channels, by name. */
+            /** @description The channels, sorted by name. */
             data: components["schemas"]["ShownChannel"][];
-            /** @description Whether the cluster has a mail server. If so, a mail channel only needs recipients. */
+            /** @description Whether the cluster has a mail server. If so, an email channel needs only recipients. */
             mail: boolean;
         };
         /** @description The result of a test message. */
         ChannelTest: {
-            /** @description Why it did not. Null if it did. */
+            /** @description Why the channel did not accept the message. Null if it was accepted. */
             failure: string | null;
-            /** @description Whether the channel accepted it. */
+            /** @description Whether the channel accepted the message. */
             sent: boolean;
         };
-        /** @description An event in the envelope of CloudEvents 1.0. Entries of `data` with the name of a field of `Event`, such as `user_id`, set that field; all others become properties. */
+        /** @description An event in a CloudEvents 1.0 envelope. Keys in `data` that match an `Event` field, such as `user_id`, set that field. All other keys become properties. */
         CloudEvent: {
             /** @description Fields and properties of the event. */
             data?: {
@@ -2893,13 +2914,13 @@ export interface components {
             /** @description Where the event comes from. Ids only have to be unique within a source. */
             source: string;
             /**
-             * @description Version of CloudEvents.
+             * @description CloudEvents version.
              * @example 1.0
              */
             specversion: string;
             /**
              * Format: date-time
-             * @description Event time; the time of arrival by default.
+             * @description Event time. Defaults to the arrival time.
              */
             time?: string;
             /** @description Name of the event. */
@@ -2908,37 +2929,37 @@ export interface components {
         Cluster: {
             clickhouse: components["schemas"]["ClusterClickHouse"] | null;
             history_store: components["schemas"]["ClusterStore"] | null;
-            /** @description Event names that are too frequent for one shard, and the number of shards that count them. */
+            /**
+             * @description Event names with too much traffic for one shard, and the number of shards that each is
+             *     spread across.
+             */
             hot_events: components["schemas"]["ClusterHotEvent"][];
-            /** @description Id of the cluster, which no other cluster has. */
+            /** @description Unique id of the cluster. */
             id: string;
             last_backup: components["schemas"]["Backup"] | null;
-            /**
-             * @description How many nodes, whichever they are, can be lost without stopping writes or losing
-             *     acknowledged data.
-             */
+            /** @description Number of arbitrary nodes that can fail without stopping writes or losing acknowledged data. */
             may_lose: number;
             /**
-             * @description Name of the node that leads the metadata group and so decides where shards are. Null if
-             *     there is none, and on a single node.
+             * @description Name of the node that leads the metadata group and therefore decides shard placement. Null
+             *     if there is no leader, or in a single-node deployment.
              */
             metadata_leader: string | null;
             name: string;
             nodes: components["schemas"]["ClusterNode"][];
             /**
              * Format: int32
-             * @description Number of replicas of every shard.
+             * @description Number of replicas per shard.
              */
             replication: number;
             shards: components["schemas"]["ClusterShard"][];
             /**
-             * @description Open tables that this node keeps up to date for other programs: those of `lake.tables`, and
-             *     those that somebody has read in the last hour.
+             * @description Open tables that this node keeps up to date for external tools: the tables in `lake.tables`,
+             *     and any that were read in the last hour.
              */
             tables: components["schemas"]["ClusterTable"][];
             /**
-             * @description The last times when other nodes took over the shards of a node, newest first; at most 20.
-             *     Empty on a single node.
+             * @description The most recent takeovers of a node's shards by other nodes, newest first, at most 20. Empty
+             *     in a single-node deployment.
              */
             takeovers: components["schemas"]["ClusterTakeover"][];
         };
@@ -2946,26 +2967,26 @@ export interface components {
             database: string;
             /**
              * Format: int64
-             * @description How long the oldest of these has been waiting, in milliseconds. The current hour does not
-             *     count.
+             * @description How long the oldest pending rollup has been waiting, in milliseconds. Excludes the current
+             *     hour.
              */
             lag_ms: number;
             /**
              * Format: date-time
-             * @description Up to this time, ClickHouse is known to contain everything as it was counted. Null if this
-             *     node leads no shard.
+             * @description Time up to which ClickHouse is known to match the counted data. Null if this node leads no
+             *     shards.
              */
             last_compared: string | null;
             /**
              * Format: date-time
-             * @description When data was last written. Null if none was since the node started.
+             * @description When data was last written. Null if nothing has been written since the node started.
              */
             last_written: string | null;
-            /** @description What is wrong, and whether it will be resolved automatically. Null if nothing is. */
+            /** @description The current problem, and whether it will be resolved automatically. Null if there is none. */
             trouble: string | null;
             /**
-             * @description Number of hourly rollups that changed and have to be written, one for each metric and hour.
-             *     It is rarely 0, because the current hour keeps changing.
+             * @description Number of changed hourly rollups waiting to be written, one per metric and hour. This is
+             *     rarely 0, because the current hour keeps changing.
              */
             waiting: number;
         };
@@ -2981,19 +3002,19 @@ export interface components {
             to: string;
         };
         /**
-         * @description An event name that several shards count. Otherwise all its events without device and country
-         *     would go to the same shard.
+         * @description An event name that is spread across several shards. Otherwise, all of its events that have no
+         *     device or country would go to the same shard.
          */
         ClusterHotEvent: {
             event: string;
             /**
              * Format: date-time
-             * @description This applies to events since this time. Null for all events.
+             * @description Event time from which this setting applies. Null if it applies to all events.
              */
             from: string | null;
             /**
              * Format: int32
-             * @description Number of shards that count events with the same source, device and country.
+             * @description Number of shards across which events with the same source, device and country are spread.
              */
             shards: number;
         };
@@ -3005,44 +3026,44 @@ export interface components {
             /** @description Whether the responding node can reach it. */
             alive: boolean;
             /**
-             * @description Settings in its configuration that differ from those of the cluster, which take precedence.
-             *     Null if unknown.
+             * @description Settings in the node's configuration that differ from the cluster's settings. The cluster's
+             *     settings take precedence. Null if unknown.
              */
             config_drift: string[] | null;
             /** @description Whether it is being drained or is shutting down. */
             draining: boolean;
-            /** @description Address of its HTTP server. Null if the node was never reached. */
+            /** @description Address of the node's HTTP server. Null if the node has never been reached. */
             http: string | null;
             id: string;
             led_shards: number;
             /** @description Whether this is the responding node. */
             me: boolean;
             name: string;
-            /** @description Address for other nodes. Empty on a single node. */
+            /** @description Address that other nodes connect to. Empty in a single-node deployment. */
             peer: string;
             /** @description Whether it refuses writes because its disk is nearly full. */
             read_only: boolean;
-            /** @description Whether it can take writes. */
+            /** @description Whether the node can accept writes. */
             ready: boolean;
-            /** @description Number of replicas that should be on it. */
+            /** @description Number of replicas assigned to the node. */
             replicas: number;
             /**
              * Format: int64
              * @description How long `alive` has had this value, in milliseconds, as far as the responding node knows.
              */
             since_ms: number | null;
-            /** @description Other problems of the node as sentences, such as actors that keep failing. */
+            /** @description Human-readable descriptions of other problems on the node, such as actors that keep failing. */
             troubles: string[];
-            /** @description Why it cannot. Null if it can, or if that is unknown. */
+            /** @description Why the node cannot accept writes. Null if it is ready or the reason is unknown. */
             unready: string | null;
             version: string | null;
             /**
-             * @description Whether it votes in the metadata group. Drained nodes lose their vote if there are enough
-             *     others.
+             * @description Whether the node votes in the metadata group. A drained node loses its vote if there are
+             *     enough other nodes.
              */
             votes: boolean;
         };
-        /** @description Raw events in one tier: their number, and their size in bytes. */
+        /** @description Number and size (in bytes) of the raw events in one tier. */
         ClusterRawTier: {
             /** Format: int64 */
             bytes: number;
@@ -3050,7 +3071,8 @@ export interface components {
             events: number;
             /**
              * Format: date-time
-             * @description Event time of the oldest one; in memory, its time of arrival. Null if there is none.
+             * @description Event time of the oldest event, or its arrival time for events in memory. Null if there are
+             *     no events.
              */
             from: string | null;
         };
@@ -3058,7 +3080,6 @@ export interface components {
             /**
              * Format: int64
              * @description Index of the last applied entry. Null if the node cannot be reached.
-             *     Number of entries that it has not applied yet.
              */
             applied: number | null;
             /**
@@ -3066,7 +3087,10 @@ export interface components {
              *     same entries.
              */
             checksum: string | null;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Number of entries that the replica has not applied yet.
+             */
             lag: number | null;
             node: string;
             role: components["schemas"]["Role"];
@@ -3078,18 +3102,18 @@ export interface components {
             description: string;
             /** @description Name of the setting, as in `cluster.toml`. */
             name: string;
-            /** @description The value that currently applies, if it was set to `auto`. */
+            /** @description The effective value. If the setting is `auto`, this is the value it resolves to. */
             now: string;
-            /** @description The value as it was set. */
+            /** @description The configured value. */
             value: string;
         };
-        /** @description Settings of the cluster. */
+        /** @description The cluster settings. */
         ClusterSettings: {
             /** @description The settings. */
             settings: components["schemas"]["ClusterSetting"][];
             /**
              * Format: int64
-             * @description Version of the settings, which increases with every change.
+             * @description Version of the settings, incremented on every change.
              */
             version: number;
         };
@@ -3104,14 +3128,14 @@ export interface components {
              * @description Index of the last committed entry.
              */
             commit: number | null;
-            /** @description Names of the nodes that should have a replica. The first one should lead the shard. */
+            /** @description Names of the nodes that should hold a replica. The first is the preferred leader. */
             desired_replicas: string[];
             /**
              * Format: int64
              * @description Number of events that the shard has counted.
              */
             events: number | null;
-            /** @description Nodes that are getting a replica. */
+            /** @description Nodes that are receiving a replica. */
             joining: components["schemas"]["JoiningReplica"][];
             /**
              * Format: int64
@@ -3126,16 +3150,16 @@ export interface components {
             last_log: number | null;
             /**
              * Format: date-time
-             * @description When that snapshot was written. Null if there is none.
+             * @description When the leader's newest snapshot was written. Null if there is none.
              */
             last_snapshot: string | null;
             /** @description Name of the node that leads the shard. Null if there is none. */
             leader: string | null;
-            /** @description Names of the nodes that are giving up their replica. */
+            /** @description Names of the nodes whose replica is being removed. */
             leaving: string[];
             /**
-             * @description How many nodes, whichever they are, can be lost without stopping writes to this shard or
-             *     losing its acknowledged data.
+             * @description Number of arbitrary nodes that can fail without stopping writes to this shard or losing its
+             *     acknowledged data.
              */
             may_lose: number;
             replicas: components["schemas"]["ClusterReplica"][];
@@ -3146,17 +3170,18 @@ export interface components {
              * @description Index of the last entry in the leader's newest snapshot.
              */
             snapshot: number | null;
-            /** @description Why the shard stopped. Null if it works. */
+            /** @description Why the shard stopped. Null if it is running. */
             stopped: string | null;
             /**
              * Format: int64
-             * @description Raft term. This and the fields below are null if the responding node knows of no replica.
+             * @description Raft term. This field and the shard's other statistics are null if the responding node has
+             *     no status from any replica.
              */
             term: number | null;
             tiers: components["schemas"]["ClusterTiers"] | null;
             /**
-             * @description Names of the nodes whose replicas differ from the majority and are being replaced. Without a
-             *     majority, all that differ. Empty if all are equal.
+             * @description Names of the nodes whose replicas diverge from the majority and are being replaced. If there
+             *     is no majority, lists all nodes whose replicas differ. Empty if all replicas match.
              */
             unequal: string[];
             /**
@@ -3166,11 +3191,12 @@ export interface components {
             watermark: string | null;
         };
         ClusterStore: {
-            /** @description Why files cannot be stored at the moment. Null if they can. */
+            /** @description Why files currently cannot be stored. Null if the store is working. */
             failure: string | null;
             /**
              * Format: date-time
-             * @description When this node last stored a file there. Null if it has not since it started.
+             * @description When this node last wrote a file to the store. Null if it has not written one since it
+             *     started.
              */
             last_stored: string | null;
             place: string;
@@ -3178,39 +3204,38 @@ export interface components {
         ClusterTable: {
             /**
              * Format: date-time
-             * @description The table includes everything that was counted until this time. Null if it has not been
-             *     written yet.
+             * @description The table includes everything counted up to this time. Null if it has not been written yet.
              */
             checked: string | null;
-            /** @description Why the table cannot be updated at the moment. Null if it can. */
+            /** @description Why the table currently cannot be updated. Null if updates are working. */
             failure: string | null;
             /** Format: int64 */
             files: number;
-            /** @description Tenant and name of the table: `default.rollups_1h`. */
+            /** @description Tenant and table name, such as `default.rollups_1h`. */
             name: string;
             /** Format: int64 */
             rows: number;
         };
-        /** @description An occasion when other nodes took over the shards of a node. */
+        /** @description A takeover of one node's shards by other nodes. */
         ClusterTakeover: {
             /**
              * Format: date-time
-             * @description When the last of these shards had a new leader.
+             * @description When the last of the affected shards got a new leader.
              */
             at: string;
             /** @description Name of the previous leader. */
             from: string;
             /**
              * Format: int64
-             * @description Longest time that one of these shards had no leader, in milliseconds: from the last
-             *     heartbeat of the old one until the new one was elected.
+             * @description Longest time that any affected shard was without a leader, in milliseconds, measured from
+             *     the old leader's last heartbeat to the new leader's election.
              */
             gap_ms: number;
-            /** @description Whether that node had failed. If not, it transferred its shards, or lost an election. */
+            /** @description Whether the previous leader failed. If false, it transferred its shards or lost an election. */
             lost: boolean;
             to: components["schemas"]["ClusterNewLeader"][];
         };
-        /** @description Counted windows in one tier: their number, and their size in bytes. */
+        /** @description Number and size (in bytes) of the aggregated windows in one tier. */
         ClusterTier: {
             /** Format: int64 */
             bytes: number;
@@ -3223,9 +3248,9 @@ export interface components {
             /** Format: int64 */
             windows: number;
         };
-        /** @description Data of a shard by storage tier. Nothing is in several tiers. */
+        /** @description A shard's data by storage tier. The tiers do not overlap. */
         ClusterTiers: {
-            /** @description In Parquet files in the store of `lake.url`. */
+            /** @description In Parquet files in the store at `lake.url`. */
             cold: components["schemas"]["ClusterTier"];
             /** @description In memory, or in memory-mapped files. */
             hot: components["schemas"]["ClusterTier"];
@@ -3236,7 +3261,7 @@ export interface components {
         Cohort: {
             /**
              * Format: date-time
-             * @description Start of that period.
+             * @description Start of the cohort's period.
              */
             from: string;
             /**
@@ -3244,17 +3269,20 @@ export interface components {
              * @description Size of the cohort.
              */
             people: number;
-            /** @description The periods after that one. */
+            /** @description The subsequent periods. */
             periods: components["schemas"]["RetentionCell"][];
             /**
-             * @description People who came back within that same period, such as those who signed up and bought
-             *     something on the same day.
+             * @description People who returned within the starting period, for example by signing up and making a
+             *     purchase on the same day.
              */
             same_period: components["schemas"]["RetentionCell"];
         };
         /** @description The corresponding row of the earlier range. */
         Compared: {
-            /** @description The time range that the values cover, if it is not the expected one (`receipt.rounded`). */
+            /**
+             * @description The time range that the values cover, if it differs from the expected range
+             *     (`receipt.rounded`).
+             */
             covers?: components["schemas"]["Covered"];
             /**
              * Format: date-time
@@ -3279,7 +3307,7 @@ export interface components {
              */
             to: string;
         };
-        /** @description Events and users of one day and event name. */
+        /** @description Event and user counts for one day and event name. */
         DailyRow: {
             /**
              * Format: date
@@ -3302,27 +3330,27 @@ export interface components {
         /** @description A dashboard: panels on a grid, and variables that filter all of them. */
         Dashboard: {
             /**
-             * @description Whether this version was written by `tallymesh dashboards apply`. The next `apply` only
-             *     replaces such versions, not changes that somebody made on the page.
+             * @description Whether this version was written by `tallymesh dashboards apply`. The next `apply` replaces
+             *     only versions written this way, not edits made in the web UI.
              */
             applied?: boolean;
-            /** @description What the dashboard is for. Only shown to people. */
+            /** @description What the dashboard is for. For display only. */
             description?: string;
             /** @description The panels, at most 30. */
             panels: components["schemas"]["Panel"][];
             /**
-             * @description Time range that the page shows by default, written as for `range` of `/v1/query`.
+             * @description Default time range of the page, in the syntax of the `range` parameter of `/v1/query`.
              * @example 7d
              */
             range?: string;
             /** @example Shop */
             title: string;
-            /** @description Choices above the panels. Each filters all panels by a dimension. */
+            /** @description Selectors shown above the panels. Each one filters all panels by a dimension. */
             variables?: components["schemas"]["Variable"][];
         };
         /** @description A version of a dashboard, without its panels. */
         DashboardListed: {
-            /** @description Name of the key that saved it. Null if none was needed. */
+            /** @description Name of the key that saved it. Null if no key was required. */
             by: string | null;
             /**
              * Format: date-time
@@ -3333,11 +3361,11 @@ export interface components {
             name: string;
             /** @description Number of panels. */
             panels: number;
-            /** @description Title for people. */
+            /** @description Display title. */
             title: string;
             /**
              * Format: int64
-             * @description Number of the version.
+             * @description Version number.
              */
             version: number;
         };
@@ -3347,7 +3375,7 @@ export interface components {
         };
         /** @description A version of a dashboard. */
         DashboardVersion: {
-            /** @description Name of the key that saved it. Null if none was needed. */
+            /** @description Name of the key that saved it. Null if no key was required. */
             by: string | null;
             /**
              * Format: date-time
@@ -3360,11 +3388,11 @@ export interface components {
             name: string;
             /**
              * Format: int64
-             * @description Number of the version, as in `ETag`. Send it as `If-Match` with a change.
+             * @description Version number, as in `ETag`. Send it as `If-Match` with an update.
              */
             version: number;
         };
-        /** @description A range of days in UTC. Both are inclusive. */
+        /** @description A range of UTC days, inclusive at both ends. */
         DayRange: {
             /**
              * Format: date
@@ -3403,24 +3431,24 @@ export interface components {
             id: string;
             /**
              * Format: int32
-             * @description Position of the event in the request, from 0.
+             * @description Zero-based position of the event in the request.
              */
             index: number;
             /** @description The event as it was received. */
             raw: string;
-            /** @description Id of the request that had the event. */
+            /** @description Id of the request that contained the event. */
             request_id: string;
-            /** @description Whether `raw` is incomplete. Then the event cannot be sent again. */
+            /** @description Whether `raw` was truncated. A truncated event cannot be retried. */
             truncated: boolean;
         };
         /** @description A page of dead letters. */
         DeadLetterPage: {
             /**
              * Format: int64
-             * @description Their size, in bytes.
+             * @description Total size of the dead letters, in bytes.
              */
             bytes: number;
-            /** @description Cursor for the next page. Null on the last one. */
+            /** @description Cursor for the next page. Null on the last page. */
             cursor: string | null;
             /** @description The dead letters, newest first. */
             data: components["schemas"]["DeadLetter"][];
@@ -3431,7 +3459,7 @@ export interface components {
             dropped: number;
             /**
              * Format: int64
-             * @description Number of all dead letters.
+             * @description Total number of dead letters.
              */
             total: number;
         };
@@ -3441,19 +3469,19 @@ export interface components {
             definitions: Record<string, never>[];
             /**
              * Format: int64
-             * @description Version of the set, which increases with every change. A change must have the version that
-             *     it is based on, and is refused if that is not the current one.
+             * @description Version of the set, incremented on every change. An update must include the version it is
+             *     based on, and is rejected if that version is not current.
              */
             version: number;
         };
-        /** @description Number of deleted events of one day and name. */
+        /** @description Number of deleted events for one day and event name. */
         DeletedOfDay: {
             /**
              * Format: date
              * @description The day, in UTC.
              */
             day: string;
-            /** @description Name of the events. */
+            /** @description The event name. */
             event: string;
             /**
              * Format: int64
@@ -3461,14 +3489,14 @@ export interface components {
              */
             events: number;
         };
-        /** @description A deletion of events, or of the data of people. */
+        /** @description A deletion of events or of people's data. */
         Deletion: {
             /**
              * Format: date-time
              * @description When it began.
              */
             began: string;
-            /** @description Numbers by day (UTC) and name. Only in the response to the request itself. */
+            /** @description Counts by day (UTC) and event name. Present only in the response to the deletion request. */
             days: components["schemas"]["DeletedOfDay"][];
             /**
              * Format: date-time
@@ -3477,12 +3505,12 @@ export interface components {
             ended: string | null;
             /**
              * Format: int64
-             * @description Number of events to delete, or of deleted ones. 0 as long as it is unknown.
+             * @description Number of events to be deleted or already deleted. 0 until the number is known.
              */
             events: number;
             /** @description Why it failed. Null if it has not. */
             failure: string | null;
-            /** @description What remains of people who were forgotten. Null if events were deleted. */
+            /** @description What is retained about people who were forgotten. Null for deletions of events. */
             keeps: string | null;
             /** @description Name of the deletion in the audit log. */
             name: string;
@@ -3497,28 +3525,28 @@ export interface components {
             stays: string[];
             /**
              * Format: int64
-             * @description Number of events that have to be read.
+             * @description Total number of events to read.
              */
             to_read: number;
-            /** @description Why it is waiting: a file cannot be read. Null if it is not waiting. */
+            /** @description Why it is blocked: a file cannot be read. Null if it is not blocked. */
             waits: string | null;
         };
-        /** @description Which events to delete. They have to match all fields. */
+        /** @description Which events to delete. An event must match all of the given fields. */
         DeletionRequest: {
             /** @description Only count the events, without deleting them. */
             dry_run?: boolean;
-            /** @description Name of the events. */
+            /** @description The event name. */
             event?: string | null;
-            /** @description Filters, written as for `/v1/events`. */
+            /** @description Filters, in the same syntax as for `/v1/events`. */
             filter?: string[];
-            /** @description Start of the range of event time. Only needed without `import`. */
+            /** @description Start of the range, in event time. Required unless `import` is set. */
             from?: string | null;
             /** @description Label of an import, as in its `Import-Label` header. */
             import?: string | null;
-            /** @description End of that range, exclusive. By default it has no end. */
+            /** @description End of the range, exclusive. By default, the range is open-ended. */
             to?: string | null;
         };
-        /** @description Deletions of events. */
+        /** @description A list of deletions. */
         Deletions: {
             /** @description The deletions, newest first. */
             data: components["schemas"]["Deletion"][];
@@ -3530,12 +3558,11 @@ export interface components {
         DeletionState: "planned" | "running" | "done" | "failed";
         /** @description The result of notifying a channel. */
         Delivery: {
-            /** @description The channel's answer, if it did not accept the message. */
+            /** @description The channel's response, if it did not accept the message. */
             answer: string | null;
             /**
              * Format: date-time
-             * @description When it was accepted or refused, or since when it has been waiting. Null if that is not
-             *     known.
+             * @description When the message was accepted or refused, or when it started waiting. Null if unknown.
              */
             at: string | null;
             /** @description Name of the channel. */
@@ -3544,9 +3571,9 @@ export interface components {
             state: components["schemas"]["DeliveryState"];
         };
         /**
-         * @description State of a message. `waiting`: it will be sent, or tried again; `taken`: the channel accepted
-         *     it; `refused`: the channel refused it, or could not be reached for six hours; `forgotten`: that
-         *     was too long ago to be known.
+         * @description Delivery state of a message. `waiting`: it will be sent or retried. `taken`: the channel
+         *     accepted it. `refused`: the channel refused it or was unreachable for six hours. `forgotten`:
+         *     the message is too old for its outcome to be known.
          * @enum {string}
          */
         DeliveryState: "waiting" | "taken" | "refused" | "forgotten";
@@ -3555,15 +3582,15 @@ export interface components {
             changed: components["schemas"]["MetricChanged"] | null;
             /** @description Dimensions of a defined metric. */
             dimensions: string[];
-            /** @description Names of the events that a defined metric counts. Empty for metrics of events. */
+            /** @description Names of the events that a defined metric counts. Empty for event metrics. */
             events: string[];
-            /** @description Filters of a defined metric, written as in a query. */
+            /** @description Filters of a defined metric, in query syntax. */
             filter: string[];
-            /** @description What the metric means. Empty if nobody has described it. */
+            /** @description What the metric means. Empty if it has no description. */
             meaning: string;
             /** @description Name of the metric. */
             name: string;
-            /** @description The person or team to ask about it. May be empty. */
+            /** @description The person or team to contact about it. May be empty. */
             owner: string;
             /** @description Unit of its values. May be empty. */
             unit: string;
@@ -3571,9 +3598,9 @@ export interface components {
             used_by: components["schemas"]["MetricUsedBy"][];
         };
         /**
-         * @description How an event differs from its schema. `version`: it names an unknown version. `missing`: a
+         * @description How an event violates its schema. `version`: it specifies an unknown version. `missing`: a
          *     required property is missing. `additional`: it has a property that the schema does not allow.
-         *     The others are named after the violated rule.
+         *     The other codes are named after the violated rule.
          * @enum {string}
          */
         DifferenceCode: "version" | "missing" | "type" | "enum" | "minimum" | "maximum" | "max_length" | "pattern" | "additional";
@@ -3583,7 +3610,7 @@ export interface components {
             dry_run?: boolean;
             /** @description Name or id of the node. */
             node: string;
-            /** @description End the draining instead, so that the node gets shards again. */
+            /** @description Stop draining the node instead, so that it is assigned shards again. */
             undo?: boolean;
         };
         /** @description An entry of the audit log. */
@@ -3598,12 +3625,12 @@ export interface components {
             hash: string;
             /**
              * Format: int64
-             * @description Number of the entry, from 1 without gaps.
+             * @description Sequence number of the entry, starting at 1, with no gaps.
              */
             number: number;
         };
         /**
-         * @description Identifies the kind of error, for programs. Codes are a stable part of the API.
+         * @description A machine-readable error code. Codes are a stable part of the API.
          * @enum {string}
          */
         ErrorCode: "empty_body" | "bad_json" | "bad_encoding" | "bad_request" | "uri_too_long" | "head_too_large" | "all_rejected" | "too_many_events" | "body_too_large" | "unsupported_media_type" | "unsupported_encoding" | "request_timeout" | "unauthorized" | "forbidden" | "not_found" | "method_not_allowed" | "unknown_metric" | "unknown_dimension" | "bad_parameter" | "bad_range" | "bad_time_zone" | "too_many_points" | "too_many_cells" | "grain_unavailable" | "overloaded" | "rate_limited" | "query_timeout" | "query_cancelled" | "conflict" | "shard_unavailable" | "write_not_visible" | "partly_durable" | "shutting_down" | "disk_full" | "storage_failed" | "internal";
@@ -3613,7 +3640,7 @@ export interface components {
          */
         ErrorStatus: "error";
         /**
-         * @description An event. Invalid events are rejected one by one, with their position and the reason; all others count.
+         * @description An event. Invalid events are rejected individually, with their position and the reason. All other events are counted.
          * @example {
          *       "country_code": "US",
          *       "device_type": "mobile",
@@ -3630,35 +3657,35 @@ export interface components {
          *     }
          */
         Event: ({
-            /** @description Id of a device or browser, as long as the user is unknown. It counts as a distinct user if there is no `user_id`. */
+            /** @description Id of a device or browser whose user is not yet known. It counts as a distinct user if there is no `user_id`. */
             anonymous_id?: string | number | null;
-            /** @description Code of the country. A dimension of every event. `country` means the same. */
+            /** @description Country code. A built-in dimension of every event. `country` is an alias. */
             country_code?: string | number | boolean | null;
-            /** @description Type of the device. A dimension of every event. `device` means the same. */
+            /** @description Device type. A built-in dimension of every event. `device` is an alias. */
             device_type?: string | number | boolean | null;
-            /** @description Name of the event. It must not have control characters. */
+            /** @description Name of the event. Must not contain control characters. */
             event?: string;
-            /** @description Identifies the event, so that it counts once even if it is sent again with the same name, source, device and country. Without it, an id is generated. */
+            /** @description Identifies the event for deduplication: it is counted once, even if it is resent with the same name, source, device and country. If omitted, an id is generated. */
             event_id?: string | number | null;
-            /** @description The same as `event`. */
+            /** @description Alias for `event`. */
             event_name?: string;
             /** @description Any other data. Queries and metrics can use it. */
             properties?: {
                 [key: string]: unknown;
             } | null;
-            /** @description Version of the event's schema. By default it is that of the `Schema-Version` header. */
+            /** @description Version of the event's schema. Defaults to the value of the `Schema-Version` header. */
             schema_version?: string | number | boolean | null;
-            /** @description Id of the session, for the number of distinct `sessions`. Null and empty ids do not count. */
+            /** @description Id of the session, used to count distinct `sessions`. Null and empty ids are ignored. */
             session_id?: string | number | null;
-            /** @description Where the event comes from, such as `web` or `ios`. A dimension of every event. Numbers and booleans become text, and values of more than 1,024 bytes count as `__other__`. */
+            /** @description Where the event comes from, such as `web` or `ios`. A built-in dimension of every event. Numbers and booleans are converted to strings, and values longer than 1,024 bytes are counted as `__other__`. */
             source?: string | number | boolean | null;
-            /** @description Event time: RFC 3339, or epoch milliseconds (values below 1e11 are seconds). Without it, `@timestamp`, `event_time`, `event_timestamp` or `occurred_at` is used, in upper or lower case, and otherwise the time of arrival. The answer then counts the event in `without_time`. */
+            /** @description Event time, as RFC 3339 or epoch milliseconds (values below 1e11 are treated as seconds). If omitted, `@timestamp`, `event_time`, `event_timestamp` or `occurred_at` is used (case-insensitive). If none is present, the arrival time is used and the response counts the event in `without_time`. */
             timestamp?: string | number | null;
-            /** @description Id of the user, for the number of distinct `users`. Null and empty ids do not count. */
+            /** @description Id of the user, used to count distinct `users`. Null and empty ids are ignored. */
             user_id?: string | number | null;
-            /** @description A number, from which `sum`, `min`, `max`, `avg`, `last` and percentiles are computed. It may be in quotes. */
+            /** @description The number from which `sum`, `min`, `max`, `avg`, `last` and percentiles are computed. Numeric strings are accepted. */
             value?: number | string | null;
-            /** @description How many events this one stands for, from 0.000001 to 1,000,000; 1 by default. `count` is the sum of the weights, and `sum`, `avg` and percentiles respect them. */
+            /** @description How many events this event represents, from 0.000001 to 1,000,000. Defaults to 1. `count` is the sum of the weights, and `sum`, `avg` and percentiles are weighted. */
             weight?: number | string | null;
         } & {
             [key: string]: unknown;
@@ -3667,14 +3694,14 @@ export interface components {
         EventBody: components["schemas"]["Event"] | components["schemas"]["Event"][];
         /** @description A difference between an event and its schema. */
         EventDifference: {
-            /** @description Kind of the difference. */
+            /** @description Type of difference. */
             code: components["schemas"]["DifferenceCode"];
-            /** @description What is wrong, as a sentence. */
+            /** @description Human-readable description of the problem. */
             detail: string;
             /** @description Name of the property. */
             field: string;
         };
-        /** @description A stored event. Fields that it was sent without are absent. */
+        /** @description A stored event. Fields that were not sent are absent. */
         EventRecord: {
             anonymous_id?: string;
             country_code?: string;
@@ -3685,8 +3712,8 @@ export interface components {
             /** @description The properties, including unknown top-level fields. */
             properties?: Record<string, never>;
             /**
-             * @description Whether the properties were not stored, because they were larger than 1 MiB, or those of the
-             *     whole request larger than 24 MiB. Absent if false.
+             * @description Whether the properties were dropped because they exceeded 1 MiB for this event or 24 MiB for
+             *     the whole request. Absent if false.
              */
             properties_omitted?: boolean;
             /**
@@ -3707,12 +3734,12 @@ export interface components {
             value?: number;
             /**
              * Format: double
-             * @description How many events this one stands for. Absent if it is 1.
+             * @description How many events this event represents. Absent if it is 1.
              */
             weight?: number;
         };
         /**
-         * @description What events of a name should look like: a subset of JSON Schema for their properties, with a version. Nothing is ever removed from an event because of it.
+         * @description The expected shape of events with a given name: a versioned subset of JSON Schema that describes their properties. A schema never removes data from an event.
          * @example {
          *       "event": "purchase",
          *       "mode": "warn",
@@ -3733,52 +3760,52 @@ export interface components {
              * @default true
              */
             additional: boolean;
-            /** @description The same as `additional`. */
+            /** @description Alias for `additional`. */
             additionalProperties?: boolean;
             /** @description What the event means. */
             description?: string;
             /** @description Name of the event. */
             event: string;
             /**
-             * @description What happens to events that differ. `observe`: they count, and the differences are shown. `warn`: the response to the sender lists them, too. `enforce`: the event is rejected and kept as a dead letter.
+             * @description How to handle events that violate the schema. `observe`: they are counted and the violations are recorded. `warn`: the violations are also listed in the ingest response. `enforce`: they are rejected and kept as dead letters.
              * @default observe
              * @enum {string}
              */
             mode: "observe" | "warn" | "enforce";
-            /** @description The person or team to ask about it. */
+            /** @description The person or team to contact about it. */
             owner?: string;
-            /** @description A rule for each property, by name. Fields of the event, such as `value`, have their own names. */
+            /** @description A rule for each property, keyed by name. Built-in event fields, such as `value`, are addressed by their field name. */
             properties?: {
                 [key: string]: {
                     /** @description What the property means. */
                     description?: string;
                     /** @description All allowed values. */
                     enum?: unknown[];
-                    /** @description A rule of this form for each item of a list. */
+                    /** @description A rule of the same form that applies to each item of an array. */
                     items?: Record<string, never>;
                     /** @description Largest allowed number. */
                     maximum?: number;
-                    /** @description Maximum length of a text, in characters. */
+                    /** @description Maximum length of a string, in characters. */
                     maxLength?: number;
                     /** @description Smallest allowed number. */
                     minimum?: number;
-                    /** @description A regular expression that has to match some part of the text. */
+                    /** @description A regular expression that must match somewhere in the string. */
                     pattern?: string;
-                    /** @description Type of the value, or several. */
+                    /** @description The allowed type, or a list of allowed types. */
                     type?: ("string" | "number" | "integer" | "boolean" | "array" | "object" | "null") | ("string" | "number" | "integer" | "boolean" | "array" | "object" | "null")[];
                 };
             };
             /** @description Properties that every event must have, with a value other than null. */
             required?: string[];
             /**
-             * @description The schema's version. Within a major version, events that were allowed stay allowed. By default it is the next version.
+             * @description The schema's version. Within a major version, events that were valid stay valid. Defaults to the next version.
              * @example 1.2.0
              */
             version?: string;
         };
         /** @description A page of events. */
         EventsPage: {
-            /** @description Cursor for the next page. Null on the last one. */
+            /** @description Cursor for the next page. Null on the last page. */
             cursor: string | null;
             /** @description The events, newest first. */
             data: components["schemas"]["EventRecord"][];
@@ -3786,7 +3813,7 @@ export interface components {
         };
         /** @description What a page of events covers. */
         EventsReceipt: {
-            /** @description Whether every shard answered. `cursor` says whether there are more events. */
+            /** @description Whether every shard responded. `cursor` indicates whether there are more events. */
             complete: boolean;
             /**
              * Format: date-time
@@ -3795,8 +3822,8 @@ export interface components {
             from: string;
             /**
              * Format: date-time
-             * @description Events that arrived before this time may be missing, because raw events are only stored for
-             *     `retention.raw`. Null if none are missing.
+             * @description Events that arrived before this time may be missing, because raw events are retained only
+             *     for `retention.raw`. Null if none are missing.
              */
             kept_since: string | null;
             /**
@@ -3806,9 +3833,9 @@ export interface components {
             scanned_bytes: number;
             /**
              * Format: date-time
-             * @description Set if the search was paused before the page was full, because there was much to read:
-             *     events since this time were searched, and `cursor` continues there. Null if the page is full
-             *     or the last one.
+             * @description Set if the search stopped before filling the page because there was too much data to scan.
+             *     Events back to this time were searched, and `cursor` continues from there. Null if the page
+             *     is full or is the last page.
              */
             searched_to: string | null;
             shards: components["schemas"]["ShardsAnswered"];
@@ -3825,17 +3852,17 @@ export interface components {
              */
             took_ms: number;
         };
-        /** @description People and how far they came in a funnel. */
+        /** @description People and their progress through a funnel. */
         Explained: {
-            /** @description The people. Those who entered last come first. */
+            /** @description The people, most recent entrants first. */
             data: components["schemas"]["Explanation"][];
             receipt: components["schemas"]["JourneyReceipt"];
         };
-        /** @description An event of the person. */
+        /** @description One of the person's events. */
         ExplainedEvent: {
             /** @description Name of the event. */
             event: string;
-            /** @description Number of the funnel's step that the event fulfilled, from 1. Null if it fulfilled none. */
+            /** @description The funnel step that the event completed, starting at 1. Null if it did not complete a step. */
             step: number | null;
             /**
              * Format: date-time
@@ -3843,17 +3870,17 @@ export interface components {
              */
             timestamp: string;
         };
-        /** @description How far one person came in a funnel, and why no further. */
+        /** @description How far one person got in a funnel, and why they stopped. */
         Explanation: {
-            /** @description Events of the person that concern the funnel, in order of time. */
+            /** @description The person's events that are relevant to the funnel, in chronological order. */
             events: components["schemas"]["ExplainedEvent"][];
-            /** @description Ids of the person. */
+            /** @description The person's ids. */
             person: components["schemas"]["PersonIds"];
             /** @description Number of steps that the person reached. */
             reached: number;
-            /** @description How it ended. */
+            /** @description The person's outcome in the funnel. */
             state: components["schemas"]["PersonState"];
-            /** @description Why the person came no further, as a sentence. */
+            /** @description Human-readable explanation of why the person got no further. */
             why: string;
         };
         /** @description The people to forget. */
@@ -3863,16 +3890,19 @@ export interface components {
         };
         /** @description A deleted profile. */
         Forgotten: {
-            /** @description Id of the user, as in the request. The cluster does not know whether there was a profile. */
+            /**
+             * @description Id of the user, as given in the request. The response does not indicate whether a profile
+             *     existed.
+             */
             user_id: string;
         };
         /** @description How many people reached each step of a funnel. */
         FunnelAnswer: {
-            /** @description The groups, largest first; only one without `group_by`. */
+            /** @description The groups, largest first. Without `group_by`, there is a single group. */
             data: components["schemas"]["FunnelGroup"][];
             receipt: components["schemas"]["JourneyReceipt"];
         };
-        /** @description How far the people of one group came. */
+        /** @description Funnel results for one group. */
         FunnelGroup: {
             /**
              * Format: double
@@ -3881,8 +3911,8 @@ export interface components {
             conversion: number | null;
             /**
              * Format: double
-             * @description The same, but only for people who entered so long ago that their time is over. Null if there
-             *     are none.
+             * @description Like `conversion`, but only for people whose conversion window has ended. Null if there are
+             *     none.
              */
             conversion_settled: number | null;
             /**
@@ -3895,14 +3925,14 @@ export interface components {
             /** @description Whether this row combines all groups beyond `top`. Absent if false. */
             rest?: boolean;
             /**
-             * @description Numbers by time of entry. Only with `step`. Somebody who entered in several steps of time is
-             *     counted in each.
+             * @description Counts by entry time. Present only with `step`. A person who entered in several time steps
+             *     is counted in each.
              */
             series?: components["schemas"]["FunnelPoint"][];
-            /** @description The steps, in their order. */
+            /** @description The steps, in order. */
             steps: components["schemas"]["FunnelStep"][];
         };
-        /** @description People who entered the funnel in one step of time. */
+        /** @description People who entered the funnel in one time step. */
         FunnelPoint: {
             /**
              * Format: double
@@ -3911,59 +3941,84 @@ export interface components {
             conversion: number | null;
             /**
              * Format: int64
-             * @description People who may still reach a further step.
+             * @description Number of people who can still reach a later step.
              */
             open: number;
             /** @description Number of people who reached each step of the funnel. */
             people: number[];
             /**
              * Format: date-time
-             * @description Start of the step of time.
+             * @description Start of the time step.
              */
             time: string;
         };
         /**
-         * @description A step of a funnel. People who reached the step before either reached this one too, or are
-         *     counted as `dropped`, `open` or `excluded`.
+         * @description A funnel step. Everyone who reached the previous step either reached this one too or is counted
+         *     as `dropped`, `open` or `excluded`.
          */
         FunnelStep: {
             /**
              * Format: int64
-             * @description People who reached the step before, but did not reach this one in time.
+             * @description Number of people who reached the previous step but did not reach this one in time.
              */
             dropped: number;
-            /** @description The step as it was requested. With `order=any`, how many of them: `any 2 steps`. */
+            /**
+             * @description The step as given in the request. With `order=any`, the number of steps completed, such as
+             *     `any 2 steps`.
+             */
             event: string;
             /**
              * Format: int64
-             * @description People who did not reach this step because of an excluded event (`exclude`).
+             * @description Number of people who did not reach this step because of an excluded event (`exclude`).
              */
             excluded: number;
             /**
              * Format: double
-             * @description Their share of those who reached the step before, from 0 to 1. Null for the first step, and
-             *     if nobody reached the one before.
+             * @description Conversion rate from the previous step, from 0 to 1. Null for the first step, or if no one
+             *     reached the previous step.
              */
             from_previous: number | null;
             /**
              * Format: double
-             * @description Median time since the step before, in seconds. Null if unknown.
+             * @description Median time since the previous step, in seconds. Null if unknown.
              */
             median_s: number | null;
             /**
              * Format: int64
-             * @description People who may still reach this step, because their time is not over.
+             * @description Number of people who can still reach this step because their conversion window has not
+             *     ended.
              */
             open: number;
             /**
              * Format: int64
-             * @description Number of people who reached this step, or a later one. With `count=entries` or
-             *     `count=sessions`, the number of these.
+             * @description Number of people who reached this step or a later one. With `count=entries` or
+             *     `count=sessions`, the number of entries or sessions.
              */
             people: number;
         };
+        /** @description A time for which data is missing, because its files were archived. */
+        Gap: {
+            /**
+             * Format: int32
+             * @description Number of files: 1, except in the last entry of a full list. That one spans all remaining
+             *     files, and its command restores the first of them.
+             */
+            files: number;
+            /**
+             * Format: date-time
+             * @description Start of the gap.
+             */
+            from: string;
+            /** @description The shell command that brings the file back. */
+            restore: string;
+            /**
+             * Format: date-time
+             * @description End of the gap, exclusive.
+             */
+            to: string;
+        };
         /**
-         * @description Which change is good: a rise (`up`) or a fall (`down`).
+         * @description Which direction of change is good: an increase (`up`) or a decrease (`down`).
          * @enum {string}
          */
         Good: "up" | "down";
@@ -3976,21 +4031,22 @@ export interface components {
         Health: {
             /**
              * Format: int64
-             * @description Number of acknowledged events that are only in the log, and not yet in a snapshot. They are
-             *     durable and counted, but the next start has to read them again. Usually some minutes' worth
-             *     at most. Null for keys that may not see the cluster.
+             * @description Number of acknowledged events that are in the log but not yet in a snapshot. They are
+             *     durable and counted, but must be replayed on the next start. Usually no more than a few
+             *     minutes' worth. Null for keys that cannot view the cluster.
              */
             buffered_events: number | null;
             /**
              * Format: date-time
-             * @description When a shard last wrote a snapshot. Null if none has since the process started.
+             * @description When a shard last wrote a snapshot. Null if no snapshot has been written since the process
+             *     started.
              */
             last_flush: string | null;
             /** @description Name of the node. */
             node: string;
             /**
-             * @description Why the status is not `ok`. This and the next two fields are only present for keys that may
-             *     see the cluster.
+             * @description Why the status is not `ok`. This field, `warnings` and `unreached` are present only for keys
+             *     that can view the cluster.
              */
             reasons?: string[];
             /** @description Number of shards. */
@@ -3998,40 +4054,40 @@ export interface components {
             /** @description The overall state. */
             status: components["schemas"]["HealthStatus"];
             /**
-             * @description Names of nodes that this one cannot reach. Shards that other nodes lead continue without
-             *     them.
+             * @description Names of the nodes that this node cannot reach. Shards led by other nodes keep running
+             *     without them.
              */
             unreached?: string[];
             /** @description Version of the software. */
             version: string;
             /**
-             * @description What needs attention although everything works: metrics over their cardinality budget, a
-             *     wrong clock, a failing export to ClickHouse or history store, a failed backup, a deletion
-             *     that waits for a file, or a proxy that hides the addresses of visitors. They do not change
-             *     the status, because any client can cause the first one.
+             * @description Issues that need attention even though the node is working: metrics over their cardinality
+             *     budget, clock skew, a failing ClickHouse export or history store, a failed backup, a
+             *     deletion blocked on a file, or a proxy that hides visitors' addresses. Warnings do not
+             *     affect the status, because any client can push a metric over its budget.
              */
             warnings?: string[];
         };
         /**
-         * @description Overall state of a node. `ok`; `degraded`: something needs attention, but most of it works;
-         *     `failing`: nothing can be written.
+         * @description Overall state of a node. `ok`: the node is healthy. `degraded`: the node mostly works, but
+         *     something needs attention. `failing`: the node cannot accept any writes.
          * @enum {string}
          */
         HealthStatus: "ok" | "degraded" | "failing";
         /**
          * @description A schema, and the differences that this node has found since it started or the schema last
          *     changed.
-         *     The schema.
          */
         HeldSchema: {
-            /** @description How events differ from it. */
+            /** @description How events differ from the schema. */
             found: components["schemas"]["SchemaFindings"];
+            /** @description The schema. */
             schema: components["schemas"]["EventSchema"];
         };
         /** @description An incident. */
         Incident: {
             cause: components["schemas"]["IncidentCause"] | null;
-            /** @description The result of the last message to each of these channels. */
+            /** @description Delivery result of the last message to each channel in `told`. */
             deliveries: components["schemas"]["Delivery"][];
             /**
              * Format: date-time
@@ -4042,16 +4098,16 @@ export interface components {
             groups: components["schemas"]["IncidentGroup"][];
             /** @description Id of the incident. */
             id: string;
-            /** @description Names of the metrics that the rule observes. */
+            /** @description Names of the metrics that the rule monitors. */
             metrics: string[];
             /**
              * Format: int32
-             * @description Number of further groups that are not listed.
+             * @description Number of additional groups that are not listed.
              */
             more: number;
             /** @description Name of the rule. */
             rule: string;
-            /** @description Whether it is open, but nobody is notified at the moment. */
+            /** @description Whether the incident is open but notifications are currently suppressed. */
             silenced: boolean;
             /**
              * Format: date-time
@@ -4059,8 +4115,8 @@ export interface components {
              */
             to: string | null;
             /**
-             * @description Names of the channels that should have been notified. Empty if the incident was silenced, or
-             *     is older than the rule.
+             * @description Names of the channels that were due to be notified. Empty if the incident was silenced or
+             *     predates the rule.
              */
             told: string[];
         };
@@ -4068,14 +4124,14 @@ export interface components {
         IncidentCause: {
             /**
              * Format: date-time
-             * @description When the search took place.
+             * @description When the analysis was run.
              */
             at: string;
             /** @description Names of the properties that were compared. */
             looked: string[];
             /**
-             * @description Values that changed in another way than all others, most striking first. Empty if all values
-             *     changed alike.
+             * @description Values that changed differently from the rest, most significant first. Empty if all values
+             *     changed in the same way.
              */
             suspects: components["schemas"]["Suspect"][];
         };
@@ -4083,23 +4139,24 @@ export interface components {
         IncidentGroup: {
             /**
              * Format: double
-             * @description The expected value at that time, if the rule is about a change. Null otherwise.
+             * @description The expected value at the time of the worst value, if the rule detects changes. Null
+             *     otherwise.
              */
             expected: number | null;
             /**
              * Format: date-time
-             * @description When the condition began to hold.
+             * @description When the condition was first met.
              */
             from: string;
             /** @description Value of each dimension. Empty without `group_by`. */
             group: {
                 [key: string]: string | null;
             };
-            /** @description The same as a sentence. */
+            /** @description Human-readable summary of this group's values. */
             says: string;
             /**
              * Format: date-time
-             * @description When it ceased to hold. Null if it still does.
+             * @description When the condition stopped being met. Null if it is still met.
              */
             to: string | null;
             /**
@@ -4108,31 +4165,33 @@ export interface components {
              */
             value: number | null;
         };
-        /** @description Incidents of all rules. */
+        /** @description Incidents across all rules. */
         Incidents: {
-            /** @description The incidents, newest first. The last 20 of each rule are stored. */
+            /** @description The incidents, newest first. The last 20 are kept for each rule. */
             data: components["schemas"]["Incident"][];
         };
         JoiningReplica: {
             /**
              * Format: int64
-             * @description How much of the snapshot has been transferred, in bytes. Only known to the receiving node,
-             *     otherwise null.
-             *     Size of the snapshot, in bytes.
+             * @description Number of snapshot bytes transferred so far. Only the receiving node reports this; null on
+             *     other nodes.
              */
             done_bytes: number | null;
             node: string;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Size of the snapshot, in bytes.
+             */
             total_bytes: number | null;
         };
-        /** @description What an answer about people covers, and how exact it is. */
+        /** @description What the result of a journey query covers, and how accurate it is. */
         JourneyReceipt: {
             /**
              * Format: int64
-             * @description Age of the cached answer, in milliseconds. Null if it was computed for this request.
+             * @description Age of the cached result, in milliseconds. Null if it was computed for this request.
              */
             cache_age_ms: number | null;
-            /** @description Whether every shard answered, and all events of the range are still stored. */
+            /** @description Whether every shard responded and all events in the range are still stored. */
             complete: boolean;
             /**
              * Format: int64
@@ -4142,42 +4201,43 @@ export interface components {
             /**
              * Format: int64
              * @description Number of people with so many events that only some were evaluated. These are usually
-             *     scripts, or ids that many people share.
+             *     scripts or shared ids.
              */
             flagged_people: number;
             /**
              * Format: date-time
-             * @description Start of the time range in which people entered. Later events of theirs also count, as long
-             *     as they have time for them.
+             * @description Start of the time range in which people entered. Their later events also count, as long as
+             *     they fall within the time allowed.
              */
             from: string;
             /**
              * Format: date-time
-             * @description Events that arrived before this time may be missing, because raw events are only stored for
-             *     `retention.raw`. Null if none are missing.
+             * @description Events that arrived before this time may be missing, because raw events are retained only
+             *     for `retention.raw`. Null if none are missing.
              */
             kept_since: string | null;
             /**
              * Format: int64
-             * @description Number of devices and sessions that were later recognised as those of a user. Their earlier
-             *     events count for that user.
+             * @description Number of devices and sessions that were later linked to a user. Their earlier events are
+             *     attributed to that user.
              */
             linked: number;
             /**
              * Format: int64
-             * @description Events that cannot belong to anybody, because they have no `user_id`, `anonymous_id` or
-             *     `session_id`.
+             * @description Number of events that cannot be attributed to a person because they have no `user_id`,
+             *     `anonymous_id` or `session_id`.
              */
             nameless_events: number;
             /**
              * Format: int64
-             * @description Set to n if only one person in n was evaluated, and the numbers were multiplied by n
+             * @description The sampling factor n, if one in n people was evaluated and the counts were multiplied by n
              *     (`sample`). Absent otherwise.
              */
             one_person_of?: number;
             /**
              * Format: double
-             * @description Smallest share of any of these events that sampling has kept (`sampling`); 1 means all.
+             * @description Lowest sample rate (`sampling`) among the events involved. 1 means that all events were
+             *     kept.
              */
             sampled: number;
             /**
@@ -4190,7 +4250,7 @@ export interface components {
             sources: string[];
             /**
              * Format: date-time
-             * @description End of that range, exclusive.
+             * @description End of the time range, exclusive.
              */
             to: string;
             /**
@@ -4199,14 +4259,14 @@ export interface components {
              */
             took_ms: number;
         };
-        /** @description A metric that was defined for a query. */
+        /** @description A metric that was created from a query. */
         KeptMetric: {
-            /** @description Its definition. Queries can use the name from now on. */
+            /** @description The metric's definition. Queries can use its name immediately. */
             definition: Record<string, never>;
-            /** @description Progress of counting its past. */
+            /** @description Progress of the backfill. */
             replay: components["schemas"]["Replay"];
         };
-        /** @description An API key, without the key itself. */
+        /** @description An API key, without its secret. */
         Key: components["schemas"]["Narrowing"] & {
             /**
              * Format: date-time
@@ -4224,59 +4284,62 @@ export interface components {
             id: string;
             /**
              * Format: date-time
-             * @description When this node last received a request with it, to the minute. Null if there was none since
-             *     the node started.
+             * @description When this node last received a request with the key, to the minute. Null if the key has not
+             *     been used since the node started.
              */
             last_used: string | null;
-            /** @description Name of the key for people. */
+            /** @description Display name of the key. */
             name: string;
-            /** @description What the key may do. */
+            /** @description The key's permissions. */
             scopes: components["schemas"]["Scope"][];
-            /** @description Whether it has a public key, so that signed tokens can be used in its place. */
+            /** @description Whether the key has a public key, which allows signed tokens to be used in its place. */
             signs: boolean;
             /** @description Name of the tenant. */
             tenant: string;
         };
         /** @description A new key. */
         KeyMade: components["schemas"]["Key"] & {
-            /** @description The key itself. It is not stored anywhere, so it cannot be shown again. */
+            /** @description The secret key. It is not stored and cannot be shown again. */
             key: string;
         };
         /** @description The key to create. */
         KeyRequest: {
-            /** @description Names of the events that the key may send. By default all. */
+            /** @description Names of the events that the key may send. Defaults to all events. */
             events?: string[];
             /**
              * @description How long the key is valid, such as `90d`. By default it never expires.
              * @example 90d
              */
             expires_in?: string;
-            /** @description Filters that are added to each of its queries, written as for `filter` of `/v1/query`. */
+            /**
+             * @description Filters added to every query made with the key, in the syntax of the `filter` parameter of
+             *     `/v1/query`.
+             */
             filter?: string[];
-            /** @description Names of the metrics that it may query. By default all. */
+            /** @description Names of the metrics that the key may query. Defaults to all metrics. */
             metrics?: string[];
-            /** @description Name of the key for people. */
+            /** @description Display name of the key. */
             name?: string;
             /** @description Origins of the web pages that may use the key. By default the key is not tied to any origin. */
             origins?: string[];
             /**
-             * @description An Ed25519 public key in PEM format. Tokens (JWT) that are signed with its private key then
-             *     have the permissions of this key, or fewer.
+             * @description An Ed25519 public key in PEM format. Tokens (JWTs) signed with the matching private key get
+             *     this key's permissions, or a subset of them.
              */
             public_key?: string;
             /**
-             * @description Named queries that it may run, or `dashboard:NAME` for what a dashboard shows. It can then
-             *     run nothing else.
+             * @description Named queries that the key may run, or `dashboard:NAME` for the queries on a dashboard. If
+             *     set, the key cannot run any other queries.
              */
             queries?: string[];
             /**
              * Format: int32
-             * @description Maximum number of requests per second, at each node.
+             * @description Maximum number of requests per second, per node.
              */
             rate?: number;
-            /** @description What the key may do. At least one is needed. */
+            /** @description The key's permissions. At least one scope is required. */
             scopes: components["schemas"]["Scope"][];
-            /** @description Name of the tenant. By default it is that of the caller. */
+            /** @description Name of the tenant. Defaults to the caller's tenant. */
             tenant?: string;
         };
         /** @description API keys. */
@@ -4288,17 +4351,17 @@ export interface components {
         LateOpen: {
             /**
              * Format: date-time
-             * @description Start of the oldest one.
+             * @description Start of the oldest reopened window.
              */
             oldest: string;
             /**
              * Format: int64
-             * @description Number of such windows, of one minute each.
+             * @description Number of reopened one-minute windows.
              */
             windows: number;
         };
         /**
-         * @description Whether the rejected events can be looked at later.
+         * @description Whether the rejected events were stored as dead letters.
          * @enum {string}
          */
         LettersKept: "all" | "lost";
@@ -4306,20 +4369,19 @@ export interface components {
         Limits: {
             /**
              * Format: int64
-             * @description Maximum number of events per second on all nodes together, with bursts of ten seconds'
-             *     worth. Requests beyond it get status 429.
+             * @description Maximum number of events per second across all nodes, with bursts of up to ten seconds'
+             *     worth. Requests over the limit get status 429.
              * @default null
              */
             events_per_s: number | null;
             /**
              * Format: int32
-             * @description Maximum number of queries that run at the same time, on each node. Queries beyond it get
-             *     status 429.
+             * @description Maximum number of concurrent queries per node. Queries over the limit get status 429.
              * @default null
              */
             queries_max: number | null;
         };
-        /** @description A message of the stream. */
+        /** @description A message in the stream. */
         LiveEvent: {
             /** @description The content, as JSON. */
             data: string;
@@ -4328,17 +4390,17 @@ export interface components {
             /** @description Position in the stream. A client that reconnects sends it as `Last-Event-ID`. */
             id: string;
         };
-        /** @description A file that is lost for good. */
+        /** @description A file that is permanently lost. */
         LostFile: {
-            /** @description Name of the file, as in `waits` of a deletion. */
+            /** @description Name of the file, as shown in a deletion's `waits` field. */
             file: string;
         };
-        /** @description What continues without a lost file. */
+        /** @description The result of giving up a lost file. */
         LostFileGivenUp: {
-            /** @description Number of deletions and replays that continue. */
+            /** @description Number of deletions and replays that resume. */
             go_on: number;
         };
-        /** @description Metadata of a metric, in the format of Prometheus. */
+        /** @description Metadata of a metric, in Prometheus format. */
         Metadata: {
             /** @description What the metric counts. */
             help: string;
@@ -4350,14 +4412,15 @@ export interface components {
         /** @description A metric. */
         Metric: {
             /**
-             * @description Whether the node defined the metric by itself, for a dashboard that is shown all the time.
-             *     Queries about its events use it automatically. Absent if false.
+             * @description Whether the node defined the metric automatically, for a dashboard that is constantly on
+             *     display. Queries on its events use it automatically. Absent if false.
              */
             automatic?: boolean;
             /**
              * Format: int64
-             * @description Maximum number of such combinations. Further ones are counted together as `__other__`. For
-             *     the metric `__other__`: the maximum number of event names in each shard.
+             * @description Maximum number of dimension value combinations. Additional combinations are counted together
+             *     as `__other__`. For the `__other__` metric, this is the maximum number of event names per
+             *     shard.
              */
             budget: number;
             /**
@@ -4367,13 +4430,13 @@ export interface components {
             cardinality: number;
             /** @description What the metric counts. */
             description: string;
-            /** @description Dimensions to group by and to filter. */
+            /** @description Dimensions available for grouping and filtering. */
             dimensions: string[];
-            /** @description Names of the events that a defined metric counts. Absent for metrics of events. */
+            /** @description Names of the events that a defined metric counts. Absent for event metrics. */
             events?: string[];
-            /** @description Whether it was defined, or comes from the events of that name. */
+            /** @description Whether this is a defined metric or the metric for an event name. */
             kind: components["schemas"]["MetricKind"];
-            /** @description Name for queries. */
+            /** @description Name to use in queries. */
             name: string;
             /** @description Dimensions with the most values. Only present if events were counted as `__other__`. */
             offenders?: components["schemas"]["Offending"][];
@@ -4383,24 +4446,24 @@ export interface components {
              */
             other_events: number;
         };
-        /** @description A change of a metric. */
+        /** @description A change to a metric. */
         MetricChanged: {
             /**
              * Format: date-time
-             * @description When it was made.
+             * @description When the change was made.
              */
             at: string;
-            /** @description Name of the key that made it. Null if none was needed. */
+            /** @description Name of the key that made the change. Null if no key was required. */
             by: string | null;
         };
         /**
-         * @description Whether a metric was defined, or comes from the events of its name.
+         * @description Whether a metric is a defined metric or the metric for an event name.
          * @enum {string}
          */
         MetricKind: "defined" | "event";
         /** @description Metrics with their descriptions. */
         MetricsInWords: {
-            /** @description Defined metrics, then one for each event name, each by name. */
+            /** @description Defined metrics followed by one metric per event name, each sorted by name. */
             data: components["schemas"]["DescribedMetric"][];
         };
         /** @description A dashboard or alert that uses a metric. */
@@ -4412,15 +4475,15 @@ export interface components {
             /** @description Its title. */
             title: string;
         };
-        /** @description The description of a metric for people. */
+        /** @description The human-readable description of a metric. */
         MetricWords: {
             /**
-             * @description What the metric means. If it is empty, the text of its definition applies.
+             * @description What the metric means. If empty, the description in its definition is used.
              * @default
              */
             meaning: string;
             /**
-             * @description The person or team to ask about it.
+             * @description The person or team to contact about it.
              * @default
              * @example checkout team
              */
@@ -4437,38 +4500,38 @@ export interface components {
             /** @description Only return the steps, without carrying them out. */
             dry_run?: boolean;
             /**
-             * @description Name or id of the node that should lead the shard. If it has no replica, it gets one, which
-             *     replaces that of the current leader.
+             * @description Name or id of the node that should lead the shard. If the node has no replica, it gets one
+             *     in place of the current leader's.
              */
             node: string;
             /**
              * Format: int32
-             * @description Number of the shard.
+             * @description Shard number.
              */
             shard: number;
         };
-        /** @description Steps that the cluster carries out by itself. */
+        /** @description Steps that the cluster carries out automatically. */
         Moves: {
             /** @description Whether the steps are only planned. */
             dry_run: boolean;
             /** @description The steps, in order. */
             steps: components["schemas"]["MoveStep"][];
         };
-        /** @description Moves a shard, or some of its replicas. */
+        /** @description A step that moves a shard or some of its replicas. */
         MoveStep: {
-            /** @description Names of the nodes that have it now. The first one leads it. */
+            /** @description Names of the nodes that currently hold the shard. The first is the leader. */
             from: string[];
-            /** @description Why this is done. */
+            /** @description Reason for the move. */
             reason: string;
             /**
              * Format: int32
-             * @description Number of the shard.
+             * @description Shard number.
              */
             shard: number;
-            /** @description Names of the nodes that will have it. The first one will lead it. */
+            /** @description Names of the nodes that will hold the shard. The first will be the leader. */
             to: string[];
         };
-        /** @description The answer to a built-in query. */
+        /** @description The result of a built-in query. */
         NamedAnswer: {
             /** @description The rows. */
             data: components["schemas"]["Row"][];
@@ -4484,11 +4547,11 @@ export interface components {
         };
         /** @description A named query. */
         NamedListed: {
-            /** @description What the query is about. */
+            /** @description Description of the query. */
             about: string;
             /**
              * Format: int64
-             * @description How long an answer may be reused, in milliseconds.
+             * @description How long a result may be cached, in milliseconds.
              */
             cache_ms: number;
             /**
@@ -4502,11 +4565,11 @@ export interface components {
             problem?: string;
             /** @description Where the query is stored. */
             source: components["schemas"]["NamedSource"];
-            /** @description A title for people. */
+            /** @description Display title. */
             title: string;
             /**
              * Format: int64
-             * @description Version of a saved query, which increases with every change. Null for others.
+             * @description Version of a saved query, incremented on every change. Null for other queries.
              */
             version: number | null;
         };
@@ -4514,10 +4577,10 @@ export interface components {
         NamedParameter: {
             /** @description What the parameter means. */
             about: string;
-            /** @description Value if a request does not set it. A parameter without a default is required. */
+            /** @description Value to use if the request omits the parameter. A parameter without a default is required. */
             default?: unknown;
             /**
-             * @description Name of the parameter, for `$name` in the query and in URLs.
+             * @description Name of the parameter, used as `$name` in the query and as a parameter in URLs.
              * @example days
              */
             name: string;
@@ -4529,34 +4592,34 @@ export interface components {
          * @enum {string}
          */
         NamedQuery: "active_users" | "signup_funnel" | "top_features" | "error_rate";
-        /** @description The answer to a built-in query, or the rows of a named query in SQL. */
+        /** @description The result of a built-in query, or the rows returned by a named SQL query. */
         NamedQueryAnswer: components["schemas"]["NamedAnswer"] | {
             columns: {
                 name: string;
                 type: string;
             }[];
-            /** @description Whether there are more rows than these. */
+            /** @description Whether there are more rows than were returned. */
             is_truncated: boolean;
             /** @description Number of rows. */
             row_count: number;
-            /** @description One list for each row, with a value for each column. */
+            /** @description One array per row, with one value per column. */
             rows: unknown[][];
         };
-        /** @description A rule with the name under which it can be saved. */
+        /** @description A rule and a name to save it under. */
         NamedRule: {
             name: string;
             rule: components["schemas"]["AlertRule"];
         };
         /**
-         * @description Where a named query is stored: `built_in` in every node, `file` in the folder of the node's
-         *     configuration (`query.named_dir`), `saved` in the cluster.
+         * @description Where a named query is stored. `built_in`: included with every node. `file`: in the directory
+         *     set in the node's configuration (`query.named_dir`). `saved`: in the cluster.
          * @enum {string}
          */
         NamedSource: "built_in" | "file" | "saved";
         /** @description SQL of a named query. */
         NamedText: {
             /**
-             * @description The SQL. Its first lines can have a title, parameters and more, as comments.
+             * @description The SQL text. Leading comments can declare a title, parameters and other metadata.
              * @example -- title: Events
              *     select count(*) from events
              */
@@ -4564,7 +4627,7 @@ export interface components {
         };
         /** @description A version of a named query. */
         NamedVersion: {
-            /** @description Name of the key that saved it. Null if none was needed. */
+            /** @description Name of the key that saved it. Null if no key was required. */
             by: string | null;
             /**
              * Format: date-time
@@ -4575,7 +4638,7 @@ export interface components {
             sql: string;
             /**
              * Format: int64
-             * @description Number of the version. Null if the query is in a file.
+             * @description Version number. Null if the query is in a file.
              */
             version: number | null;
         };
@@ -4583,7 +4646,7 @@ export interface components {
         NamedVersions: {
             data: components["schemas"]["NamedVersion"][];
         };
-        /** @description Restrictions of an API key. An empty list restricts nothing. */
+        /** @description Restrictions on an API key. An empty list means no restriction. */
         Narrowing: {
             /**
              * @description Names of the events that the key may send.
@@ -4591,37 +4654,38 @@ export interface components {
              */
             events: string[];
             /**
-             * @description Filters that are added to each query of the key, written as for `filter` of `/v1/query`.
+             * @description Filters added to every query made with the key, in the syntax of the `filter` parameter of
+             *     `/v1/query`.
              * @default []
              */
             filter: string[];
             /**
-             * @description Names of the metrics that it may query. `*`, which counts all events, has to be listed like
-             *     any other.
+             * @description Names of the metrics that the key may query. `*`, which counts all events, must be listed
+             *     explicitly like any other metric.
              * @default []
              */
             metrics: string[];
             /**
              * @description Origins of the web pages that may use the key: `https://shop.example`, or
-             *     `https://*.shop.example` for all subdomains. Anybody can copy such a key, so its events
-             *     may not have a `weight`.
+             *     `https://*.shop.example` for all subdomains. Because anyone can copy such a key, events sent
+             *     with it cannot have a `weight`.
              * @default []
              */
             origins: string[];
             /**
-             * @description Named queries that it may run (`/v1/named`), or `dashboard:NAME` for what a dashboard shows.
-             *     It can then run nothing else.
+             * @description Named queries that the key may run (`/v1/named`), or `dashboard:NAME` for the queries on a
+             *     dashboard. If set, the key cannot run any other queries.
              * @default []
              */
             queries: string[];
             /**
              * Format: int32
-             * @description Maximum number of requests per second, at each node.
+             * @description Maximum number of requests per second, per node.
              * @default null
              */
             rate: number;
         };
-        /** @description The current value: the fields of a row, with a receipt of its own. */
+        /** @description The current value: the fields of a row, with its own receipt. */
         Now: components["schemas"]["Row"] & {
             receipt: components["schemas"]["Receipt"];
         };
@@ -4654,9 +4718,9 @@ export interface components {
              */
             values: number;
         };
-        /** @description A panel: its place on the grid, and what it shows. */
+        /** @description A panel: its position on the grid and its content. */
         Panel: {
-            /** @description Whether a rise is good or bad, which decides the colour of changes. */
+            /** @description Whether an increase is good or bad. Determines the colour in which changes are shown. */
             good?: components["schemas"]["Good"];
             /**
              * Format: int32
@@ -4669,32 +4733,33 @@ export interface components {
              * @example top-pages
              */
             id: string;
-            /** @description What the panel shows. Each kind needs the field of the same name. */
+            /** @description What the panel shows. Each kind requires the field of the same name. */
             kind: components["schemas"]["PanelKind"];
             /**
-             * @description Another query, written in the same way. The panel shows the result of `query` as a share of
-             *     it: errors of all events, or the users of a feature of all users.
+             * @description A second query, in the same format, to use as the denominator. The panel shows the result of
+             *     `query` as a share of it, such as errors out of all events, or a feature's users out of all
+             *     users.
              */
             of?: Record<string, never>;
-            /** @description How the result is drawn. Without it, the page chooses. */
+            /** @description How the result is visualised. If omitted, it is chosen automatically. */
             picture?: components["schemas"]["Picture"];
-            /** @description For the kind `promql`: the expression. */
+            /** @description The expression, for `promql` panels. */
             promql?: string;
             /**
-             * @description For the kind `query`: the query, written like the body of `POST /v1/query`, but without a
-             *     time range.
+             * @description The query, for `query` panels. It has the same format as the body of `POST /v1/query`, but
+             *     without a time range.
              */
             query?: Record<string, never>;
-            /** @description For the kind `sql`: the statement. `$from` and `$to` stand for the time range of the page. */
+            /** @description The statement, for `sql` panels. `$from` and `$to` are set to the page's time range. */
             sql?: string;
             /**
-             * @description For the kind `text`: the text. Lines that begin with `#` are headings, those with `-` items
-             *     of a list.
+             * @description The content, for `text` panels. Lines that start with `#` are headings, and lines that start
+             *     with `-` are list items.
              */
             text?: string;
             /**
              * Format: double
-             * @description Value at which a line is drawn. For a share, 0.01 is 1 %.
+             * @description Value at which a threshold line is drawn. For a share, 0.01 is 1%.
              */
             threshold?: number;
             /** @description The heading. May be empty. */
@@ -4712,17 +4777,19 @@ export interface components {
             w: number;
             /**
              * Format: int32
-             * @description Leftmost column on the grid, which has 12, counted from 0.
+             * @description The panel's leftmost column on the 12-column grid, starting at 0.
              */
             x?: number;
             /**
              * Format: int32
-             * @description Topmost row on the grid, counted from 0. Panels that would overlap others move down.
+             * @description The panel's top row on the grid, starting at 0. Panels that would overlap others are moved
+             *     down.
              */
             y?: number;
         };
         /**
-         * @description What a panel shows: the result of a query, a PromQL expression or an SQL statement, or a text.
+         * @description What a panel shows: the result of a query, a PromQL expression or an SQL statement, or static
+         *     text.
          * @enum {string}
          */
         PanelKind: "query" | "promql" | "sql" | "text";
@@ -4734,23 +4801,23 @@ export interface components {
         ParameterKind: "text" | "integer" | "number" | "boolean" | "timestamp" | "date" | "interval";
         /** @description How many people went from one node to another in the next column. */
         PathLink: {
-            /** @description Column of the first node, from 0. */
+            /** @description Zero-based column of the source node. */
             column: number;
-            /** @description Name of the node in that column. */
+            /** @description Name of the source node. */
             from: string | null;
             /**
              * Format: int64
              * @description Number of people.
              */
             people: number;
-            /** @description Name of the node in the next column. Null for people who did nothing more. */
+            /** @description Name of the target node in the next column. Null for people whose path ended. */
             to: string | null;
         };
         /** @description What people did at one step of their path. */
         PathNode: {
             /**
-             * @description The event, or the value of the field `by`. Null for people who did nothing more. `__other__`
-             *     combines everything beyond `top`.
+             * @description The event name, or the value of the `by` field. Null for people whose path ended.
+             *     `__other__` combines everything beyond `top`.
              */
             name: string | null;
             /**
@@ -4759,34 +4826,36 @@ export interface components {
              */
             people: number;
         };
-        /** @description Paths of people, step by step. */
+        /** @description The paths that people took, step by step. */
         PathsAnswer: {
             /**
-             * @description One list of nodes for each step, largest first. The numbers of each column add up to all
-             *     people.
+             * @description One list of nodes per step, largest node first. The counts in each column add up to the
+             *     total number of people.
              */
             columns: components["schemas"]["PathNode"][][];
             /** @description The connections between neighbouring columns. */
             links: components["schemas"]["PathLink"][];
             receipt: components["schemas"]["JourneyReceipt"];
         };
-        /** @description Ids of the person. Unknown ones are absent. */
+        /** @description The person's ids. Unknown ids are omitted. */
         PersonIds: {
             anonymous_id?: string;
             session_id?: string;
             user_id?: string;
         };
         /**
-         * @description How somebody's way through the funnel ended. `never_entered`: there was no first step within the
-         *     range. `converted`: the last step was reached. `open`: there is still time for the next step.
-         *     `excluded`: an excluded event came in between. `dropped`: the next step did not follow in time.
+         * @description A person's outcome in the funnel. `never_entered`: they did not complete the first step within
+         *     the range. `converted`: they reached the last step. `open`: they still have time for the next
+         *     step. `excluded`: an excluded event occurred between steps. `dropped`: they did not complete the
+         *     next step in time.
          * @enum {string}
          */
         PersonState: "never_entered" | "converted" | "open" | "excluded" | "dropped";
         /**
-         * @description How a result is drawn. `number`: a single value. `ranking`: groups, largest first, each with its
-         *     share. `ring`: shares as parts of a ring, at most six, the last of which combines all others.
-         *     `now`: people in the last five minutes, whatever the time range.
+         * @description How a result is visualised. `number`: a single value. `ranking`: groups, largest first, each
+         *     with its share. `ring`: a doughnut chart with at most six segments, the last of which combines
+         *     the remaining groups. `now`: people active in the last five minutes, regardless of the time
+         *     range.
          * @enum {string}
          */
         Picture: "line" | "bar" | "number" | "ranking" | "ring" | "now";
@@ -4799,7 +4868,7 @@ export interface components {
         };
         /** @description An error (RFC 9457). */
         Problem: {
-            /** @description Identifies the kind of error, for programs. */
+            /** @description A machine-readable error code. */
             code: components["schemas"]["ErrorCode"];
             /** @description What is wrong with this request, and what to do about it. */
             detail: string;
@@ -4809,17 +4878,20 @@ export interface components {
             field?: string;
             /**
              * Format: int64
-             * @description The limit that was exceeded, in the unit that `detail` mentions.
+             * @description The limit that was exceeded, in the unit given in `detail`.
              */
             limit?: number;
-            /** @description Position of the error in a text, such as a formula or a statement. */
+            /** @description Position of the error in the input, such as a formula or a statement. */
             position?: components["schemas"]["Position"];
-            /** @description Id of the request, as in the `X-Request-Id` header. Absent in one of several results. */
+            /**
+             * @description Id of the request, as in the `X-Request-Id` header. Absent if the error is one of several
+             *     results.
+             */
             request_id?: string;
             /**
              * Format: int64
-             * @description How long to wait before trying again, in milliseconds. The `Retry-After` header has the same
-             *     in whole seconds.
+             * @description How long to wait before retrying, in milliseconds. The `Retry-After` header gives the same
+             *     delay in whole seconds.
              */
             retry_after_ms?: number;
             /**
@@ -4848,14 +4920,14 @@ export interface components {
             };
             /**
              * Format: date-time
-             * @description When a property last changed. If the profile is sent back with this time, nothing changes.
+             * @description When a property last changed. Sending the profile back with this timestamp has no effect.
              */
             timestamp: string;
             /** @description Id of the user. */
             user_id: string;
         };
         /**
-         * @description Properties of a user. They are added to the profile: `null` removes a property, and those that are not mentioned stay.
+         * @description A user's properties, which are merged into the profile. `null` removes a property, and omitted properties are left unchanged.
          * @example {
          *       "properties": {
          *         "country": "GB",
@@ -4866,55 +4938,55 @@ export interface components {
          *     }
          */
         ProfileBody: {
-            /** @description The properties, at most 64 per user. Values of more than 1024 bytes are left out, and the answer lists them. */
+            /** @description The properties, at most 64 per user. Values longer than 1024 bytes are dropped and listed in the response. */
             properties?: {
                 [key: string]: unknown;
             } | null;
-            /** @description When this was true, written as in events; now by default. It does not overwrite newer values. */
+            /** @description When these values were current, in the same format as an event timestamp. Defaults to now. Newer values are not overwritten. */
             timestamp?: string | number | null;
             /** @description The same id as in events. Required, unless it is in the path. */
             user_id?: string | number | null;
         } & {
             [key: string]: unknown;
         };
-        /** @description A profile update that was applied without one of its properties. */
+        /** @description A profile update that was applied with one of its properties dropped. */
         ProfileRepaired: {
-            /** @description Which property was left out, and why. */
+            /** @description Which property was dropped, and why. */
             detail: string;
             /**
              * Format: int32
-             * @description Position in the array, or among the non-empty lines, from 0.
+             * @description Zero-based position in the array or among the non-empty lines.
              */
             index: number;
         };
-        /** @description The response to profile updates, similar to that for events. */
+        /** @description The response to a profile update request, similar to the ingest response. */
         ProfilesAck: {
             /**
              * Format: int64
-             * @description Profiles that changed. Callers without read access get the number of all accepted updates
-             *     instead.
+             * @description Number of profiles that changed. Callers without read access get the total number of
+             *     accepted updates instead.
              */
             count: number;
             /**
              * Format: int64
-             * @description Updates that changed nothing.
+             * @description Number of updates that changed nothing.
              */
             duplicates: number;
-            /** @description Rejected updates, the first 1 000 of them. */
+            /** @description The rejected updates, up to the first 1,000. */
             rejected: components["schemas"]["Refusal"][];
             /**
              * Format: int64
-             * @description Number of all rejected updates, if `rejected` does not list them all.
+             * @description Total number of rejected updates, if `rejected` does not list them all.
              */
             rejected_total?: number;
-            /** @description Properties that were left out, the first 1 000 of them. Omitted if there are none. */
+            /** @description Properties that were dropped, up to the first 1,000. Omitted if there are none. */
             repaired?: components["schemas"]["ProfileRepaired"][];
             /** @description Whether any profile was accepted. */
             status: components["schemas"]["AckStatus"];
         };
         /** @description The profile of one user, or a list of profiles. */
         ProfilesBody: components["schemas"]["ProfileBody"] | components["schemas"]["ProfileBody"][];
-        /** @description Version information, in the format of Prometheus. */
+        /** @description Version information, in Prometheus format. */
         PrometheusBuildInfo: {
             /** @description Always empty. */
             branch: string;
@@ -4927,24 +4999,24 @@ export interface components {
             /** @description Version of this node. */
             revision: string;
             /**
-             * @description Version of Prometheus with a similar API. Grafana uses it to decide which requests it can
-             *     send.
+             * @description The Prometheus version whose API this one resembles. Grafana uses it to decide which
+             *     requests it can send.
              */
             version: string;
         };
-        /** @description An error in the format of Prometheus. */
+        /** @description An error in Prometheus format. */
         PrometheusError: {
             /** @description What is wrong. */
             error: string;
             /**
-             * @description Kind of the error, such as `bad_data`, `execution` or `timeout`.
+             * @description Type of error, such as `bad_data`, `execution` or `timeout`.
              * @example bad_data
              */
             errorType: string;
             /** @description Always `error`. */
             status: components["schemas"]["ErrorStatus"];
         };
-        /** @description Parameters of a lookup in the body of a form, which can also be in the URL. */
+        /** @description Form-encoded lookup parameters. They can also be passed in the URL. */
         PrometheusLookupForm: {
             /** @description End of the time range: unix seconds or RFC 3339. */
             end?: string;
@@ -4955,7 +5027,7 @@ export interface components {
             /** @description Start of the time range: unix seconds or RFC 3339. */
             start?: string;
         };
-        /** @description Parameters in the body of a form, which can also be in the URL. */
+        /** @description Form-encoded query parameters. They can also be passed in the URL. */
         PrometheusQueryForm: {
             /** @description End of the time range, inclusive, for `query_range`. */
             end?: string;
@@ -4965,7 +5037,7 @@ export interface components {
             start?: string;
             /** @description Interval between two evaluations, for `query_range`: seconds, or a duration such as `5m`. */
             step?: string;
-            /** @description Time of the evaluation, for `query`: unix seconds or RFC 3339; now by default. */
+            /** @description Evaluation time, for `query`: unix seconds or RFC 3339. Defaults to now. */
             time?: string;
             /** @description Maximum duration of the query: seconds, or a duration such as `10s`. */
             timeout?: string;
@@ -4973,8 +5045,8 @@ export interface components {
         /** @description The result of a PromQL expression. */
         PrometheusResult: {
             /**
-             * @description Depends on the type. `matrix`: series with `values`. `vector`: series with a `value`.
-             *     `scalar` and `string`: a single `[time, value]`.
+             * @description The shape depends on `resultType`. `matrix`: series with `values`. `vector`: series with a
+             *     `value`. `scalar` and `string`: a single `[time, value]`.
              */
             result: unknown[];
             /** @description Type of the result. */
@@ -4996,50 +5068,50 @@ export interface components {
          *     }
          */
         Query: {
-            /** @description What to compute. `count`: the sum of the events' weights, which is their number unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the field `value`, or from another one as in `sum(properties.amount)`, which the answer calls `sum`, too. They are null if no event has a value; `sum`, `avg` and percentiles respect weights. Percentiles interpolate linearly between the closest ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including those without a `user_id`; who gets one later still counts once. It cannot be combined with others. `unique(properties.account)`: the number of distinct values. */
+            /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
             agg?: string[] | string;
             /**
-             * @description Answer as of an earlier moment, without events that arrived later. Written like `from`; a `range` ends there. This reads the events themselves, for as long as they are stored (`retention.raw`). If some are gone, the receipt says `complete: false`.
+             * @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`.
              * @example 2026-01-02T09:00:00Z
              */
             as_of?: string;
             /**
-             * @description Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is.
+             * @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age.
              * @default off
              * @enum {string}
              */
             cache: "off" | "on";
             /**
-             * @description Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: the period just before the range. `day`, `week`, `month`, `year`, or a length such as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of the earlier range. A period that is not over is compared with the same part of the earlier one.
+             * @description Adds values from an earlier period to each row, using the calendar in `tz`. `previous`: the period immediately before the range. `day`, `week`, `month`, `year`, or a duration such as `28d`, `4w` or `3mo`: the range shifted back by that amount. A date or time: the start of the earlier range. A period still in progress is compared with the same portion of the earlier period.
              * @example previous
              * @example year
              * @example 2025-11-28
              */
             compare?: string;
-            /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+            /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
             cursor?: string;
             /**
-             * @description `1` counts distinct `users` exactly, instead of estimating large numbers. This reads the events themselves, for as long as they are stored (`retention.raw`). Such an answer has no further pages: `limit` cuts it off.
+             * @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`.
              * @default 0
              * @enum {string}
              */
             exact: "0" | "1";
             /**
-             * @description Whether steps without events get a row: `none`, rows with counts and sums of 0 (`zero`), or rows with `null`.
+             * @description How to fill steps that have no events. `none`: omit them. `zero`: return rows with counts and sums of 0. `null`: return rows with null values.
              * @default none
              * @enum {string}
              */
             fill: "none" | "zero" | "null";
-            /** @description Only events that match. `dimension:value`; `dimension:a|b` for one of several values; `!dimension:value` for all others; `dimension:` for events without it; `dimension:""` for the empty text. `path*=price` matches texts that contain it, `path^=/docs` those that begin with it, `path$=.html` those that end with it, and `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
+            /** @description Includes only matching events. `dimension:value` matches one value, `dimension:a|b` any of several values, `!dimension:value` all other values, `dimension:` events without the dimension, and `dimension:""` the empty string. `path*=price` matches a substring, `path^=/docs` a prefix, `path$=.html` a suffix, and `path~=^/blog/[0-9]+$` a regular expression. Put `(?i)` before the values to ignore case: `path*=(?i)price|cost`. The dimensions are the same as for `group_by`. Escape special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
             filter?: string[] | string;
             /**
-             * @description `json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local times for spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt and cursor are in headers; Arrow also has them in the metadata of the schema.
+             * @description Response format: `json`; `csv` (RFC 4180); `sheet`, which is CSV for spreadsheets, with a byte order mark and local times; or `arrow`, an Arrow IPC stream. For formats other than JSON, the receipt and cursor are returned in headers. Arrow also includes them in the schema metadata.
              * @default json
              * @enum {string}
              */
             format: "json" | "csv" | "sheet" | "arrow";
             /**
-             * @description A formula, instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. The name of a metric stands for the number of its events; `users(m)` or `sum(m, properties.amount)` for another aggregate, and `m{country:DE}` for events that match a filter. Allowed are `+ - * /`, numbers and parentheses. Names with characters other than letters, digits, `_` and `.` need quotation marks. Rows also contain the values that the formula uses. The result is null if the divisor is 0 or a value is unknown.
+             * @description A formula to use instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. A metric name evaluates to its event count. Use `users(m)` or `sum(m, properties.amount)` for other aggregates, and `m{country:DE}` to filter events. Formulas support `+ - * /`, numbers and parentheses. Quote names that contain characters other than letters, digits, `_` and `.`. Rows also contain the values that the formula uses. The result is null if a divisor is 0 or a value is unknown.
              * @example signup_completed / signup_started
              */
             formula?: string;
@@ -5048,10 +5120,10 @@ export interface components {
              * @example 2026-01-01T00:00:00Z
              */
             from?: string | number;
-            /** @description Dimensions to group by. `event` is one, and so is every property of the events. If no metric counts by it, the events themselves are read, for as long as they are stored (`retention.raw`). Write a comma in a name as `\,`. */
+            /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
             group_by?: string[] | string;
             /**
-             * @description Maximum number of rows. If there are more, the answer has a `cursor`. In tables (`format`) and with `top`, the default is all rows.
+             * @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default.
              * @default 1000
              */
             limit: number;
@@ -5061,36 +5133,35 @@ export interface components {
              */
             metric?: string;
             /**
-             * @description Name of the value of the `formula` in rows.
+             * @description Name of the `formula` value in each row.
              * @default value
              * @example conversion
              */
             name: string;
             /**
-             * @description Order of the rows; `-` is descending. `value` means the first aggregate. Rows with the same value are in order of time, then of group.
+             * @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group.
              * @default time
              * @enum {string}
              */
             order: "time" | "-time" | "value" | "-value";
             /**
-             * @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt.
-             * @default fail
+             * @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too.
              * @enum {string}
              */
-            partial: "fail" | "allow";
+            partial?: "fail" | "allow";
             /**
-             * @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`.
+             * @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`.
              * @example 24h
              */
             range?: string;
             /**
-             * @description `total`: running total; each row includes all earlier steps of the range, and users who come again count once. A number n: moving average over n steps, up to and including that of the row. Both need a `step`. In a formula, they apply to the metrics that it uses.
+             * @description `total`: a running total, in which each row includes all earlier steps in the range and returning users count once. A number n: a moving average over n steps, ending with the row's own step. Both require `step`. With a formula, they apply to the metrics that it uses.
              * @example total
              * @example 7
              */
             running?: string;
             /**
-             * @description Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct users.
+             * @description Size of each time step, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a size that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Distinct users are counted separately for each step.
              * @default none
              * @enum {string}
              */
@@ -5098,14 +5169,14 @@ export interface components {
             /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
             timeout_ms?: number;
             /**
-             * @description End of the time range, exclusive, written like `from`; now by default.
+             * @description End of the time range, exclusive, in the same format as `from`. Defaults to now.
              * @example 2026-01-02
              */
             to?: string | number;
-            /** @description The `token` from the response to a write. The answer then includes that write, or the query fails with `write_not_visible`. */
+            /** @description The `token` from a write response. The result is guaranteed to include that write; otherwise, the query fails with `write_not_visible`. */
             token?: string;
             /**
-             * @description Number of groups in the answer: those with the highest value of the first aggregate over the whole range, each with all its steps. All other groups are combined into one, which is called `Other` (or differently if there is a real group of that name) and has `rest` in its rows.
+             * @description Number of groups to return, ranked by the first aggregate over the whole range. Each group is returned with all of its steps. The remaining groups are combined into one named `Other` (or another name if a real group has that one), and its rows are marked with `rest`.
              * @example 5
              */
             top?: number;
@@ -5116,7 +5187,7 @@ export interface components {
              */
             tz: string;
             /**
-             * @description Unit of the value of the `formula`, for the headings of tables. `%` multiplies the value by 100.
+             * @description Unit of the `formula` value, shown in table headings. `%` multiplies the value by 100.
              * @example %
              */
             unit?: string;
@@ -5127,7 +5198,7 @@ export interface components {
              */
             week_start: "monday" | "tuesday" | "wednesday" | "thursday" | "friday" | "saturday" | "sunday";
         } | unknown | unknown;
-        /** @description The answer to one query, or the results of several. */
+        /** @description The result of one query, or the results of several. */
         QueryAnswer: components["schemas"]["Answer"] | {
             results: (components["schemas"]["Answer"] | components["schemas"]["Problem"])[];
         };
@@ -5136,34 +5207,40 @@ export interface components {
             queries: components["schemas"]["Query"][];
         };
         /**
-         * @description Kind of a query. `live` queries are evaluated again after every change, as long as somebody
-         *     watches them.
+         * @description Type of query. `live` queries are re-evaluated after every change for as long as a client is
+         *     subscribed.
          * @enum {string}
          */
         QueryKind: "metric" | "promql" | "live" | "sql";
         /** @description Options for rebalancing. */
         RebalanceRequest: {
             /**
-             * @description Has no effect: the cluster balances itself, and the request only returns the remaining
-             *     steps.
+             * @description Has no effect: the cluster rebalances automatically, and the request only returns the
+             *     remaining steps.
              */
             dry_run?: boolean;
         };
-        /** @description What an answer covers, and how fresh and how exact it is. */
+        /** @description What a result covers, and how fresh and accurate it is. */
         Receipt: {
             /**
+             * @description Times whose files were moved to an archive and could not be read, oldest first, in at most
+             *     64 entries (4 in a header). Steps that they touch have no values. A result without `step`
+             *     counts everything else. Absent if there are none.
+             */
+            archived?: components["schemas"]["Gap"][];
+            /**
              * Format: int64
-             * @description Age of the cached answer, in milliseconds. Null if the answer did not come from the cache.
+             * @description Age of the cached result, in milliseconds. Null if the result did not come from the cache.
              */
             cache_age_ms: number | null;
             /**
-             * @description The earlier range of a comparison (`compare`), as long as the requested range has been so
-             *     far. Absent without a comparison.
+             * @description The earlier range used for the comparison (`compare`). It has the same length as the elapsed
+             *     part of the requested range. Absent without `compare`.
              */
             compared?: components["schemas"]["Covered"];
-            /** @description Whether every queried shard answered, with every acknowledged write of the range. */
+            /** @description Whether every queried shard responded and included every acknowledged write in the range. */
             complete: boolean;
-            /** @description Relative error by value name, such as 0.01 for 1 %; 0 means exact. */
+            /** @description Relative error by value name, such as 0.01 for 1%. 0 means exact. */
             error: {
                 [key: string]: number;
             };
@@ -5182,35 +5259,37 @@ export interface components {
             late_open: components["schemas"]["LateOpen"] | null;
             /**
              * Format: double
-             * @description Share of the events in this answer, or possibly missing in it, that exceed the cardinality
-             *     budget, so that their dimension values or names were not stored. In a grouped answer they
-             *     form the group `__other__`. Filters leave them out, because nobody knows whether they match;
-             *     only a filter for `__other__` itself selects them. If a filtered answer counts c events, the
-             *     true count is between c and c / (1 - share). 0 if the answer needs nothing that was not
-             *     stored: the total of a metric is exact whatever the budget, as long as its name was always
-             *     stored. For a comparison, the larger share of the two ranges.
+             * @description Share of the events in this result, or possibly missing from it, whose dimension values or
+             *     names were not stored because they exceeded the cardinality budget. In a grouped result,
+             *     they form the `__other__` group. Filters exclude them because it is unknown whether they
+             *     match; only a filter on `__other__` itself selects them. If a filtered result counts c
+             *     events, the true count is between c and c / (1 - share). The share is 0 if the result does
+             *     not depend on anything that was not stored: a metric's total is exact regardless of the
+             *     budget, as long as its name was always stored. For a comparison, this is the larger share of
+             *     the two ranges.
              */
             other_share: number;
             /**
-             * @description Whether the range that was read differs from the requested one. Without a stored window edge
-             *     at the requested time, the nearest one is used; in an answer by day, days may then begin at
-             *     another hour. Each row says in `covers` what time it is for: show that together with the
-             *     value.
+             * @description Whether the range that was read differs from the requested range. If no stored window
+             *     boundary falls on the requested time, the nearest one is used, so days in a daily result may
+             *     start at a different hour. Each row's `covers` field gives the time range it actually
+             *     covers; display it alongside the value.
              */
             rounded?: boolean;
             /**
              * Format: double
-             * @description Share of the events that sampling has kept (`sampling`), if it concerns this query; 1 means
-             *     all. Counts and sums are scaled up to all events: from n stored events (`agg=events`) they
-             *     are known to about 2 / √n. `users` and `sessions` only count the stored events.
+             * @description Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
+             *     events were kept. Counts and sums are scaled up to all events: with n stored events
+             *     (`agg=events`), their relative error is about 2 / √n. `users` and `sessions` count only the
+             *     stored events.
              */
             sampled: number;
             shards: components["schemas"]["ShardsAnswered"];
-            /** @description Where the data was read from: `hot` for counted windows, `raw` for the events themselves. */
+            /** @description Where the data was read from: `hot` for aggregated windows, `raw` for raw events. */
             sources: string[];
             /**
              * Format: date-time
-             * @description End of that range, exclusive.
+             * @description End of the time range, exclusive.
              */
             to: string;
             /**
@@ -5220,50 +5299,53 @@ export interface components {
             took_ms: number;
             /**
              * Format: date-time
-             * @description Event time up to which all events that arrived in time are counted. It never goes back. Null
-             *     if there has never been an event.
+             * @description Event time up to which all on-time events have been counted. It never moves backwards. Null
+             *     if no event has ever arrived.
              */
             watermark: string | null;
         };
-        /** @description What was recovered, or would be. */
+        /** @description What was recovered, or would be recovered in a dry run. */
         Recovered: {
-            /** @description Whether nothing was changed. */
+            /** @description Whether this was a dry run, which changes nothing. */
             dry_run: boolean;
             /** @description Names of the nodes that cannot be reached. */
             lost: string[];
             /** @description Whether the metadata group has lost its majority, too. */
             metadata: boolean;
-            /** @description Name of the node that continues. */
+            /** @description Name of the surviving node. */
             node: string;
-            /** @description Shards that have lost the majority of their replicas. All others continue by themselves. */
+            /**
+             * @description Shards that have lost the majority of their replicas. All other shards keep running without
+             *     intervention.
+             */
             shards: components["schemas"]["RecoveredShard"][];
         };
         /** @description A shard that has lost the majority of its replicas. */
         RecoveredShard: {
             /**
              * Format: date-time
-             * @description Until when the replica here is certain to be complete. Null if nothing can be missing,
-             *     because this node was the leader.
+             * @description Time up to which this node's replica is known to be complete. Null if this node was the
+             *     leader, so nothing can be missing, or if it has no replica.
              */
             as_of: string | null;
             /**
              * Format: int64
-             * @description Number of events in the replica of this node.
+             * @description Number of events in this node's replica.
              */
             events: number;
-            /** @description What happens to it. */
+            /** @description What happens to the shard. */
             fate: components["schemas"]["ShardFate"];
             /**
              * Format: int64
-             * @description Number of events that the last leader had counted beyond these. Null if this node has not
-             *     heard from that leader since it started.
+             * @description Number of events that the last leader had counted but this node's replica lacks. Null if
+             *     this node has not heard from that leader since it started.
              */
             missing: number | null;
             /** @description Names of the nodes where it can be recovered, if `fate` is `elsewhere`. */
             on: string[];
             /**
              * Format: int32
-             * @description Number of the shard.
+             * @description Shard number.
              */
             shard: number;
         };
@@ -5271,11 +5353,11 @@ export interface components {
         RecoverRequest: {
             /** @description Only return what would be recovered, and what is missing. */
             dry_run?: boolean;
-            /** @description Whether shards without any remaining replica may start again empty. Their events are lost. */
+            /** @description Whether shards with no remaining replica may be recreated empty. Their events are lost. */
             give_up?: boolean;
             /**
-             * @description Names of all nodes that cannot be reached, as a dry run returns them. They must be lost for
-             *     good: they can never come back with their data.
+             * @description Names of all unreachable nodes, as returned by a dry run. They must be permanently lost,
+             *     because they can never rejoin with their data.
              */
             lost?: string[];
         };
@@ -5283,7 +5365,7 @@ export interface components {
         Refusal: components["schemas"]["Rejection"] & {
             /**
              * Format: int32
-             * @description Position in the array, or among the non-empty lines, from 0.
+             * @description Zero-based position in the array or among the non-empty lines.
              */
             index: number;
         };
@@ -5298,11 +5380,11 @@ export interface components {
          */
         RejectCode: "not_an_object" | "bad_json" | "missing_field" | "wrong_type" | "bad_name" | "bad_value" | "bad_timestamp" | "future" | "expired" | "too_large" | "too_deep" | "unknown_schema" | "not_allowed" | "schema_mismatch";
         /**
-         * @description Why one event was rejected. The sender is told, and the dead-letter store keeps it with the
-         *     event.
+         * @description Why an event was rejected. The reason is returned to the sender and stored with the event as a
+         *     dead letter.
          */
         Rejection: {
-            /** @description Identifies the reason, for programs. */
+            /** @description A machine-readable reason code. */
             code: components["schemas"]["RejectCode"];
             /** @description What is wrong with the event, and what to do about it. */
             detail: string;
@@ -5313,16 +5395,16 @@ export interface components {
         RemoveRequest: {
             /** @description Only return the steps, without carrying them out. */
             dry_run?: boolean;
-            /** @description Name or id of the node. It must be lost for good, or drained and empty. */
+            /** @description Name or id of the node. It must be permanently lost, or drained and empty. */
             node: string;
         };
-        /** @description An event that was counted without a value that could not be read. */
+        /** @description An event that was counted after an unreadable value was dropped. */
         Repaired: {
-            /** @description Which value was left out, and why. */
+            /** @description Which value was dropped, and why. */
             detail: string;
             /**
              * Format: int32
-             * @description Position in the array, or among the non-empty lines, from 0.
+             * @description Zero-based position in the array or among the non-empty lines.
              */
             index: number;
         };
@@ -5342,12 +5424,12 @@ export interface components {
             ended: string | null;
             /**
              * Format: int64
-             * @description Number of events that have to be read.
+             * @description Total number of events to read.
              */
             events: number;
             /** @description Why it failed. Null if it has not. */
             failure: string | null;
-            /** @description Days that stay as they are, with the reason. */
+            /** @description Days that are left unchanged, with the reason. */
             left_out: components["schemas"]["DaysLeftOut"][];
             /** @description Name of the metric. */
             metric: string;
@@ -5358,14 +5440,17 @@ export interface components {
             read: number;
             /** @description State of the replay. */
             state: components["schemas"]["ReplayState"];
-            /** @description Why it is waiting: a file cannot be read. Null if it is not waiting. */
+            /** @description Why it is blocked: a file cannot be read. Null if it is not blocked. */
             waits: string | null;
         };
         /** @description The metric and days to recompute. */
         ReplayRequest: {
             /** @description Only return which days can be recomputed. */
             dry_run?: boolean;
-            /** @description The first day, as a date or a time within it. By default all days with events. */
+            /**
+             * @description The first day, as a date or any time on that day. By default, all days with events are
+             *     included.
+             */
             from?: string | null;
             /** @description Name of a defined metric. */
             metric: string;
@@ -5374,7 +5459,7 @@ export interface components {
         };
         /** @description Replays. */
         Replays: {
-            /** @description The last replay of each metric, by name. */
+            /** @description The most recent replay of each metric, sorted by name. */
             data: components["schemas"]["Replay"][];
         };
         /**
@@ -5386,7 +5471,7 @@ export interface components {
         RestoreRequest: {
             /**
              * Format: int64
-             * @description Number of the version.
+             * @description Version number.
              */
             version: number;
         };
@@ -5395,97 +5480,99 @@ export interface components {
          * @enum {string}
          */
         ResultType: "matrix" | "vector" | "scalar" | "string";
-        /** @description How many people came back, by cohort. */
+        /** @description How many people returned, by cohort. */
         RetentionAnswer: {
-            /** @description The cohorts, in order of time. */
+            /** @description The cohorts, in chronological order. */
             data: components["schemas"]["Cohort"][];
             /**
-             * @description Mean share of people who came back, for each period. Cohorts count by their size, and only
-             *     if the period is over for them. Null if it is over for none.
+             * @description Mean retention rate for each period, weighted by cohort size. Only cohorts for which the
+             *     period has ended are included. Null if it has not ended for any cohort.
              */
             mean: (number | null)[];
             receipt: components["schemas"]["JourneyReceipt"];
         };
-        /** @description How many people of a cohort came back in one period. */
+        /** @description How many people in a cohort returned in one period. */
         RetentionCell: {
-            /**
-             * @description Whether the period is over for everybody in the cohort. Until then, more people may come
-             *     back.
-             */
+            /** @description Whether the period has ended for everyone in the cohort. Until then, more people may return. */
             complete: boolean;
             /**
              * Format: int64
-             * @description Number of people who came back.
+             * @description Number of people who returned.
              */
             people: number;
             /**
              * Format: double
-             * @description Their share of the cohort, from 0 to 1. Null if the cohort is empty.
+             * @description Share of the cohort that returned, from 0 to 1. Null if the cohort is empty.
              */
             share: number | null;
         };
-        /** @description The result of sending dead letters again. */
+        /** @description The result of retrying dead letters. */
         Retried: {
             /**
              * Format: int64
-             * @description Newly counted events.
+             * @description Number of newly counted events.
              */
             accepted: number;
             /**
              * Format: int64
-             * @description Events that had been counted before.
+             * @description Number of events that were already counted.
              */
             duplicates: number;
             /**
              * Format: int64
-             * @description Events that cannot be retried because only their beginning was stored.
+             * @description Number of events that cannot be retried because they were truncated when stored.
              */
             not_retryable: number;
-            /** @description Why events were rejected again, for the first of them. */
+            /** @description Why events were rejected again, for up to the first 1,000. */
             rejected: components["schemas"]["RefusedAgain"][];
             /**
              * Format: int64
-             * @description Dead letters that were processed.
+             * @description Number of dead letters that were processed.
              */
             retried: number;
             /**
              * Format: int64
-             * @description Events that were rejected again.
+             * @description Number of events that were rejected again.
              */
             still_rejected: number;
         };
-        /** @description Which dead letters to send again; all of them by default. */
+        /** @description Which dead letters to retry. Defaults to all of them. */
         RetryRequest: {
-            /** @description Name of an event, instead of `ids`: all its dead letters. */
+            /** @description Retry all dead letters with this event name. Use instead of `ids`. */
             event?: string | null;
-            /** @description Ids of dead letters, as in the list. */
+            /** @description Ids of dead letters, as returned by `GET /v1/dead-letters`. */
             ids?: (string | number)[] | null;
         };
         /** @enum {string} */
         Role: "leader" | "follower" | "learner";
-        /** @description Options for replacing a key. */
+        /** @description Options for rotating a key. */
         RotateRequest: {
             /**
-             * @description How long the old key continues to work, such as `7d`, which is the default. `0s` ends it
-             *     immediately.
+             * @description How long the old key keeps working. Defaults to `7d`. `0s` expires it immediately.
              * @default null
              * @example 7d
              */
             overlap: string;
         };
-        /** @description One row of an answer. */
+        /** @description One row of a query result. */
         Row: {
             /** @description Values of the same step and group in the earlier range. Absent without `compare`. */
             compare?: components["schemas"]["Compared"];
-            /** @description The time range that the values cover, if it is not the requested one (`receipt.rounded`). */
+            /**
+             * @description The time range that the values cover, if it differs from the requested range
+             *     (`receipt.rounded`).
+             */
             covers?: components["schemas"]["Covered"];
-            /** @description Value of each `group_by` dimension; null if events have none. Absent without `group_by`. */
+            /**
+             * @description Value of each `group_by` dimension, or null for events without that dimension. Absent
+             *     without `group_by`.
+             */
             group?: {
                 [key: string]: string | null;
             };
             /**
-             * @description Whether this row combines all groups beyond `top`. Its group is called `Other`, or
-             *     differently if there is a real group of that name. Absent if false.
+             * @description Whether this row combines all groups beyond `top`. Its group is named `Other`, or another
+             *     name if a real group has that one. Absent if false.
              */
             rest?: boolean;
             /**
@@ -5525,14 +5612,14 @@ export interface components {
             began: string;
             /**
              * Format: int64
-             * @description How much of it is done, in bytes.
+             * @description Number of bytes processed so far.
              */
             done_bytes: number;
-            /** @description Whether the size is only computed, without copying anything. */
+            /** @description Whether this is a dry run, which computes the size without copying anything. */
             dry_run: boolean;
             /**
              * Format: int64
-             * @description How much of that had to be copied, because no earlier backup has it, in bytes.
+             * @description Number of bytes copied so far because no earlier backup contains them.
              */
             new_bytes: number;
             /**
@@ -5546,12 +5633,12 @@ export interface components {
              */
             total_bytes: number | null;
         };
-        /** @description Queries that are running or waiting. */
+        /** @description Running and queued queries. */
         RunningQueries: {
             /** @description The queries, oldest first. */
             data: components["schemas"]["RunningQuery"][];
         };
-        /** @description A query that is running or waiting for its turn. */
+        /** @description A running or queued query. */
         RunningQuery: {
             /**
              * Format: int64
@@ -5559,13 +5646,13 @@ export interface components {
              */
             age_ms: number;
             /**
-             * @description IP address of the client; for IPv6 its /64 network. Null for live queries, which several
+             * @description IP address of the client, or its /64 network for IPv6. Null for live queries, which several
              *     clients may share.
              */
             client: string | null;
             /** @description Id for `DELETE /v1/queries/{id}`. */
             id: string;
-            /** @description Kind of the query. */
+            /** @description Type of query. */
             kind: components["schemas"]["QueryKind"];
             /** @description Name of the node that received the query. */
             node: string;
@@ -5574,14 +5661,17 @@ export interface components {
              *     expression, or an SQL statement.
              */
             question: string;
-            /** @description Progress. Shards count once for each part of the query; 0 while it waits for its turn. */
+            /**
+             * @description Progress of the query. Each shard is counted once per part of the query. The counts are 0
+             *     while the query is queued.
+             */
             shards: components["schemas"]["ShardsAnswered"];
         };
-        /** @description Differences of the same field and kind. */
+        /** @description Differences of one type in one field. */
         SchemaDifference: {
-            /** @description Kind of the difference. */
+            /** @description Type of difference. */
             code: components["schemas"]["DifferenceCode"];
-            /** @description An example, as a sentence. */
+            /** @description A human-readable example. */
             detail: string;
             /**
              * Format: int64
@@ -5590,7 +5680,7 @@ export interface components {
             events: number;
             /** @description Name of the property. */
             field: string;
-            /** @description Sources that sent these events. Null stands for events without a source. */
+            /** @description Sources that sent these events. Null represents events without a source. */
             sources: (string | null)[];
         };
         /** @description Statistics about a property in the sampled events. */
@@ -5601,10 +5691,13 @@ export interface components {
             name: string;
             /**
              * Format: double
-             * @description Share of the events with this property, from 0 to 1. Null does not count.
+             * @description Share of events that have this property, from 0 to 1. Null values do not count.
              */
             share: number;
-            /** @description Types of the values, each with its share of these events, from 0 to 1. */
+            /**
+             * @description The observed value types, each with its share of the events that have this property, from 0
+             *     to 1.
+             */
             types: {
                 [key: string]: number;
             };
@@ -5616,7 +5709,7 @@ export interface components {
              * @description Number of events that were checked.
              */
             checked: number;
-            /** @description Kinds of differences, most frequent first. */
+            /** @description Types of differences, most frequent first. */
             differences: components["schemas"]["SchemaDifference"][];
             /**
              * Format: int64
@@ -5626,34 +5719,37 @@ export interface components {
         };
         /** @description The result of registering a schema. */
         SchemaRegistered: {
-            /** @description Whether the schema was only tried. */
+            /** @description Whether this was a dry run, which tests the schema without saving it. */
             dry_run: boolean;
-            /** @description Number of samples that match an older schema, and are checked against that one. */
+            /**
+             * @description Number of samples that fall under an older schema version and are checked against that
+             *     version instead.
+             */
             older: number;
-            /** @description The schema as it is now, or would be. */
+            /** @description The registered schema, or the schema that would be registered in a dry run. */
             schema: components["schemas"]["EventSchema"];
             /**
              * Format: date-time
-             * @description When the oldest of these samples arrived. Null if there are none.
+             * @description When the oldest sample arrived. Null if there are no samples.
              */
             since: string | null;
-            /** @description How the samples of the last day on this node differ from it. */
+            /** @description How this node's samples from the past day differ from the schema. */
             trial: components["schemas"]["SchemaFindings"];
         };
         /** @description Events with their schemas. */
         Schemas: {
-            /** @description One entry for each event name, by name. */
+            /** @description One entry per event name, sorted by name. */
             data: components["schemas"]["SchemasOfEvent"][];
         };
-        /** @description The schemas of an event name. */
+        /** @description The schemas for an event name. */
         SchemasOfEvent: {
             /** @description Name of the event. */
             event: string;
             /** @description Number of samples from the last day that this node has stored. */
             samples: number;
             /**
-             * @description Its schemas, newest first. Older ones apply to clients that still send older versions. Empty
-             *     if the event has none.
+             * @description The event's schemas, newest first. Older schemas apply to clients that still send older
+             *     versions. Empty if the event has none.
              */
             schemas: components["schemas"]["HeldSchema"][];
         };
@@ -5670,7 +5766,7 @@ export interface components {
             schema: components["schemas"]["EventSchema"];
             /**
              * Format: date-time
-             * @description When the oldest of them arrived.
+             * @description When the oldest sample arrived.
              */
             since: string;
         };
@@ -5678,55 +5774,60 @@ export interface components {
         SchemaWarning: components["schemas"]["EventDifference"] & {
             /**
              * Format: int32
-             * @description Position in the array, or among the non-empty lines, from 0.
+             * @description Zero-based position in the array or among the non-empty lines.
              */
             index: number;
         };
         /**
-         * @description What an API key is allowed to do. `ingest`: send events; such a key reads nothing, so it may be
-         *     public, as in a web page. `query`: run queries. `sql`: run SQL statements, which can read all
-         *     data of the tenant. `admin`: everything, including keys and metric definitions.
+         * @description What an API key is allowed to do. `ingest`: send events. Such a key cannot read anything, so it
+         *     can be public, for example in a web page. `query`: run queries. `sql`: run SQL statements, which
+         *     can read all of the tenant's data. `admin`: everything, including managing keys and metric
+         *     definitions.
          * @enum {string}
          */
         Scope: "ingest" | "query" | "sql" | "admin";
         /** @description Sessions by time and group. */
         SessionsAnswer: {
-            /** @description Rows in order of time, then by size of the group. All groups beyond `top` come last, as one. */
+            /**
+             * @description Rows sorted by time, then by group size. Groups beyond `top` are combined into one, which
+             *     comes last.
+             */
             data: components["schemas"]["SessionsRow"][];
             receipt: components["schemas"]["JourneyReceipt"];
         };
-        /** @description Sessions of one group in one step of time. */
+        /** @description Sessions for one group in one time step. */
         SessionsRow: {
             /**
              * Format: double
-             * @description Share of the sessions with only one event, from 0 to 1. Null without sessions.
+             * @description Share of sessions with only one event, from 0 to 1. Null if there are no sessions.
              */
             bounce_rate: number | null;
             /**
              * Format: double
-             * @description Average number of events. Null without sessions.
+             * @description Average number of events per session. Null if there are no sessions.
              */
             events_per_session: number | null;
             /**
-             * @description Value of each `group_by` dimension in the first event of the sessions. Absent without
-             *     `group_by`, and if the row combines all groups beyond `top`.
+             * @description Value of each `group_by` dimension, taken from the first event of each session. Absent
+             *     without `group_by`, or if the row combines all groups beyond `top`.
              */
             group?: {
                 [key: string]: string | null;
             };
             /**
              * Format: int64
-             * @description Sessions of more than 24 hours. They are usually machines, or pages that nobody closed.
+             * @description Number of sessions longer than 24 hours. These are usually automated clients or pages left
+             *     open.
              */
             long: number;
             /**
              * Format: double
-             * @description Median duration in seconds, from the first event to the last. Null without sessions.
+             * @description Median duration in seconds, from the first event to the last. Null if there are no sessions.
              */
             median_duration_s: number | null;
             /**
              * Format: int64
-             * @description Number of people who had them. Null with `by=id`.
+             * @description Number of people with sessions. Null with `by=id`.
              */
             people: number | null;
             /** @description Whether this row combines all groups beyond `top`. Absent if false. */
@@ -5742,82 +5843,83 @@ export interface components {
              */
             time?: string;
         };
-        /**
-         * @description The result of changing settings.
-         *     Whether nothing was changed.
-         */
+        /** @description The result of changing settings. */
         SettingsChanged: {
-            /** @description Version of the settings, which increases with every change. */
+            /** @description Whether this was a dry run, which changes nothing. */
             dry_run: boolean;
+            /** @description The settings. */
             settings: components["schemas"]["ClusterSetting"][];
-            /** @description Steps that the cluster now carries out by itself. */
+            /** @description Steps that the cluster now carries out automatically. */
             steps: components["schemas"]["MoveStep"][];
             /**
              * Format: int64
-             * @description The settings.
+             * @description Version of the settings, incremented on every change.
              */
             version: number;
         };
-        /** @description A change of settings. */
+        /** @description A settings update. */
         SettingsRequest: {
-            /** @description Only check the change, and return the steps that would follow. */
+            /** @description Only validate the change and return the steps that it would trigger. */
             dry_run?: boolean;
-            /** @description New values by name, as text or numbers. All other settings stay as they are. */
+            /** @description New values by setting name, as strings or numbers. All other settings are left unchanged. */
             set: {
                 [key: string]: string;
             };
             /**
              * Format: int64
-             * @description Version that the change is based on. It is refused if that is not the current one. By
-             *     default it is.
+             * @description Version that the update is based on. The update is rejected if this version is not current.
+             *     If omitted, the version is not checked.
              */
             version?: number | null;
         };
         /**
-         * @description How serious an incident is. Channels pass it on.
+         * @description Severity of the rule's incidents. It is passed on to the channels.
          * @enum {string}
          */
         Severity: "critical" | "error" | "warning" | "info";
         /** @description Number of shards, by state. */
         ShardCounts: {
-            /** @description Shards that have a leader and take writes. */
+            /** @description Number of shards that have a leader and accept writes. */
             leading: number;
-            /** @description Shards that stopped on this node because of an error. */
+            /** @description Number of shards that stopped on this node because of an error. */
             stopped: number;
-            /** @description All shards. */
+            /** @description Total number of shards. */
             total: number;
         };
         /**
-         * @description What happens to a shard. `here`: it continues with the replica of this node. `elsewhere`:
-         *     another node has the last or a newer replica, so recover it there. `lost`: there is no replica
+         * @description What happens to a shard. `here`: it continues from this node's replica. `elsewhere`: another
+         *     node has the only remaining replica or a newer one, so recover it there. `lost`: no replica is
          *     left.
          * @enum {string}
          */
         ShardFate: "here" | "elsewhere" | "lost";
-        /**
-         * @description How many shards took part in an answer.
-         *     Shards that were queried.
-         */
+        /** @description How many shards contributed to a result. */
         ShardsAnswered: {
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Number of shards that responded.
+             */
             answered: number;
             /**
              * Format: int32
-             * @description Shards that answered.
+             * @description Number of shards that were queried.
              */
             asked: number;
         };
         /** @description A channel, without its secrets. */
         ShownChannel: {
-            /** @description Why that message was given up. Null if it was delivered. */
+            /** @description Why delivery of the last message was abandoned. Null if it was delivered. */
             failure: string | null;
-            /** @description Host that receives the messages. The rest of the address may be secret. */
+            /**
+             * @description Host that receives the messages. The rest of the address is omitted because it may be
+             *     secret.
+             */
             host: string;
             /** @description `slack`, `pagerduty`, `webhook` or `email`. */
             kind: string;
             /**
              * Format: date-time
-             * @description When the last message was sent or given up. Null if there was none.
+             * @description When the last message was delivered or abandoned. Null if there was none.
              */
             last: string | null;
             /** @description Name of the channel. */
@@ -5825,7 +5927,7 @@ export interface components {
         };
         /** @description A silence. */
         Silence: {
-            /** @description Only groups with these values are silenced, by dimension. Empty for all. */
+            /** @description Dimension values that a group must have to be silenced. If empty, all groups are silenced. */
             labels: {
                 [key: string]: string;
             };
@@ -5837,23 +5939,23 @@ export interface components {
              */
             until: string | null;
             weekly: components["schemas"]["WeeklySilence"] | null;
-            /** @description The reason, for other people. */
+            /** @description A human-readable reason for the silence. */
             why: string;
         };
         /** @description What to silence, and for how long. */
         SilenceRequest: {
             /**
-             * @description How long the silence lasts, such as `2h`. By default until it is lifted.
+             * @description How long the silence lasts, such as `2h`. By default, it lasts until it is lifted.
              * @example 2h
              */
             for?: string;
-            /** @description Only silence groups with these values, by dimension. */
+            /** @description Only silence groups with these dimension values. */
             labels?: {
                 [key: string]: string;
             };
-            /** @description Only silence these hours of the week. */
+            /** @description Only apply the silence during these hours of the week. */
             weekly?: components["schemas"]["WeeklySilence"];
-            /** @description The reason, for other people. */
+            /** @description A human-readable reason for the silence. */
             why?: string;
         };
         /** @description Silences. */
@@ -5871,11 +5973,11 @@ export interface components {
                  */
                 type: "text" | "integer" | "number" | "boolean" | "timestamp" | "date" | "interval" | "list" | "map";
             }[];
-            /** @description Whether there are more rows than `max_rows`, or than an answer can have. */
+            /** @description Whether rows were omitted because the result exceeded `max_rows` or the maximum response size. */
             is_truncated: boolean;
-            /** @description What the answer covers. */
+            /** @description What the result covers. */
             receipt: {
-                /** @description Whether the answer includes every write that was acknowledged before. */
+                /** @description Whether the result includes every write acknowledged before the request. */
                 complete: boolean;
                 /** @description Tables for which the metric engine computed the result, so that no file had to be read. */
                 counted: string[];
@@ -5884,13 +5986,13 @@ export interface components {
                 sources: string[];
                 /**
                  * Format: date-time
-                 * @description Event time up to which all events that arrived in time are included. Null if no table was read.
+                 * @description Event time up to which all on-time events are included. Null if no table was read.
                  */
                 watermark: string | null;
             };
             /** @description Number of rows. */
             row_count: number;
-            /** @description One list for each row, with a value for each column. Times are written as RFC 3339. */
+            /** @description One array per row, with one value per column. Times are in RFC 3339 format. */
             rows: unknown[][];
             /** @description Duration of the statement, in milliseconds. */
             took_ms: number;
@@ -5898,24 +6000,24 @@ export interface components {
         /** @description An SQL statement with its parameters. */
         SqlBody: {
             /**
-             * @description Maximum number of rows. If there are more, the answer has `is_truncated`. Without a maximum,
-             *     an incomplete table in CSV or Arrow is refused.
+             * @description Maximum number of rows. If there are more, `is_truncated` is set in the response. If
+             *     omitted, a CSV or Arrow request fails rather than returning a truncated table.
              */
             max_rows?: number;
             /**
-             * @description Values for `$name` in the statement: texts, numbers, booleans, and lists of these. Times are
-             *     texts.
+             * @description Values for `$name` placeholders in the statement: strings, numbers, booleans, or arrays of
+             *     these. Pass times as strings.
              */
             parameters?: Record<string, never>;
             /**
-             * @description The statement. It can only read.
+             * @description The SQL statement. It must be read-only.
              * @example select event, count(*) from events group by event
              */
             query: string;
             /**
-             * @description Settings of the statement. `{"metric_engine": false}` reads everything from files, even what
-             *     the metric engine could compute. `{"remote_aggregation": false}` has other nodes send their
-             *     files instead of aggregating them.
+             * @description Settings for the statement. `{"metric_engine": false}` reads everything from files, even
+             *     what the metric engine could compute. `{"remote_aggregation": false}` makes other nodes send
+             *     their files instead of aggregating them.
              */
             settings?: Record<string, never>;
         };
@@ -5935,7 +6037,7 @@ export interface components {
                 name: string;
             }[];
         };
-        /** @description A successful answer in the format of Prometheus. */
+        /** @description A successful response in Prometheus format. */
         Success_BTreeMap_String_Vec_Metadata: {
             data: {
                 [key: string]: {
@@ -5951,12 +6053,12 @@ export interface components {
             infos?: string[];
             /** @description Always `success`. */
             status: components["schemas"]["SuccessStatus"];
-            /** @description What may be wrong with the result. Absent if there is nothing. */
+            /** @description Possible problems with the result. Absent if there are none. */
             warnings?: string[];
         };
-        /** @description A successful answer in the format of Prometheus. */
+        /** @description A successful response in Prometheus format. */
         Success_PrometheusBuildInfo: {
-            /** @description Version information, in the format of Prometheus. */
+            /** @description Version information, in Prometheus format. */
             data: {
                 /** @description Always empty. */
                 branch: string;
@@ -5969,8 +6071,8 @@ export interface components {
                 /** @description Version of this node. */
                 revision: string;
                 /**
-                 * @description Version of Prometheus with a similar API. Grafana uses it to decide which requests it can
-                 *     send.
+                 * @description The Prometheus version whose API this one resembles. Grafana uses it to decide which
+                 *     requests it can send.
                  */
                 version: string;
             };
@@ -5978,16 +6080,16 @@ export interface components {
             infos?: string[];
             /** @description Always `success`. */
             status: components["schemas"]["SuccessStatus"];
-            /** @description What may be wrong with the result. Absent if there is nothing. */
+            /** @description Possible problems with the result. Absent if there are none. */
             warnings?: string[];
         };
-        /** @description A successful answer in the format of Prometheus. */
+        /** @description A successful response in Prometheus format. */
         Success_PrometheusResult: {
             /** @description The result of a PromQL expression. */
             data: {
                 /**
-                 * @description Depends on the type. `matrix`: series with `values`. `vector`: series with a `value`.
-                 *     `scalar` and `string`: a single `[time, value]`.
+                 * @description The shape depends on `resultType`. `matrix`: series with `values`. `vector`: series with a
+                 *     `value`. `scalar` and `string`: a single `[time, value]`.
                  */
                 result: unknown[];
                 /** @description Type of the result. */
@@ -5997,10 +6099,10 @@ export interface components {
             infos?: string[];
             /** @description Always `success`. */
             status: components["schemas"]["SuccessStatus"];
-            /** @description What may be wrong with the result. Absent if there is nothing. */
+            /** @description Possible problems with the result. Absent if there are none. */
             warnings?: string[];
         };
-        /** @description A successful answer in the format of Prometheus. */
+        /** @description A successful response in Prometheus format. */
         Success_Vec_BTreeMap_String_String: {
             data: {
                 [key: string]: string;
@@ -6009,17 +6111,17 @@ export interface components {
             infos?: string[];
             /** @description Always `success`. */
             status: components["schemas"]["SuccessStatus"];
-            /** @description What may be wrong with the result. Absent if there is nothing. */
+            /** @description Possible problems with the result. Absent if there are none. */
             warnings?: string[];
         };
-        /** @description A successful answer in the format of Prometheus. */
+        /** @description A successful response in Prometheus format. */
         Success_Vec_String: {
             data: string[];
             /** @description Notes about the result. Absent if there are none. */
             infos?: string[];
             /** @description Always `success`. */
             status: components["schemas"]["SuccessStatus"];
-            /** @description What may be wrong with the result. Absent if there is nothing. */
+            /** @description Possible problems with the result. Absent if there are none. */
             warnings?: string[];
         };
         /**
@@ -6027,33 +6129,33 @@ export interface components {
          * @enum {string}
          */
         SuccessStatus: "success";
-        /** @description A value that changed in another way than all others. */
+        /** @description A value that changed differently from the rest. */
         Suspect: {
             /** @description Name of the property. */
             dimension: string;
             /**
              * Format: double
-             * @description Number of events that there would be if it had changed like all others.
+             * @description Number of events expected if this value had changed like the rest.
              */
             expected: number;
             /**
              * Format: double
-             * @description Number of events with this value since then.
+             * @description Number of events with this value since the change began.
              */
             now: number;
             /**
              * Format: date-time
-             * @description When the change began, which may be long before the alert noticed it.
+             * @description When the change began, which may be long before the alert fired.
              */
             since: string;
-            /** @description The value. Null stands for events without the property. */
+            /** @description The value. Null represents events without the property. */
             value: string | null;
         };
         /** @description A tenant. */
         Tenant: {
-            /** @description Number of metrics that it has defined. */
+            /** @description Number of metrics that the tenant has defined. */
             definitions: number;
-            /** @description Number of its keys. */
+            /** @description Number of keys that the tenant has. */
             keys: number;
             /** @description Its limits. */
             limits: components["schemas"]["Limits"];
@@ -6070,7 +6172,7 @@ export interface components {
         };
         /** @description Tenants. */
         Tenants: {
-            /** @description The tenants, by name. */
+            /** @description The tenants, sorted by name. */
             data: components["schemas"]["Tenant"][];
         };
         /** @description Usage of a tenant. */
@@ -6085,20 +6187,20 @@ export interface components {
             /** @description Name of the tenant. */
             tenant: string;
         };
-        /** @description A variable: a value of a dimension that people choose above the panels. */
+        /** @description A dashboard variable: a selector above the panels for choosing a dimension value. */
         Variable: {
             /**
-             * @description Value that is chosen at first. Without it, all values are shown.
+             * @description The initially selected value. If omitted, all values are shown.
              * @example DE
              */
             default?: string;
             /**
-             * @description Dimension that is filtered.
+             * @description Dimension to filter by.
              * @example country_code
              */
             dimension: string;
             /**
-             * @description Name of the choice on the page.
+             * @description Label of the selector.
              * @example Country
              */
             label: string;
@@ -6113,7 +6215,7 @@ export interface components {
             /** @description Unit of `count`. */
             unit: string;
         };
-        /** @description Hours of the week in some time zone. */
+        /** @description A recurring weekly time window in a given time zone. */
         WeeklySilence: {
             /**
              * @description The days on which the silence begins, `mon` to `sun`. An empty list means every day.
@@ -6143,13 +6245,13 @@ export interface components {
         };
         /** @description The permissions of a caller. */
         WhoAmI: {
-            /** @description Id of the key. Null if none was needed. */
+            /** @description Id of the key. Null if no key was required. */
             key: string | null;
-            /** @description Restrictions of the key. */
+            /** @description Restrictions on the key. */
             narrowing: components["schemas"]["Narrowing"];
             /** @description Whether this node needs a key for every request. */
             needs_key: boolean;
-            /** @description Whether the caller may administer the cluster, with the data of all tenants. */
+            /** @description Whether the caller may administer the cluster, including the data of all tenants. */
             runs_the_cluster: boolean;
             /** @description What the caller may do. */
             scopes: components["schemas"]["Scope"][];
@@ -6161,13 +6263,13 @@ export interface components {
     parameters: never;
     requestBodies: never;
     headers: {
-        /** @description Cursor for the next page. Absent on the last one. */
+        /** @description Cursor for the next page. Absent on the last page. */
         Cursor: string;
-        /** @description The receipt of the answer as JSON, if the body cannot contain it. */
+        /** @description The receipt as JSON, for response formats that cannot include it in the body. */
         Receipt: {
             "application/json": components["schemas"]["Receipt"];
         };
-        /** @description Identifies the request in answers, logs and dead letters. It is the client's own `X-Request-Id`, or a generated one. */
+        /** @description Identifies the request in responses, logs and dead letters. Taken from the client's `X-Request-Id` header, or generated. */
         RequestId: string;
         /** @description How many seconds to wait before sending the request again. */
         RetryAfter: number;
@@ -6229,7 +6331,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6288,13 +6390,13 @@ export interface operations {
     get_daily: {
         parameters: {
             query?: {
-                /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
                 /** @description Last day, in UTC, inclusive; today by default. */
                 end?: string;
-                /** @description Maximum number of rows. If there are more, the `Tallymesh-Cursor` header has the cursor for them. */
+                /** @description Maximum number of rows. If there are more, the `Tallymesh-Cursor` header contains the cursor for the next page. */
                 limit?: number;
-                /** @description Only events of this source. */
+                /** @description Only events from this source. */
                 source?: string;
                 /** @description First day, in UTC. */
                 start?: string;
@@ -6305,7 +6407,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Rows in order of day, then event name. */
+            /** @description Rows sorted by day, then by event name. */
             200: {
                 headers: {
                     "Tallymesh-Cursor": components["headers"]["Cursor"];
@@ -6343,7 +6445,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6436,7 +6538,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -6510,7 +6612,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6569,17 +6671,17 @@ export interface operations {
     send_events_old_address: {
         parameters: {
             query?: {
-                /** @description Time of the client's clock when it sent the request, in epoch milliseconds. If it differs from the node's clock by a minute or more, the times of all events are corrected by the difference. */
+                /** @description The client's clock time when it sent the request, in epoch milliseconds. If it differs from the node's clock by a minute or more, all event times are adjusted by the difference. */
                 sent_at?: number;
             };
             header?: {
                 /** @description Compression of the body. */
                 "Content-Encoding"?: "gzip" | "zstd" | "lz4" | "identity";
-                /** @description A unique key of this request, so that it is safe to repeat. Events without an id get one made of this key and their position. */
+                /** @description A unique key that makes the request safe to retry. Events without an id get one derived from this key and their position. */
                 "Idempotency-Key"?: string;
-                /** @description A label for an import. The events get it as their property `import_label`, and the whole import can be deleted by it. */
+                /** @description A label for an import. It is added to each event as the `import_label` property, and can be used to delete the whole import. */
                 "Import-Label"?: string;
-                /** @description Schema version of all events without `schema_version`. `X-Schema-Version` means the same. */
+                /** @description Schema version for events that have no `schema_version`. `X-Schema-Version` is an alias. */
                 "Schema-Version"?: string;
             };
             path?: never;
@@ -6594,7 +6696,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Events were counted now or earlier. Rejected events are listed. */
+            /** @description The events were counted, by this request or an earlier one. Any rejected events are listed. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6630,7 +6732,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6808,7 +6910,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6883,7 +6985,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Access to the files, and the supported endpoints. */
+            /** @description File access settings and the supported endpoints. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -6919,7 +7021,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7020,7 +7122,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7124,7 +7226,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7137,7 +7239,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7241,7 +7343,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7254,7 +7356,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7360,7 +7462,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7373,7 +7475,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7491,7 +7593,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7504,7 +7606,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7605,7 +7707,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7664,37 +7766,37 @@ export interface operations {
     get_numbers: {
         parameters: {
             query?: {
-                /** @description What to compute. `count`: the sum of the events' weights, which is their number unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the field `value`, or from another one as in `sum(properties.amount)`, which the answer calls `sum`, too. They are null if no event has a value; `sum`, `avg` and percentiles respect weights. Percentiles interpolate linearly between the closest ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including those without a `user_id`; who gets one later still counts once. It cannot be combined with others. `unique(properties.account)`: the number of distinct values. */
+                /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
                 agg?: string;
-                /** @description Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is. */
+                /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
                 /** @description Only events with this value. `country`, `device` and every other dimension of the metric can be used as a parameter. */
                 country?: string;
-                /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
                 /** @description Only events with this value. `country`, `device` and every other dimension of the metric can be used as a parameter. */
                 device?: string;
-                /** @description Only events that match. `dimension:value`; `dimension:a|b` for one of several values; `!dimension:value` for all others; `dimension:` for events without it; `dimension:""` for the empty text. `path*=price` matches texts that contain it, `path^=/docs` those that begin with it, `path$=.html` those that end with it, and `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
+                /** @description Includes only matching events. `dimension:value` matches one value, `dimension:a|b` any of several values, `!dimension:value` all other values, `dimension:` events without the dimension, and `dimension:""` the empty string. `path*=price` matches a substring, `path^=/docs` a prefix, `path$=.html` a suffix, and `path~=^/blog/[0-9]+$` a regular expression. Put `(?i)` before the values to ignore case: `path*=(?i)price|cost`. The dimensions are the same as for `group_by`. Escape special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Dimensions to group by. `event` is one, and so is every property of the events. If no metric counts by it, the events themselves are read, for as long as they are stored (`retention.raw`). Write a comma in a name as `\,`. */
+                /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the answer has a `cursor`. In tables (`format`) and with `top`, the default is all rows. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
                 limit?: number;
-                /** @description Name of a metric, of which the answer then has one number, or one for each group, largest first. A plural stands for its singular. Without `name`, the answer has the node's own metrics in the format of Prometheus. */
+                /** @description Name of a metric. The response contains a single value, or one value per group, largest first. Plural names resolve to their singular form. Without `name`, the response contains the node's own metrics in Prometheus format. */
                 name?: string;
-                /** @description Order of the rows; `-` is descending. `value` means the first aggregate. Rows with the same value are in order of time, then of group. */
+                /** @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group. */
                 order?: "time" | "-time" | "value" | "-value";
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
-                /** @description Adds one row for each step of time, in order of time. Steps without events have one, too, up to the current step. */
+                /** @description Returns one row per time step, in chronological order. Steps without events are included, up to the current step. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description The `token` from the response to a write. The answer then includes that write, or the query fails with `write_not_visible`. */
+                /** @description The `token` from a write response. The result is guaranteed to include that write; otherwise, the query fails with `write_not_visible`. */
                 token?: string;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -7705,7 +7807,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description With `name`: one number, or one for each group. Without it: the metrics of the node. */
+            /** @description With `name`: a single value, or one per group. Without `name`: the node's own metrics. */
             200: {
                 headers: {
                     "Tallymesh-Cursor": components["headers"]["Cursor"];
@@ -7744,7 +7846,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7837,7 +7939,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -7911,7 +8013,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -7976,7 +8078,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description A short text. */
+            /** @description A short message. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8013,7 +8115,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8026,7 +8128,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8056,7 +8158,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8101,7 +8203,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8162,7 +8264,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8175,7 +8277,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8205,7 +8307,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8250,7 +8352,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8277,7 +8379,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The result in the format of Prometheus. */
+            /** @description The result, in Prometheus format. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8314,7 +8416,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8327,7 +8429,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8357,7 +8459,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8402,7 +8504,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8429,7 +8531,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The result in the format of Prometheus. */
+            /** @description The result, in Prometheus format. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8466,7 +8568,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8479,7 +8581,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8509,7 +8611,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8554,7 +8656,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8624,7 +8726,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8637,7 +8739,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8667,7 +8769,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8712,7 +8814,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8779,7 +8881,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8792,7 +8894,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8822,7 +8924,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8867,7 +8969,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8930,7 +9032,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8943,7 +9045,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -8973,7 +9075,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9018,7 +9120,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9035,7 +9137,7 @@ export interface operations {
             query?: {
                 /** @description Maximum number of results; 0 means all. */
                 limit?: number;
-                /** @description Name of a metric; all by default. */
+                /** @description Name of a metric. Defaults to all metrics. */
                 metric?: string;
             };
             header?: never;
@@ -9081,7 +9183,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9094,7 +9196,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9124,7 +9226,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9169,7 +9271,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9186,7 +9288,7 @@ export interface operations {
             query: {
                 /** @description A PromQL expression. */
                 query: string;
-                /** @description The time of the evaluation: unix seconds or RFC 3339; now by default. */
+                /** @description Evaluation time: unix seconds or RFC 3339. Defaults to now. */
                 time?: string;
                 /** @description Maximum duration of the query: seconds, or a duration such as `10s`. */
                 timeout?: string;
@@ -9234,7 +9336,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9247,7 +9349,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9277,7 +9379,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9322,7 +9424,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9385,7 +9487,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9398,7 +9500,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9428,7 +9530,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9473,7 +9575,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9542,7 +9644,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9555,7 +9657,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9585,7 +9687,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9630,7 +9732,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9693,7 +9795,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9706,7 +9808,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9736,7 +9838,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9781,7 +9883,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9848,7 +9950,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9861,7 +9963,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9891,7 +9993,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9936,7 +10038,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -9999,7 +10101,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10012,7 +10114,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10042,7 +10144,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10087,7 +10189,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10104,14 +10206,14 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Part of the status. */
+                /** @description The status section to return. */
                 what: "config" | "flags" | "runtimeinfo" | "tsdb" | "walreplay";
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The status in the format of Prometheus. */
+            /** @description The status, in Prometheus format. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10148,7 +10250,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10161,7 +10263,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10191,7 +10293,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10236,7 +10338,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10294,7 +10396,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10307,7 +10409,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10337,7 +10439,7 @@ export interface operations {
                 };
                 content?: never;
             };
-            /** @description `execution`: something in the expression is not supported or cannot be computed; the error names it. */
+            /** @description `execution`: part of the expression is not supported or cannot be evaluated; the error says which part. */
             422: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10382,7 +10484,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `timeout` or `unavailable`: a shard did not answer, or the node or this client has too many requests. `canceled`: somebody cancelled the query. */
+            /** @description `timeout` or `unavailable`: a shard did not respond, or the node or this client has too many requests. `canceled`: the query was cancelled. */
             503: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10397,7 +10499,7 @@ export interface operations {
     get_ready: {
         parameters: {
             query?: {
-                /** @description `all`: the node is only ready when its replicas have caught up, too. Use this to restart one node after another. */
+                /** @description With `all`, the node is ready only once its replicas have also caught up. Use this for rolling restarts. */
                 copies?: "all";
             };
             header?: never;
@@ -10442,7 +10544,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10584,7 +10686,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10643,7 +10745,7 @@ export interface operations {
     put_alert: {
         parameters: {
             query?: {
-                /** @description Version that the change is based on. It is refused if that is not the current one. By default any version is replaced. */
+                /** @description Version that the update is based on. The update is rejected if this version is not current. If omitted, any version is replaced. */
                 version?: number;
             };
             header?: never;
@@ -10695,7 +10797,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10708,7 +10810,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10747,7 +10849,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10827,7 +10929,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -10918,7 +11020,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10931,7 +11033,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -10957,7 +11059,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11119,7 +11221,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11132,7 +11234,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11158,7 +11260,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11273,7 +11375,7 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Name of the rule, or `*` for silences of all rules. */
+                /** @description Name of the rule, or `*` for global silences. */
                 name: string;
             };
             cookie?: never;
@@ -11316,7 +11418,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11329,7 +11431,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11355,7 +11457,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11510,7 +11612,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11579,7 +11681,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The incidents that there would have been. */
+            /** @description The incidents the rule would have opened. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11615,7 +11717,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11734,7 +11836,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -11768,7 +11870,7 @@ export interface operations {
             query?: {
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
             };
             header?: never;
@@ -11813,7 +11915,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11826,7 +11928,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11944,7 +12046,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11957,7 +12059,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -11983,7 +12085,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12141,7 +12243,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12154,7 +12256,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12180,7 +12282,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12335,7 +12437,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12396,9 +12498,9 @@ export interface operations {
             query?: {
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
             };
             header?: never;
@@ -12443,7 +12545,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12456,7 +12558,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12536,7 +12638,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -12610,7 +12712,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12678,7 +12780,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The newest 2,000 changes, or 1 MiB of them. */
+            /** @description The newest 2,000 changes, up to 1 MiB. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12715,7 +12817,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12843,7 +12945,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12948,7 +13050,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12961,7 +13063,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -12987,7 +13089,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13106,7 +13208,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The backup will end in a moment. */
+            /** @description The backup will stop shortly. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13142,7 +13244,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13243,7 +13345,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13351,7 +13453,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13519,7 +13621,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13627,7 +13729,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13640,7 +13742,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13666,7 +13768,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13824,7 +13926,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13837,7 +13939,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -13863,7 +13965,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14021,7 +14123,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14034,7 +14136,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14060,7 +14162,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14215,7 +14317,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14316,7 +14418,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14385,7 +14487,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The steps that follow. */
+            /** @description The resulting steps. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14421,7 +14523,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14557,7 +14659,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The steps that follow. */
+            /** @description The resulting steps. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14593,7 +14695,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14729,7 +14831,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The steps that follow. */
+            /** @description The resulting steps. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14765,7 +14867,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -14937,7 +15039,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15073,7 +15175,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The steps that follow. */
+            /** @description The resulting steps. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15109,7 +15211,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15277,7 +15379,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15336,7 +15438,7 @@ export interface operations {
     get_dashboard_document: {
         parameters: {
             query?: {
-                /** @description Number of an earlier version. By default the newest is returned. */
+                /** @description An earlier version to return. Defaults to the newest version. */
                 version?: number;
             };
             header?: never;
@@ -15384,7 +15486,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15397,7 +15499,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15474,7 +15576,7 @@ export interface operations {
             };
             header?: never;
             path: {
-                /** @description Name of the dashboard, for its URL. */
+                /** @description Name of the dashboard, used in its URL. */
                 name: string;
             };
             cookie?: never;
@@ -15485,7 +15587,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The saved dashboard. With `dry_run`, the one that exists already. */
+            /** @description The saved dashboard. With `dry_run`, the existing dashboard. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15521,7 +15623,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15534,7 +15636,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15560,7 +15662,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15718,7 +15820,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15731,7 +15833,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15757,7 +15859,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15919,7 +16021,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15932,7 +16034,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -15958,7 +16060,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16116,7 +16218,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16129,7 +16231,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16188,7 +16290,7 @@ export interface operations {
     list_dead_letters: {
         parameters: {
             query?: {
-                /** @description The `cursor` of the last page, to get the next one. */
+                /** @description The `cursor` from the previous page, to fetch the next page. */
                 cursor?: string;
                 /** @description Maximum number of dead letters on a page. */
                 limit?: number;
@@ -16235,7 +16337,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16325,7 +16427,7 @@ export interface operations {
             path?: never;
             cookie?: never;
         };
-        /** @description Which dead letters to send again. An empty body means all of them. */
+        /** @description Which dead letters to retry. An empty body retries all of them. */
         requestBody?: {
             content: {
                 "application/json": components["schemas"]["RetryRequest"] | null;
@@ -16368,7 +16470,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16536,7 +16638,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16644,7 +16746,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16816,7 +16918,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -16987,7 +17089,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17000,7 +17102,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17126,9 +17228,9 @@ export interface operations {
     get_events: {
         parameters: {
             query?: {
-                /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
-                /** @description Only events that match; written as in a query. Every property and id can be used: `user_id:ada`, `plan:pro`. Repeatable. */
+                /** @description Includes only matching events, using the query filter syntax. Any property or id can be used, such as `user_id:ada` or `plan:pro`. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
@@ -17136,15 +17238,15 @@ export interface operations {
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
                 /** @description Time range that ends now, such as `24h`, or a calendar period, such as `today`. Use either `range` or `from`. */
                 range?: string;
-                /** @description Only events that contain this text anywhere, in upper or lower case. */
+                /** @description Only events that contain this text anywhere (case-insensitive). */
                 search?: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
                 /** @description IANA time zone for dates in `from` and `to`. */
                 tz?: string;
@@ -17195,7 +17297,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17288,7 +17390,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -17320,23 +17422,23 @@ export interface operations {
     send_events: {
         parameters: {
             query?: {
-                /** @description Time of the client's clock when it sent the request, in epoch milliseconds. If it differs from the node's clock by a minute or more, the times of all events are corrected by the difference. */
+                /** @description The client's clock time when it sent the request, in epoch milliseconds. If it differs from the node's clock by a minute or more, all event times are adjusted by the difference. */
                 sent_at?: number;
             };
             header?: {
                 /** @description Compression of the body. */
                 "Content-Encoding"?: "gzip" | "zstd" | "lz4" | "identity";
-                /** @description A unique key of this request, so that it is safe to repeat. Events without an id get one made of this key and their position. */
+                /** @description A unique key that makes the request safe to retry. Events without an id get one derived from this key and their position. */
                 "Idempotency-Key"?: string;
-                /** @description A label for an import. The events get it as their property `import_label`, and the whole import can be deleted by it. */
+                /** @description A label for an import. It is added to each event as the `import_label` property, and can be used to delete the whole import. */
                 "Import-Label"?: string;
-                /** @description Schema version of all events without `schema_version`. `X-Schema-Version` means the same. */
+                /** @description Schema version for events that have no `schema_version`. `X-Schema-Version` is an alias. */
                 "Schema-Version"?: string;
             };
             path?: never;
             cookie?: never;
         };
-        /** @description Events. `application/ndjson` and `application/jsonl` also mean one object per line. With `text/plain`, or without a content type, the format is detected. A CloudEvent may also be sent in binary mode, with its attributes in `ce-` headers and its data as JSON. */
+        /** @description The events. `application/ndjson` and `application/jsonl` are also accepted for one object per line. With `text/plain` or no content type, the format is detected automatically. A CloudEvent may also be sent in binary mode, with its attributes in `ce-` headers and its data as JSON. */
         requestBody: {
             content: {
                 "application/cloudevents-batch+json": components["schemas"]["CloudEvent"][];
@@ -17347,7 +17449,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Events were counted now or earlier. Rejected events are listed. */
+            /** @description The events were counted, by this request or an earlier one. Any rejected events are listed. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17383,7 +17485,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17529,7 +17631,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What is deleted, or would be. */
+            /** @description The deletion, or its plan for a dry run. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17565,7 +17667,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17578,7 +17680,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17684,7 +17786,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -17772,7 +17874,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17841,7 +17943,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What is deleted, and what stays. */
+            /** @description What is deleted and what is retained. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17877,7 +17979,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17890,7 +17992,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -17996,7 +18098,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -18052,7 +18154,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Everything that was waiting for the file continues. */
+            /** @description Operations blocked on the file resume. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18088,7 +18190,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18101,7 +18203,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18227,47 +18329,47 @@ export interface operations {
     get_funnel: {
         parameters: {
             query: {
-                /** @description `on`: an answer that was computed in the last ten seconds may be reused. `cache_age_ms` in the receipt says how old it is. */
+                /** @description With `on`, a result computed in the last ten seconds may be reused. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
-                /** @description `people`: each person counts once, with the attempt that led furthest. `entries`: each first step counts. `sessions`: each session with a first step counts. */
+                /** @description What to count. `people`: each person once, based on the attempt that got furthest. `entries`: every occurrence of the first step. `sessions`: every session that contains the first step. */
                 count?: "people" | "entries" | "sessions";
-                /** @description Events that must not happen between the steps: `refund`, or `refund@2-3` for steps 2 and 3 only. Such people are counted as `excluded`. */
+                /** @description Events that must not occur between the steps: `refund`, or `refund@2-3` for between steps 2 and 3 only. People with such an event are counted as `excluded`. */
                 exclude?: string;
-                /** @description Only events that match, whatever the step; written as in a query. Every property can be used. Repeatable. */
+                /** @description Includes only matching events, in every step, using the query filter syntax. Any property can be used. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description How much earlier than the previous step a step may be, because the clocks of browsers and servers differ. It does not apply to people with an event that matches two steps. */
+                /** @description Tolerance for clock skew between browsers and servers: how much earlier than the previous step a step may occur. It does not apply to people with an event that matches two steps. */
                 grace?: string;
                 /** @description Fields and properties to group by. Each person is in one group. */
                 group_by?: string[];
-                /** @description `ordered`: the steps have to follow in this order. `strict`: and without other events in between. `any`: in any order; the second step is then whichever came second. */
+                /** @description `ordered`: the steps must occur in the given order. `strict`: in the given order, with no other events in between. `any`: in any order, so the second step is whichever occurred second. */
                 order?: "ordered" | "strict" | "any";
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range in which people enter: one that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
+                /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description For a faster estimate, only one person in n is evaluated, and the numbers are multiplied by n. It is rounded up to a power of two, which the receipt says. */
+                /** @description Evaluates only one in n people and multiplies the counts by n, for a faster estimate. The value is rounded up to a power of two and reported in the receipt. */
                 sample?: number;
-                /** @description Also return numbers by time of entry, in steps of this width, aligned to `tz`. */
+                /** @description Also returns counts by entry time, in steps of this size, aligned to `tz`. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
-                /** @description Maximum time from each step to the next. One value for all, or one for each: `10m,1h`. */
+                /** @description Maximum time from each step to the next. Give one value for all transitions, or one per transition, such as `10m,1h`. */
                 step_window?: string;
-                /** @description The steps of the funnel, in order: 2 to 20 events or defined metrics, separated by commas. `a|b` is either of two events, and `page_view{page:/pricing}` an event that matches filters. Write `\` before a comma, `|` or `{` that is part of a name. */
+                /** @description The funnel steps, in order: 2 to 20 events or defined metrics, separated by commas. `a|b` matches either of two events, and `page_view{page:/pricing}` matches an event with filters. Use `\` to escape a comma, `|` or `{` in a name. */
                 steps: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description Number of groups in the answer: those in which most people entered. All others are combined into one, which has `rest`. */
+                /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
-                /** @description Which event determines the group of a person: the first step (`entry`), the `first` event that has the dimension, or the `last` one up to the end of the attempt. */
+                /** @description Which event determines a person's group: the first step (`entry`), the `first` event that has the dimension, or the `last` such event up to the end of the attempt. */
                 touch?: "entry" | "first" | "last";
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
                 /** @description First day of the week, for `step=1w` and ranges such as `this_week`. */
                 week_start?: "monday" | "tuesday" | "wednesday" | "thursday" | "friday" | "saturday" | "sunday";
-                /** @description Maximum time from the first step to the last. Only the first step has to be in the time range. `session`: all steps have to be in one session, which ends after 30 minutes without an event. */
+                /** @description The conversion window: the maximum time from the first step to the last. Only the first step must be in the time range. With `session`, all steps must be in one session, which ends after 30 minutes of inactivity. */
                 window?: string;
             };
             header?: never;
@@ -18312,7 +18414,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18405,7 +18507,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -18437,47 +18539,47 @@ export interface operations {
     explain_funnel: {
         parameters: {
             query: {
-                /** @description Number of a step, from 1: people who did not reach it. */
+                /** @description A step number, starting at 1. Selects people by their outcome at that step (`state`); by default, people who did not reach it. */
                 at?: number;
-                /** @description `on`: an answer that was computed in the last ten seconds may be reused. `cache_age_ms` in the receipt says how old it is. */
+                /** @description With `on`, a result computed in the last ten seconds may be reused. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
-                /** @description `people`: each person counts once, with the attempt that led furthest. `entries`: each first step counts. `sessions`: each session with a first step counts. */
+                /** @description What to count. `people`: each person once, based on the attempt that got furthest. `entries`: every occurrence of the first step. `sessions`: every session that contains the first step. */
                 count?: "people" | "entries" | "sessions";
-                /** @description Events that must not happen between the steps: `refund`, or `refund@2-3` for steps 2 and 3 only. Such people are counted as `excluded`. */
+                /** @description Events that must not occur between the steps: `refund`, or `refund@2-3` for between steps 2 and 3 only. People with such an event are counted as `excluded`. */
                 exclude?: string;
-                /** @description Only events that match, whatever the step; written as in a query. Every property can be used. Repeatable. */
+                /** @description Includes only matching events, in every step, using the query filter syntax. Any property can be used. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description How much earlier than the previous step a step may be, because the clocks of browsers and servers differ. It does not apply to people with an event that matches two steps. */
+                /** @description Tolerance for clock skew between browsers and servers: how much earlier than the previous step a step may occur. It does not apply to people with an event that matches two steps. */
                 grace?: string;
                 /** @description Fields and properties to group by. Each person is in one group. */
                 group_by?: string[];
                 /** @description Maximum number of people. */
                 limit?: number;
-                /** @description `ordered`: the steps have to follow in this order. `strict`: and without other events in between. `any`: in any order; the second step is then whichever came second. */
+                /** @description `ordered`: the steps must occur in the given order. `strict`: in the given order, with no other events in between. `any`: in any order, so the second step is whichever occurred second. */
                 order?: "ordered" | "strict" | "any";
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range in which people enter: one that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
+                /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description For a faster estimate, only one person in n is evaluated, and the numbers are multiplied by n. It is rounded up to a power of two, which the receipt says. */
+                /** @description Evaluates only one in n people and multiplies the counts by n, for a faster estimate. The value is rounded up to a power of two and reported in the receipt. */
                 sample?: number;
-                /** @description What happened to the people at step `at`. `dropped`: they did not reach it in time. `open`: they still may. `excluded`: an excluded event came in between. `reached`: they reached it. */
+                /** @description The outcome at step `at` to select. `dropped`: people who did not reach it in time. `open`: people who can still reach it. `excluded`: people stopped by an excluded event. `reached`: people who reached it. */
                 state?: "dropped" | "open" | "excluded" | "reached";
-                /** @description Also return numbers by time of entry, in steps of this width, aligned to `tz`. */
+                /** @description Also returns counts by entry time, in steps of this size, aligned to `tz`. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
-                /** @description Maximum time from each step to the next. One value for all, or one for each: `10m,1h`. */
+                /** @description Maximum time from each step to the next. Give one value for all transitions, or one per transition, such as `10m,1h`. */
                 step_window?: string;
-                /** @description The steps of the funnel, in order: 2 to 20 events or defined metrics, separated by commas. `a|b` is either of two events, and `page_view{page:/pricing}` an event that matches filters. Write `\` before a comma, `|` or `{` that is part of a name. */
+                /** @description The funnel steps, in order: 2 to 20 events or defined metrics, separated by commas. `a|b` matches either of two events, and `page_view{page:/pricing}` matches an event with filters. Use `\` to escape a comma, `|` or `{` in a name. */
                 steps: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description Number of groups in the answer: those in which most people entered. All others are combined into one, which has `rest`. */
+                /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
-                /** @description Which event determines the group of a person: the first step (`entry`), the `first` event that has the dimension, or the `last` one up to the end of the attempt. */
+                /** @description Which event determines a person's group: the first step (`entry`), the `first` event that has the dimension, or the `last` such event up to the end of the attempt. */
                 touch?: "entry" | "first" | "last";
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -18485,7 +18587,7 @@ export interface operations {
                 user?: string;
                 /** @description First day of the week, for `step=1w` and ranges such as `this_week`. */
                 week_start?: "monday" | "tuesday" | "wednesday" | "thursday" | "friday" | "saturday" | "sunday";
-                /** @description Maximum time from the first step to the last. Only the first step has to be in the time range. `session`: all steps have to be in one session, which ends after 30 minutes without an event. */
+                /** @description The conversion window: the maximum time from the first step to the last. Only the first step must be in the time range. With `session`, all steps must be in one session, which ends after 30 minutes of inactivity. */
                 window?: string;
             };
             header?: never;
@@ -18494,7 +18596,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The people, beginning with those who entered last. */
+            /** @description The people, most recent entrants first. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18530,7 +18632,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18623,7 +18725,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -18697,7 +18799,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18765,7 +18867,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The values that changed in another way than all others. */
+            /** @description The values that changed differently from the rest. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18801,7 +18903,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18814,7 +18916,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -18894,7 +18996,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -18968,7 +19070,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19073,7 +19175,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19244,7 +19346,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19257,7 +19359,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19432,7 +19534,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19445,7 +19547,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19571,11 +19673,11 @@ export interface operations {
     watch_answers: {
         parameters: {
             query?: {
-                /** @description The `id` of the last message that the client received, if it cannot send the header `Last-Event-ID`. */
+                /** @description The `id` of the last message received, for clients that cannot send the `Last-Event-ID` header. */
                 last_event_id?: string;
-                /** @description A built-in query: what would follow `/v1/named/`, URL-encoded as a whole. Repeatable; positions continue after those of `query`. `active_users` also has the current number, in a row without a time. */
+                /** @description A built-in query: the part of its URL after `/v1/named/`, URL-encoded as a whole. Repeatable; these are numbered after the `query` parameters. `active_users` also includes the current value, in a row without a time. */
                 named?: string[];
-                /** @description The query string of a `GET /v1/query`, URL-encoded as a whole. Repeatable; the messages name a query by its position, from 0. */
+                /** @description The query string of a `GET /v1/query` request, URL-encoded as a whole. Repeatable; messages identify a query by its zero-based position. */
                 query?: string[];
             };
             header?: never;
@@ -19584,7 +19686,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description An endless stream of messages. */
+            /** @description A continuous stream of messages. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19620,7 +19722,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19633,7 +19735,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19713,7 +19815,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -19787,7 +19889,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19888,7 +19990,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -19947,19 +20049,19 @@ export interface operations {
     get_named: {
         parameters: {
             query?: {
-                /** @description Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is. */
+                /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description The `token` from the response to a write. The answer then includes that write, or the query fails with `write_not_visible`. */
+                /** @description The `token` from a write response. The result is guaranteed to include that write; otherwise, the query fails with `write_not_visible`. */
                 token?: string;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -19978,7 +20080,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The answer. */
+            /** @description The result. */
             200: {
                 headers: {
                     "Tallymesh-Cursor": components["headers"]["Cursor"];
@@ -19991,7 +20093,7 @@ export interface operations {
                     "text/csv": string;
                 };
             };
-            /** @description The numbers have not changed since the version in `If-None-Match`. */
+            /** @description The result has not changed since the version in `If-None-Match`. */
             304: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20025,7 +20127,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20038,7 +20140,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20118,7 +20220,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -20152,12 +20254,12 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Name of the query, for its URL. */
+                /** @description Name of the query, used in its URL. */
                 query: string;
             };
             cookie?: never;
         };
-        /** @description The SQL as text, or in JSON. */
+        /** @description The SQL, as plain text or JSON. */
         requestBody: {
             content: {
                 "application/json": components["schemas"]["NamedText"];
@@ -20202,7 +20304,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20215,7 +20317,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20241,7 +20343,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20399,7 +20501,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20412,7 +20514,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20438,7 +20540,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `conflict`: somebody else changed it meanwhile. */
+            /** @description `conflict`: another request changed it first. */
             412: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20596,7 +20698,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20609,7 +20711,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20710,7 +20812,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20769,27 +20871,27 @@ export interface operations {
     get_paths: {
         parameters: {
             query?: {
-                /** @description The field or property that makes the steps of the paths. */
+                /** @description The field or property whose values form the steps of each path. */
                 by?: string;
                 /** @description Number of steps. */
                 depth?: number;
-                /** @description Only events that match, whatever the step; written as in a query. Every property can be used. Repeatable. */
+                /** @description Includes only matching events, in every step, using the query filter syntax. Any property can be used. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Longest pause between two events of the same session or path. */
+                /** @description Maximum time between two consecutive events in the same session or path. */
                 gap?: string;
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range in which people enter: one that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
+                /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description The event that people start with: an event, `a|b`, or an event with filters, as in the steps of a funnel. Without it, paths start with any event. */
+                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. If omitted, paths start with any event. */
                 start?: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description Number of groups in the answer: those in which most people entered. All others are combined into one, which has `rest`. */
+                /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -20838,7 +20940,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -20931,7 +21033,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -21012,7 +21114,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21150,7 +21252,7 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Id of the user, as in `user_id` of events. */
+                /** @description Id of the user, as in an event's `user_id`. */
                 user: string;
             };
             cookie?: never;
@@ -21193,7 +21295,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21206,7 +21308,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21308,7 +21410,7 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Id of the user, as in `user_id` of events. */
+                /** @description Id of the user, as in an event's `user_id`. */
                 user: string;
             };
             cookie?: never;
@@ -21355,7 +21457,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21368,7 +21470,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21506,7 +21608,7 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Id of the user, as in `user_id` of events. */
+                /** @description Id of the user, as in an event's `user_id`. */
                 user: string;
             };
             cookie?: never;
@@ -21549,7 +21651,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21562,7 +21664,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21668,7 +21770,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Queries that are running or waiting for their turn. */
+            /** @description Running and queued queries. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21704,7 +21806,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21808,7 +21910,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21821,7 +21923,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -21880,57 +21982,57 @@ export interface operations {
     query: {
         parameters: {
             query?: {
-                /** @description What to compute. `count`: the sum of the events' weights, which is their number unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the field `value`, or from another one as in `sum(properties.amount)`, which the answer calls `sum`, too. They are null if no event has a value; `sum`, `avg` and percentiles respect weights. Percentiles interpolate linearly between the closest ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including those without a `user_id`; who gets one later still counts once. It cannot be combined with others. `unique(properties.account)`: the number of distinct values. */
+                /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
                 agg?: string[];
-                /** @description Answer as of an earlier moment, without events that arrived later. Written like `from`; a `range` ends there. This reads the events themselves, for as long as they are stored (`retention.raw`). If some are gone, the receipt says `complete: false`. */
+                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`. */
                 as_of?: string;
-                /** @description Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is. */
+                /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
-                /** @description Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: the period just before the range. `day`, `week`, `month`, `year`, or a length such as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of the earlier range. A period that is not over is compared with the same part of the earlier one. */
+                /** @description Adds values from an earlier period to each row, using the calendar in `tz`. `previous`: the period immediately before the range. `day`, `week`, `month`, `year`, or a duration such as `28d`, `4w` or `3mo`: the range shifted back by that amount. A date or time: the start of the earlier range. A period still in progress is compared with the same portion of the earlier period. */
                 compare?: string;
-                /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
-                /** @description `1` counts distinct `users` exactly, instead of estimating large numbers. This reads the events themselves, for as long as they are stored (`retention.raw`). Such an answer has no further pages: `limit` cuts it off. */
+                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. */
                 exact?: "0" | "1";
-                /** @description Whether steps without events get a row: `none`, rows with counts and sums of 0 (`zero`), or rows with `null`. */
+                /** @description How to fill steps that have no events. `none`: omit them. `zero`: return rows with counts and sums of 0. `null`: return rows with null values. */
                 fill?: "none" | "zero" | "null";
-                /** @description Only events that match. `dimension:value`; `dimension:a|b` for one of several values; `!dimension:value` for all others; `dimension:` for events without it; `dimension:""` for the empty text. `path*=price` matches texts that contain it, `path^=/docs` those that begin with it, `path$=.html` those that end with it, and `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
+                /** @description Includes only matching events. `dimension:value` matches one value, `dimension:a|b` any of several values, `!dimension:value` all other values, `dimension:` events without the dimension, and `dimension:""` the empty string. `path*=price` matches a substring, `path^=/docs` a prefix, `path$=.html` a suffix, and `path~=^/blog/[0-9]+$` a regular expression. Put `(?i)` before the values to ignore case: `path*=(?i)price|cost`. The dimensions are the same as for `group_by`. Escape special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
                 filter?: string[];
-                /** @description `json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local times for spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt and cursor are in headers; Arrow also has them in the metadata of the schema. */
+                /** @description Response format: `json`; `csv` (RFC 4180); `sheet`, which is CSV for spreadsheets, with a byte order mark and local times; or `arrow`, an Arrow IPC stream. For formats other than JSON, the receipt and cursor are returned in headers. Arrow also includes them in the schema metadata. */
                 format?: "json" | "csv" | "sheet" | "arrow";
-                /** @description A formula, instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. The name of a metric stands for the number of its events; `users(m)` or `sum(m, properties.amount)` for another aggregate, and `m{country:DE}` for events that match a filter. Allowed are `+ - * /`, numbers and parentheses. Names with characters other than letters, digits, `_` and `.` need quotation marks. Rows also contain the values that the formula uses. The result is null if the divisor is 0 or a value is unknown. */
+                /** @description A formula to use instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. A metric name evaluates to its event count. Use `users(m)` or `sum(m, properties.amount)` for other aggregates, and `m{country:DE}` to filter events. Formulas support `+ - * /`, numbers and parentheses. Quote names that contain characters other than letters, digits, `_` and `.`. Rows also contain the values that the formula uses. The result is null if a divisor is 0 or a value is unknown. */
                 formula?: string;
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Dimensions to group by. `event` is one, and so is every property of the events. If no metric counts by it, the events themselves are read, for as long as they are stored (`retention.raw`). Write a comma in a name as `\,`. */
+                /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the answer has a `cursor`. In tables (`format`) and with `top`, the default is all rows. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
-                /** @description Name of the value of the `formula` in rows. */
+                /** @description Name of the `formula` value in each row. */
                 name?: string;
-                /** @description Order of the rows; `-` is descending. `value` means the first aggregate. Rows with the same value are in order of time, then of group. */
+                /** @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group. */
                 order?: "time" | "-time" | "value" | "-value";
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
-                /** @description `total`: running total; each row includes all earlier steps of the range, and users who come again count once. A number n: moving average over n steps, up to and including that of the row. Both need a `step`. In a formula, they apply to the metrics that it uses. */
+                /** @description `total`: a running total, in which each row includes all earlier steps in the range and returning users count once. A number n: a moving average over n steps, ending with the row's own step. Both require `step`. With a formula, they apply to the metrics that it uses. */
                 running?: string;
-                /** @description Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct users. */
+                /** @description Size of each time step, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a size that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Distinct users are counted separately for each step. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description The `token` from the response to a write. The answer then includes that write, or the query fails with `write_not_visible`. */
+                /** @description The `token` from a write response. The result is guaranteed to include that write; otherwise, the query fails with `write_not_visible`. */
                 token?: string;
-                /** @description Number of groups in the answer: those with the highest value of the first aggregate over the whole range, each with all its steps. All other groups are combined into one, which is called `Other` (or differently if there is a real group of that name) and has `rest` in its rows. */
+                /** @description Number of groups to return, ranked by the first aggregate over the whole range. Each group is returned with all of its steps. The remaining groups are combined into one named `Other` (or another name if a real group has that one), and its rows are marked with `rest`. */
                 top?: number;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
-                /** @description Unit of the value of the `formula`, for the headings of tables. `%` multiplies the value by 100. */
+                /** @description Unit of the `formula` value, shown in table headings. `%` multiplies the value by 100. */
                 unit?: string;
                 /** @description First day of the week, for `step=1w` and ranges such as `this_week`. */
                 week_start?: "monday" | "tuesday" | "wednesday" | "thursday" | "friday" | "saturday" | "sunday";
@@ -21941,7 +22043,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The rows, in order of time and then group, unless `order` says otherwise. Without `step` and `group_by` there is one row. */
+            /** @description The rows, sorted by time and then by group unless `order` is set. Without `step` and `group_by`, there is a single row. */
             200: {
                 headers: {
                     "Tallymesh-Cursor": components["headers"]["Cursor"];
@@ -21981,7 +22083,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22074,7 +22176,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -22110,14 +22212,14 @@ export interface operations {
             path?: never;
             cookie?: never;
         };
-        /** @description One query, or several in a list called `queries`. */
+        /** @description One query, or several in a `queries` array. */
         requestBody: {
             content: {
                 "application/json": components["schemas"]["QueryBody"];
             };
         };
         responses: {
-            /** @description The answer, or one result for each query. */
+            /** @description The result, or one result per query. */
             200: {
                 headers: {
                     "Tallymesh-Cursor": components["headers"]["Cursor"];
@@ -22158,7 +22260,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22277,7 +22379,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -22309,59 +22411,59 @@ export interface operations {
     keep_query: {
         parameters: {
             query?: {
-                /** @description What to compute. `count`: the sum of the events' weights, which is their number unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the field `value`, or from another one as in `sum(properties.amount)`, which the answer calls `sum`, too. They are null if no event has a value; `sum`, `avg` and percentiles respect weights. Percentiles interpolate linearly between the closest ranks, each known to within 1 %. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including those without a `user_id`; who gets one later still counts once. It cannot be combined with others. `unique(properties.account)`: the number of distinct values. */
+                /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
                 agg?: string[];
                 /** @description Name of the metric. By default it is derived from the query. */
                 as?: string;
-                /** @description Answer as of an earlier moment, without events that arrived later. Written like `from`; a `range` ends there. This reads the events themselves, for as long as they are stored (`retention.raw`). If some are gone, the receipt says `complete: false`. */
+                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`. */
                 as_of?: string;
-                /** @description Whether the answer may come from the cache. `cache_age_ms` in the receipt says how old it is. */
+                /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
-                /** @description Adds the values of an earlier time to each row, by the calendar of `tz`. `previous`: the period just before the range. `day`, `week`, `month`, `year`, or a length such as `28d`, `4w` or `3mo`: the range that much earlier. A date or time: the start of the earlier range. A period that is not over is compared with the same part of the earlier one. */
+                /** @description Adds values from an earlier period to each row, using the calendar in `tz`. `previous`: the period immediately before the range. `day`, `week`, `month`, `year`, or a duration such as `28d`, `4w` or `3mo`: the range shifted back by that amount. A date or time: the start of the earlier range. A period still in progress is compared with the same portion of the earlier period. */
                 compare?: string;
-                /** @description The `cursor` of the last answer, to get the next page. All other parameters must be the same. */
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
-                /** @description `1` counts distinct `users` exactly, instead of estimating large numbers. This reads the events themselves, for as long as they are stored (`retention.raw`). Such an answer has no further pages: `limit` cuts it off. */
+                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. */
                 exact?: "0" | "1";
-                /** @description Whether steps without events get a row: `none`, rows with counts and sums of 0 (`zero`), or rows with `null`. */
+                /** @description How to fill steps that have no events. `none`: omit them. `zero`: return rows with counts and sums of 0. `null`: return rows with null values. */
                 fill?: "none" | "zero" | "null";
-                /** @description Only events that match. `dimension:value`; `dimension:a|b` for one of several values; `!dimension:value` for all others; `dimension:` for events without it; `dimension:""` for the empty text. `path*=price` matches texts that contain it, `path^=/docs` those that begin with it, `path$=.html` those that end with it, and `path~=^/blog/[0-9]+$` a regular expression. `(?i)` before the values ignores case: `path*=(?i)price|cost`. Dimensions are the same as for `group_by`. Write special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
+                /** @description Includes only matching events. `dimension:value` matches one value, `dimension:a|b` any of several values, `!dimension:value` all other values, `dimension:` events without the dimension, and `dimension:""` the empty string. `path*=price` matches a substring, `path^=/docs` a prefix, `path$=.html` a suffix, and `path~=^/blog/[0-9]+$` a regular expression. Put `(?i)` before the values to ignore case: `path*=(?i)price|cost`. The dimensions are the same as for `group_by`. Escape special characters as `\|`, `\:`, `\,` and `\"`. Repeatable; all filters must match. */
                 filter?: string[];
-                /** @description `json`; `csv` (RFC 4180); `sheet`, which is CSV with a byte order mark and local times for spreadsheets; or `arrow` for an Arrow IPC stream. Except for JSON, receipt and cursor are in headers; Arrow also has them in the metadata of the schema. */
+                /** @description Response format: `json`; `csv` (RFC 4180); `sheet`, which is CSV for spreadsheets, with a byte order mark and local times; or `arrow`, an Arrow IPC stream. For formats other than JSON, the receipt and cursor are returned in headers. Arrow also includes them in the schema metadata. */
                 format?: "json" | "csv" | "sheet" | "arrow";
-                /** @description A formula, instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. The name of a metric stands for the number of its events; `users(m)` or `sum(m, properties.amount)` for another aggregate, and `m{country:DE}` for events that match a filter. Allowed are `+ - * /`, numbers and parentheses. Names with characters other than letters, digits, `_` and `.` need quotation marks. Rows also contain the values that the formula uses. The result is null if the divisor is 0 or a value is unknown. */
+                /** @description A formula to use instead of `metric` and `agg`, such as `signup_completed / signup_started`. It is computed for each step and group. A metric name evaluates to its event count. Use `users(m)` or `sum(m, properties.amount)` for other aggregates, and `m{country:DE}` to filter events. Formulas support `+ - * /`, numbers and parentheses. Quote names that contain characters other than letters, digits, `_` and `.`. Rows also contain the values that the formula uses. The result is null if a divisor is 0 or a value is unknown. */
                 formula?: string;
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Dimensions to group by. `event` is one, and so is every property of the events. If no metric counts by it, the events themselves are read, for as long as they are stored (`retention.raw`). Write a comma in a name as `\,`. */
+                /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the answer has a `cursor`. In tables (`format`) and with `top`, the default is all rows. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
-                /** @description Name of the value of the `formula` in rows. */
+                /** @description Name of the `formula` value in each row. */
                 name?: string;
-                /** @description Order of the rows; `-` is descending. `value` means the first aggregate. Rows with the same value are in order of time, then of group. */
+                /** @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group. */
                 order?: "time" | "-time" | "value" | "-value";
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
-                /** @description `total`: running total; each row includes all earlier steps of the range, and users who come again count once. A number n: moving average over n steps, up to and including that of the row. Both need a `step`. In a formula, they apply to the metrics that it uses. */
+                /** @description `total`: a running total, in which each row includes all earlier steps in the range and returning users count once. A number n: a moving average over n steps, ending with the row's own step. Both require `step`. With a formula, they apply to the metrics that it uses. */
                 running?: string;
-                /** @description Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct users. */
+                /** @description Size of each time step, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a size that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Distinct users are counted separately for each step. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description The `token` from the response to a write. The answer then includes that write, or the query fails with `write_not_visible`. */
+                /** @description The `token` from a write response. The result is guaranteed to include that write; otherwise, the query fails with `write_not_visible`. */
                 token?: string;
-                /** @description Number of groups in the answer: those with the highest value of the first aggregate over the whole range, each with all its steps. All other groups are combined into one, which is called `Other` (or differently if there is a real group of that name) and has `rest` in its rows. */
+                /** @description Number of groups to return, ranked by the first aggregate over the whole range. Each group is returned with all of its steps. The remaining groups are combined into one named `Other` (or another name if a real group has that one), and its rows are marked with `rest`. */
                 top?: number;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
-                /** @description Unit of the value of the `formula`, for the headings of tables. `%` multiplies the value by 100. */
+                /** @description Unit of the `formula` value, shown in table headings. `%` multiplies the value by 100. */
                 unit?: string;
                 /** @description First day of the week, for `step=1w` and ranges such as `this_week`. */
                 week_start?: "monday" | "tuesday" | "wednesday" | "thursday" | "friday" | "saturday" | "sunday";
@@ -22372,7 +22474,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The metric, and the progress of counting its past. */
+            /** @description The metric and its backfill progress. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22408,7 +22510,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22527,7 +22629,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -22615,7 +22717,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22684,7 +22786,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The replay, or what it would do. */
+            /** @description The replay, or its plan for a dry run. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22720,7 +22822,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22891,7 +22993,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -22904,7 +23006,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23032,29 +23134,29 @@ export interface operations {
             query: {
                 /** @description `calendar`: days, weeks or months in the time zone `tz`. `rolling`: days or weeks from each person's own start. */
                 clock?: "calendar" | "rolling";
-                /** @description Which period people belong to. `first`: that of their first `start` within the time range. `every`: every period in which they did `start`. `ever`: like `first`, but without people who had already done `start` earlier, as far back as events are stored. */
+                /** @description How people are assigned to cohorts. `first`: by their first `start` event within the time range. `every`: to every period in which they had a `start` event. `ever`: like `first`, but excluding people with an earlier `start` event, as far back as events are stored. */
                 cohort?: "first" | "every" | "ever";
-                /** @description Only events that match, whatever the step; written as in a query. Every property can be used. Repeatable. */
+                /** @description Includes only matching events, in every step, using the query filter syntax. Any property can be used. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description `on`: people who came back in that period. `from`: people who came back in that period or later. */
+                /** @description `on`: people who returned in that period. `from`: people who returned in that period or later. */
                 mode?: "on" | "from";
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
                 /** @description Length of the periods. */
                 period?: "day" | "week" | "month";
                 /** @description Number of periods after the first one. */
                 periods?: number;
-                /** @description Time range in which people enter: one that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
+                /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description The event that counts as coming back; `*` means any event. */
+                /** @description The event that counts as a return. `*` means any event. */
                 return?: string;
-                /** @description The event that people start with: an event, `a|b`, or an event with filters, as in the steps of a funnel. Without it, paths start with any event. */
+                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. If omitted, paths start with any event. */
                 start: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -23067,7 +23169,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description People who came back, by cohort. */
+            /** @description Retention by cohort. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23103,7 +23205,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23196,7 +23298,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -23270,7 +23372,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23378,7 +23480,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23549,7 +23651,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23562,7 +23664,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23733,7 +23835,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23746,7 +23848,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23805,27 +23907,27 @@ export interface operations {
     get_sessions: {
         parameters: {
             query?: {
-                /** @description `gap`: a pause ends a session. `id`: a session is all events with one `session_id`. */
+                /** @description How sessions are defined. `gap`: a period of inactivity ends a session. `id`: a session consists of all events with the same `session_id`. */
                 by?: "gap" | "id";
-                /** @description Only sessions with an event that matches; they count with all their events. Repeatable. */
+                /** @description Includes only sessions that contain a matching event. All events in those sessions are counted. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Longest pause between two events of the same session or path. */
+                /** @description Maximum time between two consecutive events in the same session or path. */
                 gap?: string;
                 /** @description Fields and properties to group by. Each person is in one group. */
                 group_by?: string[];
-                /** @description What to do if a shard does not answer: `fail`, or `allow` an answer from the other shards, with `complete: false` in its receipt. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
                 partial?: "fail" | "allow";
-                /** @description Time range in which people enter: one that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
+                /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description Also return numbers by time of entry, in steps of this width, aligned to `tz`. */
+                /** @description Also returns counts by entry time, in steps of this size, aligned to `tz`. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description Number of groups in the answer: those in which most people entered. All others are combined into one, which has `rest`. */
+                /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -23838,7 +23940,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Sessions in order of time, then by size of the group. */
+            /** @description Sessions sorted by time, then by group size. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23874,7 +23976,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -23967,7 +24069,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -24041,7 +24143,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24110,7 +24212,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The settings, and the steps that follow. */
+            /** @description The settings and the resulting steps. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24146,7 +24248,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24314,7 +24416,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24373,7 +24475,7 @@ export interface operations {
     post_sql: {
         parameters: {
             query?: {
-                /** @description Format of the answer; the `Accept` header can say it, too. For CSV and Arrow, the receipt is in a header. */
+                /** @description Response format. It can also be set with the `Accept` header. For CSV and Arrow, the receipt is returned in a header. */
                 format?: "json" | "csv" | "arrow";
             };
             header?: never;
@@ -24428,7 +24530,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24547,7 +24649,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -24621,7 +24723,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24634,7 +24736,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24707,7 +24809,7 @@ export interface operations {
     watch_events: {
         parameters: {
             query?: {
-                /** @description Only events that match; written as in a query. Possible dimensions are `event`, `source`, `device_type`, `country_code`, `user_id`, `anonymous_id` and `session_id`. */
+                /** @description Includes only matching events, using the query filter syntax. The supported dimensions are `event`, `source`, `device_type`, `country_code`, `user_id`, `anonymous_id` and `session_id`. */
                 filter?: string[];
             };
             header?: never;
@@ -24716,7 +24818,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description An endless stream. */
+            /** @description A continuous stream. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24752,7 +24854,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24866,7 +24968,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -24971,7 +25073,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25146,7 +25248,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25159,7 +25261,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. */
+            /** @description `not_found`: not found. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25287,11 +25389,11 @@ export interface operations {
             query?: {
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description Time range that ends now, including the current minute: a whole number of `s`, `m`, `h`, `d` or `w`. Or a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which leaves out the current day. Use either `range` or `from`. */
+                /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
-                /** @description Width of the steps of time, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a width that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Each step has its own distinct users. */
+                /** @description Size of each time step, aligned to the time zone `tz`. `none`: one value for the whole range. `auto`: a size that gives at most a few hundred steps. `1w`: weeks that begin on `week_start`. `1mo`: calendar months. Distinct users are counted separately for each step. */
                 step?: "none" | "auto" | "1m" | "5m" | "15m" | "1h" | "1d" | "1w" | "1mo";
-                /** @description End of the time range, exclusive, written like `from`; now by default. */
+                /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -25341,7 +25443,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25354,7 +25456,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25434,7 +25536,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -25468,14 +25570,14 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description Id of the person, as in `user_id` or `anonymous_id` of the events. */
+                /** @description Id of the person, as in an event's `user_id` or `anonymous_id`. */
                 user: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description What is deleted, and what stays. */
+            /** @description What is deleted and what is retained. */
             200: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25511,7 +25613,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25524,7 +25626,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `not_found`: no such page. `unknown_metric`: unknown metric. */
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
             404: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25630,7 +25732,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the write of the token is not visible yet. */
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
             503: {
                 headers: {
                     "Retry-After": components["headers"]["RetryAfter"];
@@ -25718,7 +25820,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];
@@ -25817,7 +25919,7 @@ export interface operations {
                     };
                 };
             };
-            /** @description `forbidden`: this caller may not do that. */
+            /** @description `forbidden`: permission denied. */
             403: {
                 headers: {
                     "X-Request-Id": components["headers"]["RequestId"];

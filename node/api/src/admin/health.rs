@@ -283,7 +283,7 @@ fn of_history(app: &App) -> Vec<String> {
             since.join(" and ")
         )
     });
-    stays.into_iter().chain(status.warning).chain(gone).chain(raw_events_gone(app)).collect()
+    stays.into_iter().chain(status.warnings).chain(gone).chain(raw_events_gone(app)).collect()
 }
 
 /// Returns a message if raw events were deleted before their retention ended. The message

@@ -197,6 +197,8 @@ async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
     let is_whole = args.limit.is_none() && args.cursor.is_none();
     let mut asked = params(args);
     asked.extend(is_whole.then(|| ("limit", ROWS_MAX.to_string())));
+    // A saved table has no receipt that could name archived files.
+    asked.extend(args.partial.is_none().then(|| ("partial", "fail".to_owned())));
     let mut is_first = true;
     loop {
         let response = client.send(client.request(Method::GET, "/v1/query").query(&asked)).await?;

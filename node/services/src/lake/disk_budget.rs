@@ -2,11 +2,15 @@
 //! and make the node refuse events. If it takes more, open tables on this disk are deleted first,
 //! because they can be written again. Then the oldest raw events go, then the oldest minute
 //! windows, then the oldest hour windows. The newest data is never deleted.
+//!
+//! Deletion goes by time, and so takes everything older with it, wherever that is. If only this
+//! node's disk is short while a store has room, years in the store must not be lost for it. Data
+//! then moves to the store sooner, and nothing is deleted.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
@@ -30,9 +34,21 @@ const RAW_SHARE_MIN: u64 = 8;
 const TABLES_PAUSE_MS: i64 = 3_600_000;
 /// Each step deletes 1/N of the total time range, where N is this value.
 const STEPS: i64 = 16;
+/// However short the disk is, a shard keeps this many bytes of windows, and of raw events, out of
+/// the store. Moving less would only make many tiny files.
+const SHARD_BYTES_MIN: u64 = 256 << 10;
 /// Shards keep windows of a grain this much longer than their retention.
 const DROPPED_LATE_MS: [(Grain, i64); 2] =
     [(Grain::Minute, 2 * 3_600_000), (Grain::Hour, 2 * DAY_MS)];
+
+/// Where history takes more than its share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Over {
+    /// On this node's disk, which does not hold the store.
+    Node,
+    /// On the disk of the store's directory.
+    Store,
+}
 
 pub struct DiskBudget {
     disk: Arc<dyn Disk>,
@@ -43,6 +59,10 @@ pub struct DiskBudget {
     share: f64,
     thresholds: SpaceThresholds,
     next_ms: AtomicI64,
+    /// Whether history exceeded its share at the last check.
+    is_over: AtomicBool,
+    /// Lowered limit for the windows, and for the raw events, of a shard that are not in files.
+    shard_bytes_max: AtomicU64,
     /// Directory of the open-format tables on this disk. The next field is the time until which
     /// none may be written, in UTC milliseconds.
     tables_dir: PathBuf,
@@ -64,9 +84,25 @@ impl DiskBudget {
             share,
             thresholds,
             next_ms,
+            is_over: AtomicBool::new(false),
+            shard_bytes_max: AtomicU64::new(u64::MAX),
             tables_dir,
             tables_paused_until_ms,
         }
+    }
+
+    /// The bytes of windows, and of raw events, that a shard may keep out of files. It is lowered
+    /// while the disk is too small for `lake.hot` and `lake.raw`, and stays so until a restart.
+    pub fn shard_bytes_max(&self) -> u64 {
+        self.shard_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        self.is_over.load(Ordering::Relaxed).then(|| {
+            "history takes more than its share of a disk (lake.disk_max); use a larger disk, or \
+             lower lake.hot and lake.raw so that more of it moves to the store"
+                .to_owned()
+        })
     }
 
     /// Whether open-format tables may currently be written to this disk.
@@ -119,7 +155,8 @@ impl DiskBudget {
     }
 
     /// Checks the disk, and has the cluster delete the oldest history if it takes too much.
-    pub async fn enforce(&self, router: &ShardRouter, now_ms: i64) {
+    /// `store_takes_files` says that there is a store, and that uploads are not failing.
+    pub async fn enforce(&self, router: &ShardRouter, store_takes_files: bool, now_ms: i64) {
         if now_ms < self.next_ms.load(Ordering::Relaxed) {
             return;
         }
@@ -133,19 +170,27 @@ impl DiskBudget {
             return;
         }
         let tables_bytes = self.tables_bytes().await;
-        if tables_bytes > 0 && self.is_over(router, tables_bytes) && self.drop_tables(now_ms).await
-        {
+        let needs_room = tables_bytes > 0 && self.over(&router.status(), tables_bytes).is_some();
+        if needs_room && self.drop_tables(now_ms).await {
             return;
         }
-        if !self.is_over(router, 0) || !router.knows_history() {
+        let shards = router.status();
+        let over = self.over(&shards, 0);
+        self.is_over.store(over.is_some(), Ordering::Relaxed);
+        let Some(over) = over.filter(|_| router.knows_history()) else { return };
+        if over == Over::Node && (store_takes_files || stored_bytes(&shards) > 0) {
+            return self.move_sooner(&shards);
+        }
+        let with_stored = over == Over::Store;
+        if self.drop_raw_events(router, with_stored, now_ms).await {
             return;
         }
-        let has_store_dir = self.store_dir.is_some();
-        if self.drop_raw_events(router, has_store_dir, now_ms).await {
-            return;
-        }
+        let evicted = router.agreed().state().evicted;
         let oldest = DROPPED_LATE_MS.map(|(grain, late_ms)| {
-            (grain, late_ms, router.local().oldest_window_ms(grain, has_store_dir))
+            // A file stays until its last window is deleted, so continue from the last step.
+            let reached_ms = evicted.of(grain).map_or(i64::MIN, |ms| ms.saturating_sub(late_ms));
+            let oldest_ms = router.local().oldest_window_ms(grain, with_stored);
+            (grain, late_ms, oldest_ms.map(|oldest_ms| oldest_ms.max(reached_ms)))
         });
         let before = oldest.into_iter().find_map(|(grain, late_ms, oldest_ms)| {
             Some((grain, late_ms, drop_before(oldest_ms?, now_ms, KEPT_MIN_MS)?))
@@ -171,18 +216,26 @@ impl DiskBudget {
         }
     }
 
+    /// Halves what shards may keep out of files, so that more of it goes to the store.
+    fn move_sooner(&self, shards: &[ShardStatus]) {
+        let largest = shards.iter().map(|shard| shard.window_bytes.max(shard.history.raw_bytes));
+        let bytes = (largest.max().unwrap_or(0) / 2).max(SHARD_BYTES_MIN);
+        if bytes < self.shard_bytes_max.fetch_min(bytes, Ordering::Relaxed) {
+            tracing::warn!(
+                shard_bytes_max = bytes,
+                "disk limit reached (lake.disk_max): moving history to the store sooner than \
+                 lake.hot and lake.raw say"
+            );
+        }
+    }
+
     /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
     /// whether it is their turn, in which case no windows may be deleted.
-    async fn drop_raw_events(
-        &self,
-        router: &ShardRouter,
-        has_store_dir: bool,
-        now_ms: i64,
-    ) -> bool {
-        if !router.knows_raw() || !has_much_raw(&router.status(), has_store_dir) {
+    async fn drop_raw_events(&self, router: &ShardRouter, with_stored: bool, now_ms: i64) -> bool {
+        if !router.knows_raw() || !has_much_raw(&router.status(), with_stored) {
             return false;
         }
-        let Some(oldest_ms) = router.local().oldest_raw_ms(has_store_dir) else { return false };
+        let Some(oldest_ms) = router.local().oldest_raw_ms(with_stored) else { return false };
         // A file stays until its last event is deleted. Steps that began at its first event again
         // and again might never get there.
         let oldest_ms = oldest_ms.max(router.agreed().state().evicted_raw_ms.unwrap_or(i64::MIN));
@@ -205,34 +258,45 @@ impl DiskBudget {
         true
     }
 
-    /// Whether history and open-format tables together exceed their share of the disk.
-    fn is_over(&self, router: &ShardRouter, tables_bytes: u64) -> bool {
-        let shards = router.status();
-        let here = tables_bytes
-            + shards
-                .iter()
-                .filter(|shard| shard.is_open)
-                .map(|shard| usage_of(shard).1)
-                .sum::<u64>();
-        let space = |dir: &Path| self.disk.space(dir).ok();
-        if space(&self.data_dir).is_some_and(|space| {
-            exceeds_budget(
-                here,
-                space,
-                self.share,
-                self.thresholds.read_only_below(space.total_bytes),
-            )
-        }) {
-            return true;
+    /// Where history and open-format tables together exceed their share of a disk, if anywhere.
+    fn over(&self, shards: &[ShardStatus], tables_bytes: u64) -> Option<Over> {
+        let open = shards.iter().filter(|shard| shard.is_open);
+        let here = tables_bytes + open.map(|shard| usage_of(shard).1).sum::<u64>();
+        let own_space = self.disk.space(&self.data_dir).ok();
+        let exceeds_own = |bytes: u64| {
+            own_space.is_some_and(|space| {
+                let read_only_below = self.thresholds.read_only_below(space.total_bytes);
+                exceeds_budget(bytes, space, self.share, read_only_below)
+            })
+        };
+        if let Some(dir) = &self.store_dir
+            && let Ok(space) = self.disk.space(dir)
+        {
+            // Each node is responsible for the shards that it leads.
+            let led = || shards.iter().filter(|shard| shard.leads);
+            let stored = stored_bytes(led());
+            let part = led().count() as f64 / shards.len().max(1) as f64;
+            // With quotas, folders of one device have different sizes.
+            let is_own_disk = device_of(dir) == device_of(&self.data_dir)
+                && own_space.is_some_and(|own| own.total_bytes == space.total_bytes);
+            if stored as f64 > space.total_bytes as f64 * self.share * part
+                || (is_own_disk && exceeds_own(here + stored))
+            {
+                return Some(Over::Store);
+            }
         }
-        let Some(space) = self.store_dir.as_deref().and_then(space) else { return false };
-        // Each node is responsible for the shards that it leads.
-        let led = || shards.iter().filter(|shard| shard.leads);
-        let stored: u64 =
-            led().map(|shard| shard.history.stored.bytes + shard.history.raw_stored.bytes).sum();
-        let part = led().count() as f64 / shards.len().max(1) as f64;
-        stored as f64 > space.total_bytes as f64 * self.share * part
+        exceeds_own(here).then_some(Over::Node)
     }
+}
+
+fn device_of(dir: &Path) -> Option<u64> {
+    std::fs::metadata(dir).ok().map(|about| about.dev())
+}
+
+/// Bytes that these shards have in the store.
+fn stored_bytes<'a>(shards: impl IntoIterator<Item = &'a ShardStatus>) -> u64 {
+    let stored = |shard: &ShardStatus| shard.history.stored.bytes + shard.history.raw_stored.bytes;
+    shards.into_iter().map(stored).sum()
 }
 
 /// Total size in bytes of the files in a folder that have no other hard link.

@@ -93,8 +93,10 @@ impl History {
         if !router.knows_raw() || now_ms < self.next_check(shard, RAW) {
             return false;
         }
-        let (evicted_ms, bytes_max) =
-            (router.agreed().state().evicted_raw_ms, self.shard_raw_bytes_max);
+        let (evicted_ms, bytes_max) = (
+            router.agreed().state().evicted_raw_ms,
+            self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max()),
+        );
         let leaving = match look(router, shard, move |state| due(state, evicted_ms, bytes_max))
             .await
             .flatten()

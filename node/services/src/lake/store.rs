@@ -71,10 +71,10 @@ impl Store {
     }
 
     /// Verifies a file in the store itself. The inner error means that it is missing or damaged
-    /// there.
+    /// there. Of an archived file it can only be verified that it exists.
     pub async fn check(&self, file: &HistoryFile) -> Result<Result<(), String>, String> {
         match self.0.check(file).await {
-            Ok(()) => Ok(Ok(())),
+            Ok(()) | Err(LakeError::Archived { .. }) => Ok(Ok(())),
             Err(error) if error.is_loss() => Ok(Err(error.to_string())),
             Err(error) => Err(error.to_string()),
         }

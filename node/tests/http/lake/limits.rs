@@ -1,13 +1,17 @@
 //! History when the disk has no room for it, and when its store is away.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
-use tallymesh_node::config::units::{ByteSize, Share};
+use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
 use tallymesh_protocol::hash::text_hash;
-use tallymesh_protocol::time::MINUTE_MS;
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
+use tallymesh_storage::clock::Clock;
 
-use super::{NEW_YEAR_MS, numbers, roomy, send};
-use crate::http::harness::{ForwardClock, TestNode, in_time};
+use super::{NEW_YEAR_MS, crowded, numbers, roomy, send};
+use crate::http::harness::{ForwardClock, ON_A_HUGE_DISK, TestNode, TightDisk, in_time};
 
 const LARGE_EVENTS: i64 = 3_000;
 
@@ -76,6 +80,63 @@ async fn raw_events_beside_the_shards_go_before_minutes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_events_in_a_directory_go_before_minutes() {
     raw_events_go_before_minutes(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_disk_costs_nothing_that_a_large_store_has() {
+    let clock = ForwardClock::new();
+    let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });
+    let machine = Machine { clock: clock.clone(), disk };
+    let mut node = TestNode::start_on(machine, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.status, 200);
+    let url = node.dir().join(ON_A_HUGE_DISK).display().to_string();
+    node.restart_with(|config| (config.lake.raw, config.lake.url) = (ByteSize::mib(1), url)).await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+    node.restart_with(|config| config.lake.raw = ByteSize::mib(64)).await;
+    let others = large_events().replace(r#""event_id":""#, r#""event_id":"other-"#);
+    assert_eq!(node.post_ndjson(others).await.counts().1, LARGE_EVENTS as u64);
+
+    node.stop().await;
+    clock.advance(2 * MINUTE_MS);
+    // That is 1 KiB of the node's disk, and 1 GiB of the store's.
+    node.restart_with(|config| config.lake.disk_max = Share(1e-9)).await;
+    node.until("tallymesh_shard_raw_bytes", |bytes| bytes < 1e6).await;
+    let told = warnings(&node).await;
+    assert!(told.contains("more than its share") && !told.contains("deleted"), "{told}");
+    let events = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-04&filter=!note:none";
+    let events = node.get(events).await.body;
+    assert_eq!(events["receipt"]["sources"], json!(["raw"]), "{events}");
+    assert_eq!(events["data"][0]["values"]["count"], 2 * LARGE_EVENTS, "{events}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn minutes_in_a_file_of_many_days_are_deleted_in_the_end() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
+        crowded(config);
+        config.retention.raw = Keep::For(Period::ZERO);
+    })
+    .await;
+    // One step deletes a day, and these events span a week.
+    let first_ms = clock.wall_ms() - 9 * DAY_MS;
+    let event = |n: i64| {
+        let time_ms = first_ms + n % 10_000 * MINUTE_MS;
+        let country = ["GB", "US", "DE"][n as usize / 10_000];
+        format!(r#"{{"event":"a","timestamp":{time_ms},"country_code":"{country}","value":{n}}}"#)
+    };
+    for from in (0..30_000).step_by(5_000) {
+        let lines: Vec<String> = (from..from + 5_000).map(event).collect();
+        assert_eq!(node.post_ndjson(lines.join("\n")).await.status, 200);
+    }
+    node.until("tallymesh_shard_file_bytes", |bytes| bytes > 0.0).await;
+    node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
+    // A second passes with each look.
+    node.until("tallymesh_shard_file_bytes", |bytes| {
+        clock.advance(1_000);
+        bytes == 0.0
+    })
+    .await;
 }
 
 /// Days that begin at 18:15 UTC, which only minutes can tell.

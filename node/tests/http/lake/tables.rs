@@ -46,7 +46,9 @@ async fn run(what: &str, mut command: Command) -> Vec<u8> {
         .await
         .expect("no panic")
         .expect("runs");
-    assert!(output.status.success(), "{what}: {}", String::from_utf8_lossy(&output.stderr));
+    // ClickHouse exits with 0 even if a statement fails.
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !errors.contains("DB::Exception"), "{what}: {errors}");
     output.stdout
 }
 

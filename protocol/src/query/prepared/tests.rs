@@ -87,6 +87,18 @@ fn steps_that_depend_on_a_gap_have_no_values() {
 }
 
 #[test]
+fn an_empty_step_outside_a_gap_counts_as_zero_in_averages() {
+    let params = [&FOUR_HOURS[..], &[("step", "1h"), ("running", "2")]].concat();
+    let prepared = prepare(&params).expect("prepares");
+    let (from_ms, to_ms) = (NOW - 4 * 3_600_000, NOW - 3 * 3_600_000);
+    let gaps = vec![Gap { from_ms, to_ms, restore: "aws".to_owned(), files: 1 }];
+    let last = prepared.current.shard_query.plan.buckets - 1;
+    let got = answer(&prepared, [Ok(PartialAnswer { gaps, ..partial(&[("", last, 2)]) })]);
+    let counts: Vec<_> = got.expect("answers").data.iter().map(|row| row.values["count"]).collect();
+    assert_eq!(counts, [None, None, Some(0.0), Some(1.0)]);
+}
+
+#[test]
 fn gaps_are_allowed_unless_whole_data_is_needed() {
     let allows = |prepared: &PreparedQuery| prepared.current.shard_query.allows_gaps;
     let unsaid = prepare(&[]).expect("prepares");

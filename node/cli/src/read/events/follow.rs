@@ -69,7 +69,7 @@ async fn follow(client: &Client, which: &Which, user: String) -> Result<(), CliE
     let recent = with_time("range", format!("{LOOK_BACK_MINUTES}m"));
     let recent = search(client, &recent, SEARCH_EVENTS_MAX).await?;
     let latest = search(client, &asked, which.limit).await?;
-    let mut seen = Seen { from_ms: recent.from_ms.max(latest.from_ms), ..Seen::default() };
+    let mut seen = Seen { from_ms: recent.from_ms, ..Seen::default() };
     seen.keep_new(recent.events)?;
     seen.keep_new(latest.events.clone())?;
 
