@@ -2,15 +2,18 @@
 """What history costs: events that are kept, Parquet files, and questions to them, beside ClickHouse.
 
     ops/setup.sh --clickhouse; ops/setup.sh --duckdb
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh ingest       # until the ack, with raw events and without, in turn
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
 """
+import json
 import os
 import pathlib
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -65,6 +68,18 @@ def stream(program, directory, events):
     return directory / "events.ndjson"
 
 
+def ingest(program, _directory, events=3_000_000, times=5):
+    runs = {"30d": [], "0s": []}
+    for _ in range(times):
+        for raw, results in runs.items():
+            command = [program, "bench", "ingest", "--events", str(events), "--set", f"retention.raw={raw}", "-o", "json"]
+            rows = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+            results.append({row["measure"]: row["value"] for row in rows})
+    for figure in ("throughput", "server CPU per million events"):
+        kept, not_kept = ([result[figure] for result in results] for results in runs.values())
+        print(f"{figure}: kept {kept}, not kept {not_kept}; ratio of medians {statistics.median(kept) / statistics.median(not_kept):.2f}")
+
+
 def parquet(program, directory, events=1_000_000):
     import duckdb
 
@@ -107,13 +122,20 @@ def parquet(program, directory, events=1_000_000):
 def asked(program, directory, events=3_000_000, times=20):
     node = Node(program, directory, Lake("directory", directory))
     questions = [("by page", "page", "*"), ("page views by page", "page", "page_view"), ("by page and referrer", "page,referrer", "*")]
-    with node.start():
-        sent(program, node, events)
+
+    def ask_all(place):
         for name, by, metric in questions:
             rows = node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)["data"]
             seen = sum(row["values"]["count"] for row in rows)
             ask = lambda: node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)
-            print(f"Tallymesh, {name} ({seen:.0f} events): {percentiles(ask, times)}")
+            print(f"Tallymesh, {place}, {name} ({seen:.0f} events): {percentiles(ask, times)}")
+
+    with node.start():
+        sent(program, node, events)
+        ask_all("as they came")
+    with node.start("lake.raw=1MiB"):
+        leave(node)
+        ask_all("in Parquet")
     shutil.rmtree(node.data)
     path = stream(program, directory, events)
     with ClickHouse(directory) as server:
@@ -162,7 +184,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"parquet": parquet, "property": asked, "cold": cold}
+    whats = {"ingest": ingest, "parquet": parquet, "property": asked, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()

@@ -122,10 +122,10 @@ async fn minutes_in_a_file_of_many_days_are_deleted_in_the_end() {
     let first_ms = clock.wall_ms() - 9 * DAY_MS;
     let event = |n: i64| {
         let time_ms = first_ms + n % 10_000 * MINUTE_MS;
-        let country = ["GB", "US", "DE"][n as usize / 10_000];
+        let country = ["GB", "US", "DE", "FR", "IT", "ES"][n as usize / 10_000];
         format!(r#"{{"event":"a","timestamp":{time_ms},"country_code":"{country}","value":{n}}}"#)
     };
-    for from in (0..30_000).step_by(5_000) {
+    for from in (0..60_000).step_by(5_000) {
         let lines: Vec<String> = (from..from + 5_000).map(event).collect();
         assert_eq!(node.post_ndjson(lines.join("\n")).await.status, 200);
     }

@@ -150,6 +150,8 @@ async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
         script.push_str(&format!("{sql} INTO OUTFILE '{}' FORMAT JSONCompact;", out.display()));
     }
     let mut command = Command::new(program);
+    // It reads only files below its working directory.
+    command.current_dir(node.dir());
     command.arg("--path").arg(dir.path()).args(["--query", &script]);
     run("ClickHouse", command).await;
     let [rollups, events] = ["rollups", "events"].map(|name| {
