@@ -78,6 +78,7 @@ struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 struct NameArgs {
+    /// Name of the rule
     name: String,
     #[command(flatten)]
     server: ServerArgs,

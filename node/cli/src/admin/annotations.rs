@@ -38,6 +38,7 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct AddArgs {
+    /// Text to show on charts
     text: String,
     /// Time of the note: RFC 3339 or epoch milliseconds [default: now]
     #[arg(long, value_name = "TIME")]

@@ -79,6 +79,7 @@ struct ApplyArgs {
 
 #[derive(Debug, clap::Args)]
 struct RmArgs {
+    /// Name of the dashboard
     name: String,
     #[command(flatten)]
     server: ServerArgs,

@@ -56,6 +56,7 @@ struct LsArgs {
 
 #[derive(Debug, clap::Args)]
 struct SuggestArgs {
+    /// Name of the event
     event: String,
     #[command(flatten)]
     server: ServerArgs,
@@ -76,6 +77,7 @@ struct SetArgs {
 
 #[derive(Debug, clap::Args)]
 struct ModeArgs {
+    /// Name of the event
     event: String,
     /// observe: count violations; warn: also report them to the sender; enforce: reject the events
     #[arg(value_parser = ["observe", "warn", "enforce"])]
@@ -91,6 +93,7 @@ struct ModeArgs {
 
 #[derive(Debug, clap::Args)]
 struct RmArgs {
+    /// Name of the event
     event: String,
     #[command(flatten)]
     server: ServerArgs,

@@ -191,6 +191,7 @@ impl Sql {
         }
         outboxes.insert(number, Arc::new(outbox));
         let sql = self.clone();
+        // The task ends once its frames are fetched, or when nobody fetches them any more.
         tokio::spawn(async move {
             let work = async {
                 let ended = tokio::time::timeout(time, sql.run_fragment(&asked, &sender)).await;

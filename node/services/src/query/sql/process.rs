@@ -213,6 +213,7 @@ impl Process {
         let mut child = command.spawn().map_err(failed)?;
         // Close this node's copies of the child's sockets.
         drop(command);
+        // This task and the one for the connection end when the process closes its end.
         if let Some(said) = child.stderr.take() {
             tokio::spawn(log_output(said));
         }
