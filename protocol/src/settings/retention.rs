@@ -161,8 +161,8 @@ impl OwnRetention {
     }
 }
 
-/// The times from which data with a retention override is complete, because a longer retention does
-/// not restore deleted data. Includes all metrics and tenants that ever had an override.
+/// For each metric and tenant that ever had a retention override, the times since which its data is
+/// complete. They are recorded because raising a retention does not bring deleted data back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnWhole {
     metrics: BTreeMap<String, WholeSince>,

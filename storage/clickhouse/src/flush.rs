@@ -1,12 +1,12 @@
 //! Decides which windows a node writes to ClickHouse, and when. It covers all shards that the node
-//! leads, and writes one batch at a time. It does no I/O: [`Flusher::step`] takes events and
-//! returns actions.
+//! leads, and writes one batch at a time. It does no I/O: [`Flusher::step`] takes an `Input`
+//! and returns what to do next.
 //!
 //! The only persistent state is in ClickHouse itself: after each batch, the log entry up to which
 //! each shard is written is saved there. The next leader of a shard continues from that entry, and
-//! may write some windows again. The version of a row is the log index at which it was read, so the
-//! newest content wins, in whatever order writers finish. From time to time `rounds` schedules a
-//! full comparison.
+//! may write some windows again. The version of a row is the cluster's epoch followed by the log
+//! index at which it was read, so the newest content wins, in whatever order writers finish. From
+//! time to time `rounds` schedules a full comparison.
 
 mod comparing;
 mod rounds;

@@ -32,8 +32,8 @@ pub struct PinnedQuery {
     history: HistoryView,
     asked: Option<ShardQuery>,
     may_be_beyond: bool,
-    /// The `__other__` keys that are relevant to the query, with the selected ones in group 0.
-    /// `None` if there are none.
+    /// Windows of the `__other__` keys that concern the query, in two groups: `SELECTED` are
+    /// counted in the answer, `UNJUDGED` may or may not match. `None` if there are no such keys.
     others: Option<WindowView>,
     /// Set if no window can answer the query. The raw events are then read instead of windows.
     events: Option<Box<EventsRead>>,

@@ -1,5 +1,5 @@
 //! Scans the windows for a query plan. A [`WindowView`] holds everything that the scan reads, so
-//! that it runs without a lock.
+//! that it runs without the shard's lock.
 
 mod cells;
 mod rows;

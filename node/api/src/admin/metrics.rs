@@ -94,7 +94,8 @@ fn expose_node(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_faults",
         Gauge,
-        "Components of this node that stopped or keep failing, as listed by `/health`. 0 while \
+        "Problems on this node: actors or a metadata group that stopped or keep failing, or no \
+         room for snapshots. Stopped shards are in tallymesh_shard_up instead. 0 while \
          the log is broken or hangs: see tallymesh_ready.",
         faults,
     );
@@ -276,7 +277,7 @@ fn expose_history(history: &HistoryStatus, out: &mut Exposition) {
     out.single(
         "tallymesh_history_last_write_timestamp_seconds",
         Gauge,
-        "Unix time of the last write to the history store. 0 if there was none.",
+        "Unix time of this node's last upload to the history store. 0 if none since it started.",
         stored_s,
     );
     out.single(
@@ -524,7 +525,7 @@ const SHARD_GAUGES: [ShardGauge; 33] = [
          counted twice.",
         |s| s.older_than_horizon as f64,
     ),
-    (SHARD_UP, Kind::Gauge, "1 while the shard works, 0 if it has stopped.", |s| {
+    (SHARD_UP, Kind::Gauge, "1 while this replica runs, even without a leader; else 0.", |s| {
         f64::from(u8::from(s.stopped.is_none()))
     }),
     ("tallymesh_shard_is_leader", Kind::Gauge, "1 on the node that leads the shard.", |s| {

@@ -91,10 +91,11 @@ impl Settings {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Changes a setting. Returns the name and value to report to the client, if any.
+    /// Changes a setting; those in `FIXED` are silently left as they are. Returns the name and
+    /// value to report to the client, if any.
     ///
     /// # Errors
-    /// The value is not supported.
+    /// The value is unsupported or too long, or there are too many settings.
     pub fn set(&mut self, name: &str, value: &str) -> Result<Option<(String, String)>, String> {
         let known = self.now.keys().find(|known| known.eq_ignore_ascii_case(name)).cloned();
         let default = DEFAULTS.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name));

@@ -118,7 +118,7 @@ pub struct QueryArgs {
     /// Sort order: time, -time, value or -value, where value is the first aggregate [default: time]
     #[arg(long, value_name = "ORDER", allow_hyphen_values = true)]
     order: Option<String>,
-    /// Maximum number of rows [default: 1000; all with --top or -o csv]
+    /// Maximum number of rows [default: 1000; all with --top, --formula or -o csv]
     #[arg(long, value_name = "ROWS")]
     limit: Option<String>,
     /// Time zone for steps and dates, such as Europe/Berlin [default: UTC]
