@@ -159,9 +159,7 @@ impl History {
             loop {
                 // Enforce the disk budget in the inner loop, because that loop may never run out of
                 // work.
-                let takes_files = self.store.is_some() && failure.is_none();
-                let enforced = self.disk_budget.enforce(router, takes_files, clock.wall_ms());
-                if context.wait(enforced).await.is_none() {
+                if context.wait(self.disk_budget.enforce(router, clock.wall_ms())).await.is_none() {
                     return;
                 }
                 let (effect, now) = {

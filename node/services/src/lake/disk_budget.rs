@@ -53,6 +53,7 @@ enum Over {
 pub struct DiskBudget {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
+    has_store: bool,
     /// Directory of the store, if it is not a bucket.
     store_dir: Option<PathBuf>,
     /// Fraction of a disk that history may use.
@@ -80,6 +81,7 @@ impl DiskBudget {
         Self {
             disk,
             data_dir: data_dir.into(),
+            has_store: !url.is_empty(),
             store_dir,
             share,
             thresholds,
@@ -155,8 +157,7 @@ impl DiskBudget {
     }
 
     /// Checks the disk, and has the cluster delete the oldest history if it takes too much.
-    /// `store_takes_files` says that there is a store, and that uploads are not failing.
-    pub async fn enforce(&self, router: &ShardRouter, store_takes_files: bool, now_ms: i64) {
+    pub async fn enforce(&self, router: &ShardRouter, now_ms: i64) {
         if now_ms < self.next_ms.load(Ordering::Relaxed) {
             return;
         }
@@ -178,7 +179,8 @@ impl DiskBudget {
         let over = self.over(&shards, 0);
         self.is_over.store(over.is_some(), Ordering::Relaxed);
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
-        if over == Over::Node && (store_takes_files || stored_bytes(&shards) > 0) {
+        // Deletion concerns all shards, and this node cannot know what others have in the store.
+        if over == Over::Node && self.has_store {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
@@ -274,7 +276,9 @@ impl DiskBudget {
         {
             // Each node is responsible for the shards that it leads.
             let led = || shards.iter().filter(|shard| shard.leads);
-            let stored = stored_bytes(led());
+            let stored: u64 = led()
+                .map(|shard| shard.history.stored.bytes + shard.history.raw_stored.bytes)
+                .sum();
             let part = led().count() as f64 / shards.len().max(1) as f64;
             // With quotas, folders of one device have different sizes.
             let is_own_disk = device_of(dir) == device_of(&self.data_dir)
@@ -291,12 +295,6 @@ impl DiskBudget {
 
 fn device_of(dir: &Path) -> Option<u64> {
     std::fs::metadata(dir).ok().map(|about| about.dev())
-}
-
-/// Bytes that these shards have in the store.
-fn stored_bytes<'a>(shards: impl IntoIterator<Item = &'a ShardStatus>) -> u64 {
-    let stored = |shard: &ShardStatus| shard.history.stored.bytes + shard.history.raw_stored.bytes;
-    shards.into_iter().map(stored).sum()
 }
 
 /// Total size in bytes of the files in a folder that have no other hard link.
