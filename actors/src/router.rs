@@ -8,6 +8,7 @@ mod cluster_context;
 mod history;
 mod hot;
 mod lifecycle;
+mod parcels;
 mod queries;
 mod read;
 mod remote;

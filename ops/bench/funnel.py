@@ -46,13 +46,16 @@ def send(node, path):
             urllib.request.urlopen(request).read()
 
 
-def await_rows(node):
-    """Waits until the node has prepared the rows of all events, as it does in the background."""
+def await_rows(node, events):
+    """Waits until the rows of all events have reached the shards of their people, and are in files."""
     began, before = time.monotonic(), -1
-    while before != (rows := node.gauge("tallymesh_journey_rows_bytes")):
-        before = rows
-        time.sleep(10)
-    print(f"rows of {rows / 1e6:.0f} MB were prepared within {time.monotonic() - began - 10:.0f} s after the last event", flush=True)
+    while node.gauge("tallymesh_shard_journey_rows_waiting"):
+        time.sleep(0.2)
+    delivered = time.monotonic() - began
+    while before != (size := node.gauge("tallymesh_shard_journey_bytes")):
+        before = size
+        time.sleep(8)
+    print(f"rows were delivered {delivered:.0f} s after the last event; their files take {size / events:.1f} bytes an event", flush=True)
 
 
 def timed(name, ask, times):
@@ -84,13 +87,16 @@ def main():
         with node.start() as server:
             send(node, path)
             print(f"{3 * of_step} events of {PEOPLE} people, {server.cpu_s() / 3 / of_step * 1e6:.2f} us of CPU to take an event")
-            await_rows(node)
+            timed("funnel, right after the last event", lambda: ask(cache="off"), 20)
+            await_rows(node, 3 * of_step)
             timed("estimate, one person of 32", lambda: ask(sample=32, cache="off"), TIMES)
             timed("funnel", lambda: ask(cache="off"), TIMES)
             timed("funnel, an answer of the last ten seconds will do", lambda: ask(cache="on"), TIMES)
             answer = ask(cache="off")
             ours = [step["people"] for step in answer["data"][0]["steps"]]
             print(f"  receipt: {answer['receipt'].get('complete')}")
+        with node.start():
+            timed("funnel, after a restart", lambda: ask(cache="off"), 20)
         with ClickHouse(directory) as server:
             server.ask("CREATE DATABASE bench ENGINE = Atomic")
             server.ask("CREATE TABLE bench.events (event LowCardinality(String), user_id String, timestamp Int64) ENGINE = MergeTree ORDER BY (event, timestamp)")

@@ -3,6 +3,7 @@
 
     ops/setup.sh --clickhouse; ops/setup.sh --duckdb
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh ingest       # until the ack, with raw events and without, in turn
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh rows         # the same with journey rows and without, and their bytes
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
@@ -68,16 +69,27 @@ def stream(program, directory, events):
     return directory / "events.ndjson"
 
 
-def ingest(program, _directory, events=3_000_000, times=5):
+def ingest(program, _directory, events=3_000_000, times=5, what="raw"):
     runs = {"30d": [], "0s": []}
     for _ in range(times):
         for raw, results in runs.items():
-            command = [program, "bench", "ingest", "--events", str(events), "--set", f"retention.raw={raw}", "-o", "json"]
+            command = [program, "bench", "ingest", "--events", str(events), "--set", f"retention.{what}={raw}", "-o", "json"]
             rows = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
             results.append({row["measure"]: row["value"] for row in rows})
     for figure in ("throughput", "server CPU per million events"):
         kept, not_kept = ([result[figure] for result in results] for results in runs.values())
         print(f"{figure}: kept {kept}, not kept {not_kept}; ratio of medians {statistics.median(kept) / statistics.median(not_kept):.2f}")
+
+
+def rows(program, directory, events=3_000_000, times=5):
+    ingest(program, directory, events, times, "journeys")
+    node = Node(program, directory, Lake("directory", directory))
+    with node.start("windows.lateness=1s"):
+        sent(program, node, events)
+        until("all rows are delivered", lambda: node.gauge("tallymesh_shard_journey_rows_waiting") == 0)
+    with node.start():
+        stored, size = (node.gauge(f"tallymesh_shard_journey_{name}") for name in ("rows", "bytes"))
+    print(f"{stored:.0f} rows of {events} events take {size / events:.1f} bytes an event on disk")
 
 
 def parquet(program, directory, events=1_000_000):
@@ -184,7 +196,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "parquet": parquet, "property": asked, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "property": asked, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()

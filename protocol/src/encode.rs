@@ -144,6 +144,8 @@ pub struct BatchEncoder {
     /// Whether raw events are stored, and their size so far.
     keeps_raw: bool,
     raw_bytes: usize,
+    /// Whether journey rows are stored.
+    follows_people: bool,
 }
 
 impl BatchEncoder {
@@ -191,6 +193,7 @@ impl BatchEncoder {
             derived_bytes: 0,
             keeps_raw: false,
             raw_bytes: 0,
+            follows_people: false,
         }
     }
 
@@ -198,6 +201,12 @@ impl BatchEncoder {
     #[must_use]
     pub fn keeping_raw(self, keeps_raw: bool) -> Self {
         Self { keeps_raw, ..self }
+    }
+
+    /// Sets whether batches say whose events they hold, which shards need for journey rows.
+    #[must_use]
+    pub fn following_people(self, follows_people: bool) -> Self {
+        Self { follows_people, ..self }
     }
 
     /// Enables sampling. For the event names in `sampling`, only some events are counted, each
@@ -329,6 +338,9 @@ impl BatchEncoder {
         batch.sessions.push(session);
         batch.values.push(column_value(event.value));
         columns.weigh(weight);
+        if self.follows_people {
+            columns.follow(event, &self.identities);
+        }
         if self.keeps_raw {
             let joined = (!self.joined.is_empty()).then(|| Event {
                 properties: Some(&self.joined),

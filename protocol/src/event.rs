@@ -7,6 +7,7 @@
 pub mod batch;
 pub mod body;
 pub mod parse;
+pub mod person;
 pub mod raw;
 pub mod visitor;
 

@@ -30,7 +30,7 @@ mod settings;
 pub mod time;
 
 pub use caller::{access, tenant};
-pub use log::{command, history, log_format, replay};
+pub use log::{command, history, log_format, parcel, replay};
 pub use metric::{aggregate, cardinality, definition, key, weight};
 pub use query::sql;
 pub use settings::{completeness, hot, retention, sampling, schema, shard_settings};

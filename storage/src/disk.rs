@@ -28,6 +28,9 @@ pub const READ_ALIGN: usize = 16;
 /// Size in bytes above which [`Disk::read`] memory-maps a file. Smaller files are copied, because
 /// the copy costs less than the page faults would.
 pub(crate) const MAPPED_BYTES_ABOVE: u64 = 1 << 20;
+/// Like [`MAPPED_BYTES_ABOVE`], for [`Disk::read_parts`]. It is lower because a copy would stay in
+/// memory for as long as the file exists, even if nobody reads it.
+pub(crate) const PARTS_MAPPED_BYTES_ABOVE: u64 = 256 << 10;
 
 /// A file system. Every implementation must pass the same conformance tests:
 ///
@@ -65,6 +68,9 @@ pub trait Disk: Send + Sync + 'static {
         let whole = self.read(path)?;
         Ok(parts_within(whole.len(), len, parts)?.map(|range| whole.slice(range)).collect())
     }
+    /// Frees the pages that were loaded for the parts of files in a directory. The parts stay
+    /// valid, and load their pages again when they are next read.
+    fn release_parts(&self, _dir: &Path) {}
     /// Copies `len` bytes from `offset`. The result is 16-aligned.
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes>;
     /// Opens an existing file for positioned reads. They continue to work after the file is deleted
@@ -119,6 +125,9 @@ pub trait DiskFile: Send {
     fn cut_ahead(&mut self) -> io::Result<()>;
     /// Makes all appended bytes durable (`fdatasync`).
     fn sync(&mut self) -> io::Result<()>;
+    /// Tells the system that the synced bytes will not be read soon, so that it can use their pages
+    /// for the next ones. This is only advice, and changes nothing in the file.
+    fn release_synced(&mut self) {}
 }
 
 /// Returns the byte ranges of a file's `parts`. `len` is the expected length of the file, and

@@ -20,6 +20,7 @@
 //!   hours and days, and small blocks are *compacted* into larger ones.
 //! - **History**: windows and raw events that were moved out of memory into Parquet files.
 //! - **Raw events**: the events as they were sent, kept beside the counts.
+//! - **Journey rows**: who did what and when, kept by the shard of each person ([`journeys`]).
 //! - **Pinned** data stays readable as it was at one log index, while the shard goes on.
 
 mod checksum;

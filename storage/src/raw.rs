@@ -20,6 +20,7 @@ mod part;
 mod pool;
 mod save;
 mod since;
+mod tally;
 #[cfg(test)]
 mod tests;
 
@@ -30,14 +31,15 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
-pub(crate) use find::Done;
+pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
 pub use held::HeldRaw;
-pub use leaving::{Each, LeavingRaw};
+pub use leaving::{Each, LeavingRaw, StoredEvent};
 pub use part::BatchToStore;
 pub(crate) use part::RawPart;
 pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
 pub use since::RawSince;
+pub use tally::{Counted, Row, Tally, Verdict};
 
 use crate::checksum;
 pub use file_format::RawFileRef;
@@ -329,7 +331,7 @@ impl RawStore {
     }
 
     /// Number of the first event in memory or in the files of snapshots.
-    fn first_held(&self) -> u64 {
+    pub(crate) fn first_held(&self) -> u64 {
         let first = self
             .files
             .first()

@@ -1,5 +1,5 @@
 //! The replicated state of one shard: metric keys, deduplication, time windows, raw events,
-//! profiles and counters. It is a pure engine: only log entries change it, in order, without a
+//! journey rows, profiles and counters. It is a pure engine: only log entries change it, in order, without a
 //! clock, and with I/O only for loading, saving and looking up old ids. Replicas that applied the
 //! same log are therefore equal.
 //!
@@ -14,6 +14,7 @@ pub mod audit;
 pub mod changes;
 pub mod held;
 pub mod history;
+mod journeys;
 pub mod keys;
 mod late;
 mod own_retention;
@@ -42,6 +43,7 @@ pub use snapshot::backup;
 pub use snapshot::{SavedShard, ShardSave};
 
 use crate::dedup::{Dedup, DedupStats};
+use crate::journeys::{JourneyStats, JourneyStore};
 use crate::profiles::{ProfileStats, ProfileStore};
 use crate::raw::{RawStats, RawStore};
 use crate::windows::{HistoryStats, WindowSettings, WindowStats, WindowStore};
@@ -78,6 +80,8 @@ pub struct ShardState {
     changes: ChangeFeed,
     windows: WindowStore,
     raw: RawStore,
+    /// `None` unless the settings ask for journey rows.
+    journeys: Option<JourneyStore>,
     profiles: ProfileStore,
     replays: Replays,
     /// Keys that received events since a search for unused keys began. `None` if no search is
@@ -134,6 +138,7 @@ pub struct ShardStats {
     /// History files of raw events: those on this machine, and those in the object store.
     pub raw_files: (HistoryStats, HistoryStats),
     pub profiles: ProfileStats,
+    pub journeys: Option<JourneyStats>,
 }
 
 /// The settings that a shard uses until a log entry configures it.
@@ -145,6 +150,7 @@ pub fn initial_settings() -> ShardSettings {
         retention_hour_ms: None,
         retention_day_ms: None,
         retention_raw_ms: Some(0),
+        journeys: None,
         definitions_version: 0,
         definitions: Vec::new(),
         cardinality: None,
@@ -179,6 +185,7 @@ impl ShardState {
             requests: RecentRequests::default(),
             changes: ChangeFeed::default(),
             raw: RawStore::default(),
+            journeys: None,
             profiles: ProfileStore::default(),
             replays: Replays::default(),
             used_keys: None,
@@ -315,6 +322,7 @@ impl ShardState {
             raw: self.raw.stats(),
             raw_files: self.windows.raw_file_stats(),
             profiles: self.profiles.stats(),
+            journeys: self.journeys.as_ref().map(JourneyStore::stats),
         }
     }
 

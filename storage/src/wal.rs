@@ -86,7 +86,8 @@ pub struct WalOptions {
     /// Maximum total size of the queued requests, in bytes; further requests are refused. This is
     /// only a backstop, because callers hold permits for the data they append.
     pub queue_bytes_max: usize,
-    /// Memory for recent entries, in bytes.
+    /// Memory for recent entries, in bytes. If it is less than one batch, entries are evidently not
+    /// read back, so they do not stay in the page cache either.
     pub cache_bytes_max: usize,
     /// Number of zero bytes to write ahead when a batch is at most an eighth of this size; 0
     /// disables this. A sync takes half the time if the file does not grow, and the sync is most of

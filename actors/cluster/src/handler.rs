@@ -10,7 +10,9 @@ use futures::future::BoxFuture;
 use tallymesh_peer::{Handler, Refusal, RefusalCode, Request, RpcKind};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::log_format::FORMAT_JOURNEYS;
 use tallymesh_protocol::profile::ChangesBuilder;
+use tallymesh_protocol::query::answer::Tiers;
 use tallymesh_replica::AppendError;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::raft::peers::no_replica;
@@ -109,7 +111,7 @@ impl Cluster {
                 let query = tallymesh_protocol::query::wire::decode_query(&query)
                     .map_err(|e| Refusal::new(RefusalCode::Invalid, e.to_string()))?;
                 let as_follower = request.kind == RpcKind::FollowerQuery;
-                let answers = self
+                let mut answers = self
                     .local()
                     .query(
                         &self,
@@ -121,6 +123,12 @@ impl Cluster {
                     )
                     .await
                     .answers;
+                // The asking node may run an older build, which cannot read answers with tiers.
+                if self.meta().is_none_or(|meta| !meta.state().all_read(FORMAT_JOURNEYS)) {
+                    for answer in answers.iter_mut().flat_map(|(_, answer)| answer) {
+                        answer.tiers = Tiers::default();
+                    }
+                }
                 let encode = |answers: &[(ShardId, ShardAnswer)]| {
                     tallymesh_protocol::query::wire::encode_answers(answers)
                 };
@@ -249,6 +257,10 @@ impl Cluster {
             }
             Ask::Journeys { shard, asked } => {
                 Ok(local.rows_for_others(self, ShardId(shard), *asked, deadline).await.into())
+            }
+            Ask::StoredRows { shard, asked } => {
+                let rows = local.stored_rows_for_others(self, ShardId(shard), *asked, deadline);
+                Ok(rows.await.into())
             }
             Ask::HistoryFile { name } => {
                 local.file_here(&name).ok_or_else(|| failed("there is no such file here"))

@@ -112,6 +112,9 @@ pub enum Ask {
     /// Asks for the events of a shard, ordered by person. Answered by
     /// [rows](tallymesh_protocol::query::journeys::encode_rows) or a problem.
     Journeys { shard: u16, asked: Box<ShardRowsQuery> },
+    /// Asks for the journey rows that a shard stores. Answered by
+    /// [`tallymesh_protocol::query::journeys::StoredRows`] or a problem.
+    StoredRows { shard: u16, asked: Box<ShardRowsQuery> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
     /// A request about tables. [`super::services::TableRequest`] defines the format of both the

@@ -131,7 +131,10 @@ fn shared_settings(options: &NodeOptions, cluster: &ClusterOptions) -> String {
         ("cardinality", number(serde_json::to_vec(&settings.cardinality))),
         ("metrics", number(serde_json::to_vec(&settings.definitions))),
     ];
-    parts.map(|(name, value)| format!("{name} = {value}")).join(", ")
+    // Without journey rows, the text is that of older builds, which may then be initial members.
+    let journeys = settings.journeys.map(|rows| ("retention.journeys", time(rows.kept_ms)));
+    let parts = parts.into_iter().chain(journeys);
+    parts.map(|(name, value)| format!("{name} = {value}")).collect::<Vec<_>>().join(", ")
 }
 
 /// Starts a node with peers and waits until it belongs to a cluster, however long that takes.

@@ -65,6 +65,22 @@ pub struct ShardStatus {
     pub profiles: u64,
     #[serde(default)]
     pub profile_bytes: u64,
+    #[serde(default)]
+    pub journeys: ShardJourneys,
+}
+
+/// Statistics on a shard's journey rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardJourneys {
+    /// Rows of the shard's people, and the size of their files in bytes.
+    pub rows: u64,
+    pub bytes: u64,
+    /// Event time of the oldest row in a file, UTC milliseconds.
+    pub oldest_ms: Option<i64>,
+    /// Rows that have not reached the shards of their people yet.
+    pub waiting: u64,
+    /// Raw events whose rows are still to be made.
+    pub unfilled: u64,
 }
 
 /// State of one replica, for comparison with the others.
@@ -188,6 +204,13 @@ impl From<&Shard> for ShardStatus {
             history: ShardHistory::from(&state),
             profiles: state.profiles.profiles,
             profile_bytes: state.profiles.bytes,
+            journeys: state.journeys.map_or_else(ShardJourneys::default, |rows| ShardJourneys {
+                rows: rows.rows,
+                bytes: rows.bytes,
+                oldest_ms: rows.oldest_ms,
+                waiting: rows.waiting_rows,
+                unfilled: rows.unfilled,
+            }),
         }
     }
 }

@@ -43,6 +43,7 @@ fn settings() -> ShardSettings {
         retention_hour_ms: None,
         retention_day_ms: None,
         retention_raw_ms: None,
+        journeys: None,
         definitions_version: 1,
         definitions: Vec::new(),
         cardinality: None,

@@ -160,6 +160,7 @@ pub fn settings(plan: &Plan) -> ShardSettings {
         retention_hour_ms: None,
         retention_day_ms: None,
         retention_raw_ms: None,
+        journeys: None,
         definitions_version: 1,
         definitions: Vec::new(),
         cardinality: plan.keys_max.map(budget),

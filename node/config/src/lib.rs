@@ -154,6 +154,7 @@ impl Config {
             retention_hour_ms: self.retention.hour.as_ms(),
             retention_day_ms: self.retention.day.as_ms(),
             retention_raw_ms: self.retention.raw.as_ms(),
+            journeys: retention::journeys(&self.retention),
             definitions_version: 1,
             definitions: self.metrics.clone(),
             cardinality: Some(CardinalityBudget::from(&self.cardinality).part(self.cluster.shards)),

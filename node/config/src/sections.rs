@@ -100,6 +100,8 @@ pub struct Lake {
     pub warm: ByteSize,
     /// Share of a disk that stored history may use.
     pub disk_max: Share,
+    /// Share of a node's disk that journey rows may use, in addition.
+    pub journeys_max: Share,
     /// Storage classes in a bucket, by the age of the data in a file.
     pub storage_class: BTreeMap<Period, String>,
     /// Tables in an open format, for other programs, that are kept up to date even if no program
@@ -116,6 +118,7 @@ impl Default for Lake {
             raw: four_gib,
             warm: four_gib,
             disk_max: Share(0.5),
+            journeys_max: Share(0.2),
             storage_class: BTreeMap::new(),
             tables: Vec::new(),
         }

@@ -18,7 +18,7 @@ use super::{Cardinality, Config, ConfigError, HotEvents, Sampling};
 
 /// The name of each shared setting, and what it means. `cluster.replication` is left out: its valid
 /// values depend on which nodes exist, so it is changed separately.
-pub const SHARED: [(&str, &str); 17] = [
+pub const SHARED: [(&str, &str); 18] = [
     (
         "windows.lateness",
         "how long after its end or its last write, whichever is later, a window closes",
@@ -39,6 +39,11 @@ pub const SHARED: [(&str, &str); 17] = [
     ("retention.hour", "the same for counts by hour"),
     ("retention.day", "the same for counts by day"),
     ("retention.raw", "how long raw events are kept, from their arrival; 0s keeps none"),
+    (
+        "retention.journeys",
+        "how long the rows for funnels, sessions, retention and paths are kept, by event time; 0s \
+         keeps none",
+    ),
     ("retention.metrics", "exceptions for single metrics, by name"),
     ("retention.tenants", "exceptions for everything of a tenant, by name"),
     (

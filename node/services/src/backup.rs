@@ -19,6 +19,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
@@ -37,6 +38,8 @@ use writer::{BackupWriter, Progress, take_all};
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// Pause after a failed scheduled backup.
 const RETRY_MS: i64 = 600_000;
+/// Maximum time for which a backup keeps journey rows from moving between shards, in milliseconds.
+const ROWS_HELD_MS: u32 = 600_000;
 /// Name of the task for which one node is chosen to make the scheduled backups.
 const DUTY: &str = "backups";
 
@@ -280,6 +283,25 @@ impl Backups {
     /// Makes a backup. Returns it, the number of old backups that were removed, and any problem
     /// with removing them.
     async fn carry_out(
+        &self,
+        order: &Order,
+        began_ms: i64,
+        progress: &Progress,
+    ) -> Result<(Made, usize, Option<String>), String> {
+        // Journey rows move between shards. While they wait, the snapshots have each of them
+        // exactly once. A shard that misses this message notices any loss after a restore.
+        let hold = async |for_ms| {
+            if let Err(why) = self.router.tell_about_rows(Message::Hold { for_ms }).await {
+                tracing::info!(why, "a shard was not told to hold or release its journey rows");
+            }
+        };
+        hold(ROWS_HELD_MS).await;
+        let made = self.copy_all(order, began_ms, progress).await;
+        hold(0).await;
+        made
+    }
+
+    async fn copy_all(
         &self,
         order: &Order,
         began_ms: i64,

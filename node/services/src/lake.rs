@@ -11,6 +11,7 @@ mod events;
 mod low_priority;
 mod own_retention;
 mod rewrite;
+mod small_raw;
 #[cfg_attr(not(feature = "lake"), path = "lake/without_store.rs")]
 pub(crate) mod store;
 mod store_users;
@@ -81,7 +82,9 @@ pub struct History {
     postponed: Mutex<BTreeMap<String, Postponed>>,
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
-    next_checks: Mutex<HashMap<ShardId, [i64; 5]>>,
+    next_checks: Mutex<HashMap<ShardId, [i64; 6]>>,
+    /// Names of files of raw events that are small on disk, but too large in memory to be merged.
+    too_large: Mutex<BTreeSet<String>>,
     overdue: rewrite::RewriteSchedule,
 }
 
@@ -96,6 +99,7 @@ const FILES: usize = 1;
 const RAW: usize = 2;
 const OWN_RETENTION: usize = 3;
 const REWRITE: usize = 4;
+const RAW_FILES: usize = 5;
 
 impl History {
     /// Opens the history service and its store.
@@ -129,6 +133,7 @@ impl History {
             users: StoreUsers::default(),
             next_checks: Mutex::default(),
             postponed: Mutex::default(),
+            too_large: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
         });
         router.local().read_history_with(history.clone());
@@ -248,7 +253,8 @@ impl History {
                 Some(Ok(None)) | None => {}
             }
         }
-        self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard, now_ms).await
+        (self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard, now_ms).await)
+            || self.merge_raw_files(router, shard, now_ms).await
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.
@@ -341,7 +347,8 @@ impl History {
                 first.why
             )
         });
-        duplicate.into_iter().chain(postponed).chain(self.disk_budget.warning()).collect()
+        let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
+        duplicate.into_iter().chain(postponed).chain(of_disk).collect()
     }
 
     /// Merges small files into one. Returns whether there were any.

@@ -10,7 +10,7 @@ use tallymesh_node::backup::seal::Seal;
 use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::config::Config;
-use tallymesh_node::config::units::ByteSize;
+use tallymesh_node::config::units::{ByteSize, Keep};
 
 use super::harness::{TestNode, in_time};
 use super::lake::{crowded, numbers, send};
@@ -78,11 +78,13 @@ async fn a_restored_node_answers_the_same_counts_nothing_twice_and_touches_nothi
     let mut node = TestNode::start_with(|config| {
         crowded(config);
         config.lake.url.clone_from(&url);
+        config.retention.journeys = Keep::Forever;
     })
     .await;
     send(&node, 0, 40_000).await;
     node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
     node.until("tallymesh_shard_file_bytes", |bytes| bytes == 0.0).await;
+    node.until("tallymesh_shard_journey_rows_waiting", |rows| rows == 0.0).await;
     let rule = json!({"query": {"metric": "error"}, "when": "> 100"});
     assert!(node.put_json("/v1/alerts/errors", &rule).await.is_ok());
     let before = numbers(&node).await;
@@ -123,6 +125,7 @@ async fn a_restored_node_answers_the_same_counts_nothing_twice_and_touches_nothi
     assert_eq!(numbers(&node).await, before);
     send(&node, 0, 5_000).await;
     assert_eq!(numbers(&node).await, before, "they are known");
+    assert_eq!(node.metric("tallymesh_shard_journey_rows").await, 40_000.0);
     let silences = node.get("/v1/silences").await.body["data"].clone();
     assert!(
         silences[0]["rule"] == "*" && silences[0]["why"].to_string().contains("restored"),

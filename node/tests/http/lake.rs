@@ -3,6 +3,9 @@
 #[cfg(feature = "lake")]
 mod archived;
 mod limits;
+#[cfg(feature = "lake")]
+mod postponed;
+mod small_files;
 mod tables;
 
 use std::path::{Path, PathBuf};
@@ -56,6 +59,13 @@ pub async fn numbers(node: &TestNode) -> Vec<Value> {
         all.push(answer.body["data"].clone());
     }
     all
+}
+
+/// The coldest tier that has minutes of the first day. They are the first to leave memory.
+async fn coldest(node: &TestNode) -> Value {
+    let path = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=1m";
+    let sources = node.get(path).await.body["receipt"]["sources"].clone();
+    sources.as_array().and_then(|sources| sources.last()).cloned().unwrap_or_default()
 }
 
 fn count(numbers: &[Value]) -> u64 {
@@ -112,11 +122,13 @@ async fn what_no_longer_fits_leaves_and_is_answered_from_files() {
     let mut node = TestNode::start_with(roomy).await;
     send(&node, 0, 40_000).await;
     let before = numbers(&node).await;
+    assert_eq!(coldest(&node).await, "hot");
     node.restart_with(|config| config.lake.hot = ByteSize::mib(1)).await;
     node.until("tallymesh_shard_file_bytes", |bytes| bytes > 0.0).await;
     assert_eq!(numbers(&node).await, before, "while they leave");
     node.until("tallymesh_shard_window_bytes", |bytes| bytes <= 1_048_576.0).await;
     assert_eq!(numbers(&node).await, before);
+    assert_eq!(coldest(&node).await, "warm");
     // Late events for windows that have been moved to files.
     send(&node, 40_000, 41_000).await;
     let late = numbers(&node).await;
@@ -146,6 +158,7 @@ async fn what_no_longer_fits_leaves_and_is_answered_from_files() {
     node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
     node.until("tallymesh_shard_file_bytes", |bytes| bytes == 0.0).await;
     assert_eq!(numbers(&node).await, late, "from there");
+    assert_eq!(coldest(&node).await, "cold");
     let (signed, stored): (Vec<PathBuf>, Vec<PathBuf>) = files(lake.path())
         .into_iter()
         .partition(|path| path.to_string_lossy().contains("/_nodes/"));

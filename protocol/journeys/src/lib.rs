@@ -18,8 +18,10 @@ pub mod sessions;
 pub mod varint;
 
 pub use blocks::{Blocks, ToJoin};
-pub use people::{Meaning, PERSON_ROWS_MAX, Packed, People, Source, Tally, users_of};
-pub use run::{Link, RUN_KINDS_MAX, Run, RunBuilder, person_of};
+pub use people::{Meaning, PERSON_ROWS_MAX, Packed, People, Scope, Source, Tally, users_of};
+pub use run::{
+    CountedLink, Link, PARTS, RUN_KINDS_MAX, Run, RunBuilder, nameless_at, part_of, person_of,
+};
 
 /// Returns whether the query was cancelled. Called on all cores.
 pub type Stop<'s> = &'s (dyn Fn() -> bool + Sync);

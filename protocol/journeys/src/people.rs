@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use hashbrown::HashMap;
 
 use crate::run::{
-    DecodedPart, Link, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, part_of, since_begin,
+    DecodedPart, Link, NOBODY, PARTS, REST_BITS, Run, RunBuilder, from_begin, is_nameless, part_of,
+    since_begin,
 };
 use crate::{Row, Stop};
 use joined::Joined;
@@ -33,8 +34,9 @@ pub const PERSON_ROWS_MAX: usize = 100_000;
 const PERSON_ROWS_LONG: usize = 1 << 12;
 /// Up to this many rows, a single core is used: it finishes before other cores would have started.
 const ROWS_ALONE_MAX: usize = 1 << 15;
-/// Runs with at least this many rows count as large, and are merged while they are read. Only the
-/// `LARGE_MAX` largest runs are treated this way.
+/// Runs with at least this many rows, or with their share of them if they have only some parts,
+/// count as large, and are merged while they are read. Only the `LARGE_MAX` largest runs of a part
+/// are treated this way.
 pub(crate) const LARGE_ROWS: usize = 1 << 17;
 const LARGE_MAX: usize = 32;
 /// Bits for the kinds of rows in one query. If there are more kinds, groups are not distinguished.
@@ -61,6 +63,23 @@ pub struct Source {
     pub number: u64,
     /// The runs that a [block](crate::Blocks) was merged from; none for other runs.
     pub members: Vec<Arc<Run>>,
+    pub scope: Scope,
+}
+
+/// Which rows and links of a run count. The others are read from other runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    /// Both ends included, UTC milliseconds.
+    pub from_ms: i64,
+    pub to_ms: i64,
+    /// For each part, whether it counts; `None` if all do.
+    pub parts: Option<Arc<[bool]>>,
+}
+
+impl Default for Scope {
+    fn default() -> Self {
+        Self { from_ms: i64::MIN, to_ms: i64::MAX, parts: None }
+    }
 }
 
 impl Source {
@@ -128,6 +147,28 @@ struct Chosen {
     run: Arc<Run>,
     kinds: Arc<[u32]>,
     members: Vec<Arc<Run>>,
+    scope: Scope,
+}
+
+impl Chosen {
+    /// The parts that count and may have content.
+    fn parts(&self) -> impl Iterator<Item = usize> + use<'_> {
+        let counts = self.scope.parts.as_deref();
+        self.run.parts().filter(move |part| counts.is_none_or(|all| all.get(*part) == Some(&true)))
+    }
+
+    /// The rows that the run would have if it had all parts.
+    fn density(&self) -> usize {
+        self.run.rows() * PARTS / self.run.parts().len().max(1)
+    }
+}
+
+/// The runs that have a part, as indexes into [`People::sources`].
+#[derive(Clone, Debug, Default)]
+struct RunsOfPart {
+    /// Sorted by time.
+    large: Vec<u32>,
+    small: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -154,9 +195,8 @@ struct Desk {
 /// The rows of many runs, grouped by person; see the module documentation.
 #[derive(Debug, Default)]
 pub struct People {
-    /// The large runs first, sorted by time.
     sources: Vec<Chosen>,
-    large: usize,
+    by_part: Vec<RunsOfPart>,
     /// For each row kind: the parts of the query that it matches, and its group. Kinds are ordered
     /// so that, among rows with the same time, those for earlier steps come first.
     kinds: Vec<(u32, u32)>,
@@ -182,23 +222,31 @@ impl People {
     /// Prepares to read the runs that overlap a time range. Runs with fewer than `large_rows` rows
     /// count as small.
     fn reading(sources: Vec<Source>, from_ms: i64, to_ms: i64, large_rows: usize) -> Self {
-        let (kinds, mut sources) =
-            choose(sources.into_iter().filter(|source| source.run.is_of(from_ms, to_ms)).collect());
-        sources.sort_by_key(|source| Reverse(source.run.rows()));
-        let large = sources
-            .iter()
-            .take(LARGE_MAX)
-            .take_while(|source| source.run.rows() >= large_rows)
-            .count();
+        let is_read = |Source { run, scope, .. }: &Source| {
+            let (from_ms, to_ms) = (from_ms.max(scope.from_ms), to_ms.min(scope.to_ms));
+            from_ms <= to_ms && run.is_of(from_ms, to_ms)
+        };
+        let (kinds, mut sources) = choose(sources.into_iter().filter(is_read).collect());
+        sources.sort_by_key(|source| Reverse(source.density()));
+        let mut by_part = vec![RunsOfPart::default(); PARTS];
+        for (at, source) in (0..).zip(&sources) {
+            let is_large = source.density() >= large_rows;
+            for part in source.parts() {
+                let RunsOfPart { large, small } = &mut by_part[part];
+                if is_large && large.len() < LARGE_MAX { large.push(at) } else { small.push(at) }
+            }
+        }
         // With the runs in time order, the rows of most people come out already sorted.
-        sources[..large].sort_by_key(|source| source.run.times().1);
+        for RunsOfPart { large, .. } in &mut by_part {
+            large.sort_by_key(|at| sources[*at as usize].run.times().1);
+        }
         let times = || sources.iter().map(|source| source.run.times());
         let from =
             since_begin(from_ms.max(times().map(|(first, _)| first).min().unwrap_or(from_ms)));
         let to = since_begin(to_ms.min(times().map(|(_, last)| last).max().unwrap_or(to_ms)));
         let from = from.max(to.saturating_sub(SPAN_MAX));
         let mut people =
-            Self { sources, large, kinds, from, to, parts: 0..PARTS, ..Self::default() };
+            Self { sources, by_part, kinds, from, to, parts: 0..PARTS, ..Self::default() };
         people.joined = people.join();
         people
     }
@@ -258,6 +306,11 @@ impl People {
             !is_it
         });
         found
+    }
+
+    /// The links of an id of a device or session.
+    pub fn links_of(&self, id: u64) -> Vec<Link> {
+        self.links(part_of(id)).filter(|link| link.id == id).collect()
     }
 
     /// Number of rows that the last count has read.
@@ -321,9 +374,13 @@ impl People {
         self.gather(part, desk);
         let Desk { staged, placed, decoded, keys, seen, .. } = desk;
         let mut placed = &placed[..staged.len()];
-        decoded.resize_with(self.large, DecodedPart::default);
-        for (own, Chosen { run, kinds, .. }) in decoded.iter_mut().zip(&self.sources) {
-            own.read(run, part, self.keys_of(kinds));
+        let large = &self.by_part[part].large;
+        if decoded.len() < large.len() {
+            decoded.resize_with(large.len(), DecodedPart::default);
+        }
+        let decoded = &mut decoded[..large.len()];
+        for (own, source) in decoded.iter_mut().zip(self.chosen(large)) {
+            own.read(&source.run, part, self.keys_of(source));
         }
         let (joined, from_ms) = (self.joined.ids_of(part), from_begin(self.from));
         let mut upcoming = decoded.iter().map(DecodedPart::person).fold(NOBODY, u64::min);
@@ -351,7 +408,7 @@ impl People {
                 keys.push(*key);
                 placed = rest;
             }
-            if person == 0 {
+            if is_nameless(person) {
                 let fits = |key: &&Key| self.kinds[**key as usize & KINDS_MAX].0 != 0;
                 seen.nameless += keys.iter().filter(fits).count() as u64;
                 continue;
@@ -374,13 +431,29 @@ impl People {
     /// Returns a function that maps the time and kind of a row to its key, and to whether the row
     /// matches the query.
     #[inline(always)]
-    fn keys_of<'k>(&self, kinds: &'k [u32]) -> impl Fn(u64, u32) -> (Key, bool) + use<'k> {
-        let (from, length) = (self.from, self.to.saturating_sub(self.from));
+    fn keys_of<'k>(&self, source: &'k Chosen) -> impl Fn(u64, u32) -> (Key, bool) + use<'k> {
+        let (kinds, base, (from, to)) = (&*source.kinds, self.from, self.times_of(source));
+        let length = (to + 1).saturating_sub(from);
         move |time, kind| {
-            let (kind, time) =
-                (kinds.get(kind as usize).copied().unwrap_or(NO_KIND), time.wrapping_sub(from));
-            (time << KIND_BITS | u64::from(kind), (kind != NO_KIND) & (time <= length))
+            let kind = kinds.get(kind as usize).copied().unwrap_or(NO_KIND);
+            let is_wanted = (kind != NO_KIND) & (time.wrapping_sub(from) < length);
+            (time.wrapping_sub(base) << KIND_BITS | u64::from(kind), is_wanted)
         }
+    }
+
+    /// The first and last relevant time of a run, in milliseconds since the year 1.
+    fn times_of(&self, Chosen { scope, .. }: &Chosen) -> (u64, u64) {
+        (self.from.max(since_begin(scope.from_ms)), self.to.min(since_begin(scope.to_ms)))
+    }
+
+    fn chosen<'s>(&'s self, indexes: &'s [u32]) -> impl Iterator<Item = &'s Chosen> {
+        indexes.iter().map(|at| &self.sources[*at as usize])
+    }
+
+    /// All runs that have a part.
+    fn sources_of(&self, part: usize) -> impl Iterator<Item = &Chosen> {
+        let RunsOfPart { large, small } = &self.by_part[part];
+        self.chosen(large).chain(self.chosen(small))
     }
 
     /// Sorts the rows of the small runs by person.
@@ -388,9 +461,9 @@ impl People {
         let Desk { staged, placed, ends, .. } = desk;
         staged.clear();
         let joined = self.joined.ids_of(part);
-        for Chosen { run, kinds, .. } in &self.sources[self.large..] {
-            let (mut last, mut is_elsewhere, key_of) = (0, false, self.keys_of(kinds));
-            run.each(part, |person, is_unnamed, time, kind| {
+        for source in self.chosen(&self.by_part[part].small) {
+            let (mut last, mut is_elsewhere, key_of) = (0, false, self.keys_of(source));
+            source.run.each(part, |person, is_unnamed, time, kind| {
                 let (key, is_wanted) = key_of(time, kind);
                 if !is_wanted {
                     return;
@@ -468,9 +541,9 @@ fn choose(sources: Vec<Source>) -> (Vec<(u32, u32)>, Vec<Chosen>) {
     };
     let numbers: HashMap<*const Meaning, Arc<[u32]>> =
         shared.iter().map(|(at, meanings)| (*at, meanings.iter().map(number).collect())).collect();
-    let chosen = |Source { run, meanings, members, .. }: Source| {
+    let chosen = |Source { run, meanings, members, scope, .. }: Source| {
         let kinds = numbers.get(&meanings.as_ptr())?.clone();
-        Some(Chosen { run, kinds, members })
+        Some(Chosen { run, kinds, members, scope })
     };
     let sources = sources.into_iter().filter_map(chosen).collect();
     (kinds, sources)

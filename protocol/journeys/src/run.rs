@@ -6,9 +6,13 @@
 
 mod build;
 mod cursor;
+mod stored;
 mod wire;
 
+use std::ops::Range;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 pub use build::RunBuilder;
 pub(crate) use cursor::{Cursor, DecodedPart, NOBODY};
@@ -17,7 +21,8 @@ pub(crate) use cursor::{Cursor, DecodedPart, NOBODY};
 /// them.
 const PERSON_BITS: u32 = 48;
 const PART_BITS: u32 = 10;
-pub(crate) const PARTS: usize = 1 << PART_BITS;
+/// Number of parts into which people are divided.
+pub const PARTS: usize = 1 << PART_BITS;
 /// Number of bits in a person's number that are not implied by the part.
 pub(crate) const REST_BITS: u32 = PERSON_BITS - PART_BITS;
 /// Bytes per stored person: the `REST_BITS`, and one bit that says whether a link may resolve the
@@ -40,7 +45,18 @@ pub const fn person_of(hash: u64) -> u64 {
     if person == 0 && hash != 0 { 1 } else { person }
 }
 
-pub(crate) const fn part_of(person: u64) -> usize {
+/// The number under which an event without any id is stored. Each part has one such number, so that
+/// these events are spread evenly.
+pub const fn nameless_at(time_ms: i64) -> u64 {
+    (time_ms as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - PART_BITS) << REST_BITS
+}
+
+pub(crate) const fn is_nameless(person: u64) -> bool {
+    person & mask(REST_BITS) == 0
+}
+
+/// The part that a person belongs to.
+pub const fn part_of(person: u64) -> usize {
     (person >> REST_BITS) as usize & (PARTS - 1)
 }
 
@@ -73,18 +89,51 @@ struct KeptLink {
     user: u64,
     first: u32,
     last: u32,
+    /// See [`CountedLink::events`]; 0 in runs that do not count them.
+    events: u32,
+}
+
+const LINK_BYTES: usize = 24;
+
+impl KeptLink {
+    /// Three words: the id, the user, and the times. The halves of `events` are in the bits that
+    /// the two people leave free.
+    fn encode(&self) -> impl Iterator<Item = u8> + use<> {
+        let events = u64::from(self.events);
+        let words = [
+            self.id | events << PERSON_BITS,
+            self.user | events >> 16 << PERSON_BITS,
+            u64::from(self.last) << 32 | u64::from(self.first),
+        ];
+        words.into_iter().flat_map(u64::to_le_bytes)
+    }
+
+    #[inline(always)]
+    fn decode(bytes: &[u8; LINK_BYTES]) -> Self {
+        let [id, user, times] = [0, 8, 16].map(|at| load(bytes, at));
+        Self {
+            id: id & mask(PERSON_BITS),
+            user: user & mask(PERSON_BITS),
+            first: times as u32,
+            last: (times >> 32) as u32,
+            events: (id >> PERSON_BITS | user >> PERSON_BITS << 16) as u32,
+        }
+    }
 }
 
 /// A run of rows; see the module documentation. From the lowest bit up, a row holds its kind, its
 /// time since `base`, and whether it is the first row of its person.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Run {
-    /// For each part, the index at which it ends in `people`, `rows` and `links`.
+    /// The first part with any content. A shard stores only some of the parts.
+    first_part: usize,
+    /// For each part from `first_part` to the last one with content, the index at which it ends in
+    /// `people`, `rows` and `links`.
     ends: Vec<[u32; 3]>,
-    people: Vec<u8>,
-    rows: Vec<u8>,
-    /// The links, sorted by id.
-    links: Vec<KeptLink>,
+    people: Bytes,
+    rows: Bytes,
+    /// The encoded links, sorted by id.
+    links: Bytes,
     /// The times of the first and last event, in milliseconds since the year 1.
     base: u64,
     last: u64,
@@ -109,7 +158,7 @@ impl Run {
             + size_of_val(&self.ends[..])
             + self.people.len()
             + self.rows.len()
-            + size_of_val(&self.links[..])
+            + self.links.len()
     }
 
     /// Returns the times of the first and last event, in UTC milliseconds.
@@ -142,10 +191,46 @@ impl Run {
 
     /// Where a part begins, and where it ends.
     fn bounds(&self, part: usize) -> ([u32; 3], [u32; 3]) {
-        let end = |part: Option<usize>| {
-            part.and_then(|part| self.ends.get(part)).copied().unwrap_or_default()
-        };
-        (end(part.checked_sub(1)), end(Some(part)))
+        let at = part.wrapping_sub(self.first_part);
+        let Some(end) = self.ends.get(at) else { return Default::default() };
+        (at.checked_sub(1).map_or([0; 3], |before| self.ends[before]), *end)
+    }
+
+    /// The parts outside of this range are empty.
+    pub(crate) fn parts(&self) -> Range<usize> {
+        self.first_part..self.first_part + self.ends.len()
+    }
+
+    fn kept_links(&self) -> &[[u8; LINK_BYTES]] {
+        self.links.as_chunks().0
+    }
+
+    /// Calls `see` for each row with: the person, whether that is an id that a link may resolve to
+    /// a user, the time in UTC milliseconds, and the kind.
+    #[inline]
+    pub fn each_row(&self, mut see: impl FnMut(u64, bool, i64, u32)) {
+        for part in self.parts() {
+            self.each(part, |person, is_unnamed, time, kind| {
+                see(person, is_unnamed, from_begin(time), kind);
+            });
+        }
+    }
+
+    /// Whether a person has rows.
+    pub fn has_person(&self, person: u64) -> bool {
+        let mut has = false;
+        self.each(part_of(person), |other, _, _, _| has |= other == person);
+        has
+    }
+
+    /// All links. Their times are exact if the run spans less than 49 days.
+    pub fn all_links(&self) -> impl ExactSizeIterator<Item = CountedLink> + use<'_> {
+        let shift = self.link_shift();
+        let time_ms = move |steps: u32| from_begin(self.base + (u64::from(steps) << shift));
+        self.kept_links().iter().map(move |bytes| {
+            let KeptLink { id, user, first, last, events } = KeptLink::decode(bytes);
+            CountedLink { id, user, first_ms: time_ms(first), last_ms: time_ms(last), events }
+        })
     }
 
     /// Calls `see` for each row of a part with: the person, whether that is an anonymous id that a
@@ -198,12 +283,12 @@ impl Run {
         to: u64,
     ) -> impl Iterator<Item = Link> + use<'_> {
         let (begin, end) = self.bounds(part);
-        let links = self.links.get(begin[2] as usize..end[2] as usize).unwrap_or_default();
+        let links = self.kept_links().get(begin[2] as usize..end[2] as usize).unwrap_or_default();
         let (base, shift) = (self.base, self.link_shift());
         let time = move |steps: u32| base + (u64::from(steps) << shift);
         let is_between =
-            move |link: &&KeptLink| time(link.first) <= to && time(link.last) + mask(shift) >= from;
-        links.iter().filter(is_between).map(move |link| Link {
+            move |link: &KeptLink| time(link.first) <= to && time(link.last) + mask(shift) >= from;
+        links.iter().map(KeptLink::decode).filter(is_between).map(move |link| Link {
             id: link.id,
             user: link.user,
             time_ms: from_begin(time(link.first)),
@@ -225,6 +310,18 @@ pub struct Link {
     pub id: u64,
     pub user: u64,
     pub time_ms: i64,
+}
+
+/// All reports of a [`Link`] on one day in UTC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CountedLink {
+    pub id: u64,
+    pub user: u64,
+    /// The times of the first and the last report, UTC milliseconds.
+    pub first_ms: i64,
+    pub last_ms: i64,
+    /// Number of events that reported it. If all of them are deleted, so is the link.
+    pub events: u32,
 }
 
 #[cfg(test)]

@@ -6,10 +6,11 @@ use std::sync::{Mutex, PoisonError};
 use hashbrown::HashTable;
 use rkyv::util::AlignedVec;
 
-use crate::event::Event;
 use crate::event::batch::ShardBatch;
 use crate::event::raw::RawColumns;
 use crate::event::visitor::Visitor;
+use crate::event::{Event, person};
+use crate::hash::IdentityKeys;
 use crate::weight::{WEIGHT_ONE, Weight};
 
 /// Encoded sizes in bytes: an event row (this constant), then a derived row and a dictionary entry
@@ -27,6 +28,8 @@ pub(super) struct ShardColumns {
     batch: ShardBatch,
     /// The raw events, if they are stored.
     raw: RawColumns,
+    /// The section about people, if journey rows are stored.
+    people: Vec<u8>,
     /// Maps a key's hash to its index in the dictionary. As in the shard, the 128-bit hash
     /// identifies the key.
     dictionary: HashTable<u32>,
@@ -102,6 +105,7 @@ impl Default for ShardColumns {
         Self {
             batch,
             raw: RawColumns::default(),
+            people: Vec::new(),
             dictionary: HashTable::with_capacity(ROWS_FIRST),
             bytes: 0,
             grown: 0,
@@ -151,6 +155,7 @@ impl ShardColumns {
         derived_keys.clear();
         derived_values.clear();
         self.raw.clear();
+        self.people.clear();
         self.dictionary.clear();
         let left = SPARE.with_borrow_mut(|spare| {
             if spare.len() < SPARE_MAX {
@@ -200,6 +205,14 @@ impl ShardColumns {
         added
     }
 
+    /// Records who caused the last event.
+    #[inline]
+    pub fn follow(&mut self, event: &Event<'_>, identities: &IdentityKeys) {
+        let before = self.people.len();
+        person::put(&mut self.people, event, identities);
+        self.bytes += self.people.len() - before;
+    }
+
     /// Adds a row of a defined metric to the last event.
     pub fn derived(&mut self, key_hash: u128, key: &[u8], value: f64) {
         let key = self.key(key_hash, key);
@@ -247,7 +260,7 @@ impl ShardColumns {
             return None;
         }
         self.batch.definitions_version = definitions_version;
-        let encoded = self.batch.encode_with(&self.raw);
+        let encoded = self.batch.encode_all(&self.raw, &self.people);
         self.give_back();
         Some(encoded)
     }

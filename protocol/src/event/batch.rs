@@ -14,6 +14,9 @@ pub const BATCH_VERSION: u32 = 2;
 /// Version of a batch that stores raw events. The archive has the same layout and is followed by
 /// the raw events ([`super::raw`]), whose length is in bytes 8 to 16 of the header.
 pub const BATCH_VERSION_RAW: u32 = 3;
+/// Version of a batch that says whose events it holds ([`super::person`]). That section comes after
+/// the raw events, if there are any. Their lengths are two `u32` in bytes 8 to 16 of the header.
+pub const BATCH_VERSION_PEOPLE: u32 = 4;
 /// First bytes of an encoded batch, before the version.
 pub const BATCH_MAGIC: [u8; 4] = *b"TMSB";
 /// Size of magic, version and padding, so that the archive after it is 16-aligned.
@@ -67,8 +70,8 @@ pub enum BatchError {
     #[error("not an event batch")]
     Magic,
     #[error(
-        "batch version {0} is not supported (this build reads {BATCH_VERSION} and \
-         {BATCH_VERSION_RAW})"
+        "batch version {0} is not supported (this build reads {BATCH_VERSION} to \
+         {BATCH_VERSION_PEOPLE})"
     )]
     Version(u32),
     #[error("batch bytes are not aligned to {BATCH_ALIGN}")]
@@ -96,19 +99,28 @@ impl ShardBatch {
     /// Like [`Self::encode`], followed by the raw events. `raw` must have one row per event, or
     /// none.
     pub fn encode_with(&self, raw: &RawColumns) -> AlignedVec<16> {
+        self.encode_all(raw, &[])
+    }
+
+    /// Like [`Self::encode_with`], followed by the section about people unless that is empty.
+    pub fn encode_all(&self, raw: &RawColumns, people: &[u8]) -> AlignedVec<16> {
         if raw.is_empty() {
-            self.encode_behind(None)
+            self.encode_behind(None, people)
         } else {
-            raw.packed(|raw| self.encode_behind(Some(raw)))
+            raw.packed(|raw| self.encode_behind(Some(raw), people))
         }
     }
 
-    fn encode_behind(&self, raw: Option<PackedRaw<'_>>) -> AlignedVec<16> {
+    fn encode_behind(&self, raw: Option<PackedRaw<'_>>, people: &[u8]) -> AlignedVec<16> {
         let columns = 512 + self.key_bytes.len() + 24 * self.key_ends.len() + 56 * self.len();
         let mut out = AlignedVec::<16>::with_capacity(
-            HEADER_BYTES + columns + raw.as_ref().map_or(0, PackedRaw::bytes),
+            HEADER_BYTES + columns + raw.as_ref().map_or(0, PackedRaw::bytes) + people.len(),
         );
-        let version = if raw.is_none() { BATCH_VERSION } else { BATCH_VERSION_RAW };
+        let version = match raw {
+            _ if !people.is_empty() => BATCH_VERSION_PEOPLE,
+            Some(_) => BATCH_VERSION_RAW,
+            None => BATCH_VERSION,
+        };
         out.extend_from_slice(&BATCH_MAGIC);
         out.extend_from_slice(&version.to_le_bytes());
         out.extend_from_slice(&[0; HEADER_BYTES - 8]);
@@ -120,8 +132,10 @@ impl ShardBatch {
         };
         if let Some(raw) = raw {
             raw.append_to(&mut out);
-            out[8..HEADER_BYTES].copy_from_slice(&(raw.bytes() as u64).to_le_bytes());
+            out[8..12].copy_from_slice(&(raw.bytes() as u32).to_le_bytes());
         }
+        out.extend_from_slice(people);
+        out[12..HEADER_BYTES].copy_from_slice(&(people.len() as u32).to_le_bytes());
         out
     }
 }
@@ -143,7 +157,7 @@ pub fn check(bytes: &[u8]) -> Result<&ArchivedShardBatch, BatchError> {
 /// # Errors
 /// As [`check`].
 pub fn check_but_keys(bytes: &[u8]) -> Result<&ArchivedShardBatch, BatchError> {
-    let (archive, _) = sections(bytes)?;
+    let [archive, ..] = sections(bytes)?;
     if !(archive.as_ptr() as usize).is_multiple_of(BATCH_ALIGN) {
         return Err(BatchError::Alignment);
     }
@@ -153,30 +167,35 @@ pub fn check_but_keys(bytes: &[u8]) -> Result<&ArchivedShardBatch, BatchError> {
     Ok(batch)
 }
 
-/// Splits an encoded batch into the archive and the raw events. The second part is empty if raw
-/// events are not stored.
-fn sections(bytes: &[u8]) -> Result<(&[u8], &[u8]), BatchError> {
+/// Splits an encoded batch into the archive, the raw events and the section about people. The last
+/// two may be empty.
+fn sections(bytes: &[u8]) -> Result<[&[u8]; 3], BatchError> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(BatchError::Magic)?;
     if header[..4] != BATCH_MAGIC {
         return Err(BatchError::Magic);
     }
-    let [.., a, b, c, d, e, f, g, h] = *header;
-    match u32::from_le_bytes([header[4], header[5], header[6], header[7]]) {
-        BATCH_VERSION => Ok((rest, &[])),
-        BATCH_VERSION_RAW => {
-            let raw_bytes =
-                usize::try_from(u64::from_le_bytes([a, b, c, d, e, f, g, h])).unwrap_or(usize::MAX);
-            let archive_end = rest.len().checked_sub(raw_bytes).ok_or(BatchError::Layout)?;
-            Ok(rest.split_at(archive_end))
-        }
-        version => Err(BatchError::Version(version)),
+    let [version, raw, people] = [4, 8, 12]
+        .map(|at| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]));
+    match version {
+        BATCH_VERSION => return Ok([rest, &[], &[]]),
+        BATCH_VERSION_RAW if people > 0 => return Err(BatchError::Layout),
+        BATCH_VERSION_RAW | BATCH_VERSION_PEOPLE => {}
+        version => return Err(BatchError::Version(version)),
     }
+    let people_at = rest.len().checked_sub(people as usize).ok_or(BatchError::Layout)?;
+    let raw_at = people_at.checked_sub(raw as usize).ok_or(BatchError::Layout)?;
+    Ok([&rest[..raw_at], &rest[raw_at..people_at], &rest[people_at..]])
 }
 
 /// The raw events of an encoded batch, for [`super::raw::RawSection::open`]. `None` if they are not
 /// stored, or the bytes are not a batch.
 pub fn raw_section(bytes: &[u8]) -> Option<&[u8]> {
-    sections(bytes).ok().map(|(_, raw)| raw).filter(|raw| !raw.is_empty())
+    sections(bytes).ok().map(|[_, raw, _]| raw).filter(|raw| !raw.is_empty())
+}
+
+/// The section about people, for [`super::person::actors`]. `None` if the batch has none.
+pub fn people_section(bytes: &[u8]) -> Option<&[u8]> {
+    sections(bytes).ok().map(|[.., people]| people).filter(|people| !people.is_empty())
 }
 
 impl ArchivedShardBatch {

@@ -28,7 +28,8 @@ use fields::Fields;
 pub use guess::{GUESS_BYTES, guess};
 pub(crate) use property::write_properties;
 pub use property::{
-    Member, PropertyNames, PropertyReader, Type, each_member, is_field, likely_time, members,
+    Member, PropertyNames, PropertyReader, PropertySigner, Type, each_member, is_field,
+    likely_time, members,
 };
 pub use repair::{Repaired, readable, repair};
 pub(crate) use sanitize::mask;

@@ -23,13 +23,13 @@
 //! because they were too long, and otherwise their length in the texts plus 2.
 
 mod text;
+mod unpack;
 
 use std::borrow::Cow;
 use std::cell::RefCell;
+use std::ops::Range;
 
-use lz4_flex::block::{
-    CompressTable, compress_into_with_table, decompress_into, get_maximum_output_size,
-};
+use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
 use rkyv::util::AlignedVec;
 
 use super::Event;
@@ -40,6 +40,7 @@ use crate::limits::{PART_BYTES_MAX, RAW_PROPERTIES_BYTES_MAX};
 use crate::weight::Weight;
 pub use text::RawText;
 use text::{put_length, take_length};
+use unpack::unpack;
 
 const HEADER_BYTES: usize = 16;
 /// Minimum size of the texts for compression, in bytes.
@@ -53,6 +54,8 @@ const _: () = assert!(PART_BYTES_MAX + RAW_PROPERTIES_BYTES_MAX <= TEXTS_BYTES_M
 /// Added to the length of the properties when it is stored. Lower values mean "none" and "omitted".
 const LENGTHS_FROM: usize = 2;
 const LEFT_OUT: usize = 1;
+/// Number of strings in a row of the fields.
+const ROW_TEXTS: usize = 5;
 
 thread_local! {
     /// Hash table and output buffer of the compressor. They are reused, because they are larger
@@ -184,6 +187,37 @@ pub struct RawRow<'a> {
     pub is_cut: bool,
 }
 
+/// Where the properties of an event are among the texts of its section.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RawSpan {
+    begin: usize,
+    /// As it is stored.
+    length: usize,
+}
+
+impl RawSpan {
+    /// `None` if the event has no stored properties.
+    #[inline]
+    pub fn range(self) -> Option<Range<usize>> {
+        Some(self.begin..self.begin + self.length.checked_sub(LENGTHS_FROM)?)
+    }
+
+    /// Whether the properties were too long to be stored.
+    #[inline]
+    pub fn is_cut(self) -> bool {
+        self.length == LEFT_OUT
+    }
+}
+
+/// Splits a section into its fields and its stored texts, and returns the uncompressed length of
+/// the texts as well.
+fn areas(bytes: &[u8]) -> Option<(&[u8], &[u8], usize)> {
+    let ([fields_bytes, packed_bytes, texts_bytes], rest) = lengths(bytes)?;
+    let (fields, packed) = rest.split_at_checked(fields_bytes)?;
+    let is_sound = packed.len() == packed_bytes && texts_bytes <= TEXTS_BYTES_MAX;
+    is_sound.then_some((fields, packed, texts_bytes))
+}
+
 /// Parses the header of a section. Returns the lengths of the fields, the compressed texts and the
 /// uncompressed texts, and the bytes after the header.
 fn lengths(bytes: &[u8]) -> Option<([usize; 3], &[u8])> {
@@ -202,17 +236,39 @@ impl<'a> RawSection<'a> {
 
     /// Decodes a section. Returns `None` if the bytes are invalid, as hostile input may be.
     pub fn open(bytes: &'a [u8]) -> Option<Self> {
-        let ([fields_bytes, packed_bytes, texts_bytes], rest) = lengths(bytes)?;
-        let (fields, packed) = rest.split_at_checked(fields_bytes)?;
-        if packed.len() != packed_bytes || texts_bytes > TEXTS_BYTES_MAX {
-            return None;
-        }
+        let (fields, packed, texts_bytes) = areas(bytes)?;
         if packed.len() == texts_bytes {
             return Some(Self { fields, texts: Some(Cow::Borrowed(packed)) });
         }
-        let mut texts = vec![0; texts_bytes];
-        let unpacked = decompress_into(packed, &mut texts).ok()?;
-        (unpacked == texts_bytes).then_some(Self { fields, texts: Some(Cow::Owned(texts)) })
+        let mut texts = Vec::new();
+        unpack(packed, texts_bytes, &mut texts)?;
+        texts.truncate(texts_bytes);
+        Some(Self { fields, texts: Some(Cow::Owned(texts)) })
+    }
+
+    /// The properties of all events, one after the other; [`Self::spans`] says where each is.
+    /// `buffer` can be used again for the next section. `None` if the bytes are invalid.
+    pub fn texts(bytes: &'a [u8], buffer: &'a mut Vec<u8>) -> Option<&'a str> {
+        let (_, mut texts, texts_bytes) = areas(bytes)?;
+        if texts.len() != texts_bytes {
+            unpack(texts, texts_bytes, buffer)?;
+            texts = &buffer[..texts_bytes];
+        }
+        simdutf8::basic::from_utf8(texts).ok()
+    }
+
+    /// Like [`Self::rows`], but only finds out where the properties are.
+    #[inline]
+    pub fn spans(&self) -> impl Iterator<Item = RawSpan> + use<'a> {
+        let (mut fields, mut end) = (self.fields, 0);
+        std::iter::from_fn(move || {
+            for _ in 0..ROW_TEXTS {
+                RawText::skip(&mut fields)?;
+            }
+            let (length, begin) = (take_length(&mut fields)?, end);
+            end += length.saturating_sub(LENGTHS_FROM);
+            Some(RawSpan { begin, length })
+        })
     }
 
     /// Like [`Self::open`], without decompressing the properties, which are then missing.

@@ -8,7 +8,7 @@
 //! follows depends on the kind:
 //!
 //! - `Batches` (1) has a part for each request in it. A part is an encoded batch of events, or
-//!   changes of profiles. First come the number of parts `u32` and 12 zero bytes. Then, for each
+//!   changes of profiles, or a message about journey rows. First come the number of parts `u32` and 12 zero bytes. Then, for each
 //!   part: a `u32` length, 4 zero bytes, the `u64` number of the request, the content, and zeroes
 //!   to the next multiple of 16.
 //! - `Tick` (2) only advances the log time. Nothing follows.
@@ -18,16 +18,20 @@
 //! - `Replay` (5): a `u32` length, 12 zero bytes, the JSON of [`ReplayEntry`], zeroes to the next
 //!   multiple of 16, and the entry's data if it has any: a batch, or a list of deleted events.
 
+mod spare;
+
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
-use crate::event::batch::raw_section;
+use crate::event::batch::{people_section, raw_section};
 use crate::history::{HistoryEntry, LEAVING_PARTITIONS_MAX, Move};
 use crate::limits::ENTRY_PARTS_MAX;
-use crate::log::log_format::{FORMAT, FORMAT_NUMBERED, FORMAT_PROFILES, FORMAT_RAW};
-use crate::profile;
+use crate::log::log_format::{
+    FORMAT, FORMAT_JOURNEYS, FORMAT_NUMBERED, FORMAT_PROFILES, FORMAT_RAW,
+};
 use crate::replay::ReplayEntry;
 use crate::settings::shard_settings::ShardSettings;
+use crate::{parcel, profile};
 
 const MAGIC: [u8; 4] = *b"TMCM";
 /// Version 2: settings may have a cardinality budget, which older builds would ignore.
@@ -79,7 +83,16 @@ pub enum CommandError {
 }
 
 fn header(version: u16, kind: u16, log_time_ms: i64, capacity: usize) -> AlignedVec<ALIGN> {
-    let mut out = AlignedVec::with_capacity(16 + capacity);
+    begin(AlignedVec::with_capacity(16 + capacity), version, kind, log_time_ms)
+}
+
+/// Writes the header into an empty buffer.
+fn begin(
+    mut out: AlignedVec<ALIGN>,
+    version: u16,
+    kind: u16,
+    log_time_ms: i64,
+) -> AlignedVec<ALIGN> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&kind.to_le_bytes());
@@ -104,7 +117,10 @@ fn encode<'a>(
     debug_assert!(parts.len() <= ENTRY_PARTS_MAX);
     let size =
         16 + parts.clone().map(|(_, part)| 16 + part.len().next_multiple_of(ALIGN)).sum::<usize>();
-    let version = if parts.clone().any(|(_, part)| profile::is_changes(part)) {
+    let is_of_journeys = |part| people_section(part).is_some() || parcel::is_message(part);
+    let version = if parts.clone().any(|(_, part)| is_of_journeys(part)) {
+        FORMAT_JOURNEYS
+    } else if parts.clone().any(|(_, part)| profile::is_changes(part)) {
         FORMAT_PROFILES
     } else if parts.clone().any(|(_, part)| raw_section(part).is_some()) {
         FORMAT_RAW
@@ -113,7 +129,7 @@ fn encode<'a>(
     } else {
         VERSION_PLAIN
     };
-    let mut out = header(version, 1, log_time_ms, size);
+    let mut out = begin(spare::take(16 + size), version, 1, log_time_ms);
     out.extend_from_slice(&(parts.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 12]);
     for (request, part) in parts {
@@ -123,7 +139,7 @@ fn encode<'a>(
         out.extend_from_slice(part);
         out.resize(out.len().next_multiple_of(ALIGN), 0);
     }
-    Bytes::from_owner(out)
+    spare::lend(out)
 }
 
 pub fn encode_tick(log_time_ms: i64) -> Bytes {
@@ -132,12 +148,12 @@ pub fn encode_tick(log_time_ms: i64) -> Bytes {
 
 pub fn encode_configure(log_time_ms: i64, settings: &ShardSettings) -> Bytes {
     let json = serde_json::to_vec(settings).unwrap_or_default();
-    let mut out = header(
-        if settings.keeps_raw() { FORMAT_RAW } else { VERSION_PLAIN },
-        3,
-        log_time_ms,
-        json.len(),
-    );
+    let version = match settings.journeys {
+        Some(_) => FORMAT_JOURNEYS,
+        None if settings.keeps_raw() => FORMAT_RAW,
+        None => VERSION_PLAIN,
+    };
+    let mut out = header(version, 3, log_time_ms, json.len());
     out.extend_from_slice(&json);
     Bytes::from_owner(out)
 }

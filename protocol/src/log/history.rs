@@ -3,7 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::log_format::{FORMAT_HISTORY, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW};
+use super::log_format::{
+    FORMAT_HISTORY, FORMAT_JOURNEYS, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW,
+};
 use crate::retention::OwnRetention;
 use crate::time::Grain;
 
@@ -28,7 +30,7 @@ pub struct HistoryFile {
     pub sha256: String,
     pub windows: u64,
     pub events: u64,
-    /// Number of times that its windows were merged from several files.
+    /// Number of times that its windows or events were merged from several files.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub merges: u8,
     /// Arrival time of the last event, in UTC milliseconds. Only set for files of raw events.
@@ -71,7 +73,7 @@ pub struct OfMetric {
 pub enum Move {
     /// Replaces blocks in memory by these files.
     Leave { grain: Grain, blocks: Vec<LeavingBlocks>, files: Vec<HistoryFile> },
-    /// Replaces several files by a merged one.
+    /// Replaces several files of windows, or of raw events, by a merged one.
     Merge { names: Vec<String>, file: HistoryFile },
     /// Records that a file is in the object store that all nodes share. Replicas can delete their
     /// copy.
@@ -145,6 +147,8 @@ impl Move {
                 FORMAT_OWN_RETENTION
             }
             Self::LoseRaw { .. } => FORMAT_LOST,
+            // An older build would look for the names among windows, and keep the small files.
+            Self::Merge { file, .. } if file.is_raw() => FORMAT_JOURNEYS,
             _ => FORMAT_HISTORY,
         }
     }

@@ -48,5 +48,10 @@ pub const FORMAT_TAKEN: u16 = 17;
 /// 18: an unreadable file of raw events can be abandoned, and deleting a dashboard also ends the
 /// links to it. Only used once the builds of all members know it.
 pub const FORMAT_LOST: u16 = 18;
+/// 19: journey rows ([`super::parcel`]), the setting for their retention, batches that say whose
+/// events they hold, and merged files of raw events. Only written if all members run a build that
+/// supports it.
+/// Files of raw events are merged from this format on.
+pub const FORMAT_JOURNEYS: u16 = 19;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_LOST;
+pub const FORMAT: u16 = FORMAT_JOURNEYS;

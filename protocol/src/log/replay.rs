@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::log_format::{FORMAT_ANEW, FORMAT_REPLAY, FORMAT_TAKEN};
+use super::log_format::{FORMAT_ANEW, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_TAKEN};
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
 
@@ -124,7 +124,14 @@ pub enum ReplayStep {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         days: Vec<Days>,
     },
-    /// All `Count` and `Take` entries have been sent.
+    /// Lists journey rows to be deleted, as a [`crate::parcel::Parcel`] after the entry. Shares its
+    /// sequence of piece numbers with `Count`.
+    TakeRows {
+        piece: u64,
+        /// The [generation](crate::shard_settings::JourneySettings::generation) of the rows.
+        generation: u64,
+    },
+    /// All pieces have been sent.
     Whole {
         pieces: u64,
     },
@@ -168,6 +175,7 @@ impl ReplayEntry {
                 FORMAT_TAKEN
             }
             ReplayStep::Take { .. } => FORMAT_TAKEN,
+            ReplayStep::TakeRows { .. } => FORMAT_JOURNEYS,
             ReplayStep::Swap { files, parts, .. } if !(files.is_empty() && parts.is_empty()) => {
                 FORMAT_ANEW
             }

@@ -92,9 +92,56 @@ pub struct PartialAnswer {
     pub is_cut: bool,
     /// What was left out because it is archived. Empty unless the query allows gaps.
     pub gaps: Vec<Gap>,
+    /// Where the windows were. Only set if history files were read; see [`Self::tiers_read`].
+    pub tiers: Tiers,
+}
+
+/// The places from which windows were read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tiers {
+    /// Memory and mapped files.
+    pub hot: bool,
+    /// History files beside the shards.
+    pub warm: bool,
+    /// History files in the store, whether or not the node had a cached copy.
+    pub cold: bool,
+}
+
+/// The names of sources, in the order in which a receipt lists them.
+const SOURCES: [&str; 4] = ["hot", "warm", "cold", "raw"];
+
+impl Tiers {
+    pub fn has_files(self) -> bool {
+        self.warm || self.cold
+    }
+
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            hot: self.hot || other.hot,
+            warm: self.warm || other.warm,
+            cold: self.cold || other.cold,
+        }
+    }
+
+    /// The names for a receipt. An answer without any windows was looked for in memory.
+    pub fn names(self) -> Vec<String> {
+        let read = SOURCES.into_iter().zip([self.hot || !self.has_files(), self.warm, self.cold]);
+        read.filter(|(_, is_read)| *is_read).map(|(name, _)| name.to_owned()).collect()
+    }
 }
 
 impl PartialAnswer {
+    /// Where the windows were. They count as hot if the shard names no files, which older builds
+    /// never do.
+    pub fn tiers_read(&self) -> Tiers {
+        if self.tiers.has_files() {
+            return self.tiers;
+        }
+        let hot = !self.cells.is_empty() || self.counts.counts.iter().any(|count| *count > 0);
+        Tiers { hot, ..Tiers::default() }
+    }
+
     /// Converts all counts into cells, sorted by group and step.
     pub fn with_cells_only(mut self) -> Self {
         let counts = std::mem::take(&mut self.counts);
@@ -176,6 +223,10 @@ pub struct LateOpen {
 pub struct Receipt {
     /// Whether every queried shard responded and included every acknowledged write in the range.
     pub complete: bool,
+    /// Whether nothing but `archived` keeps the result from being complete. Only formulas need
+    /// this, so it is not sent.
+    #[serde(skip)]
+    pub lacks_only_gaps: bool,
     /// Start of the time range that was read.
     #[schema(format = DateTime)]
     pub from: String,
@@ -227,7 +278,8 @@ pub struct Receipt {
     /// budget, as long as its name was always stored. For a comparison, this is the larger share of
     /// the two ranges.
     pub other_share: f64,
-    /// Where the data was read from: `hot` for aggregated windows, `raw` for raw events.
+    /// Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
+    /// beside the shards) or `cold` (in files of the store). `raw` stands for raw events.
     pub sources: Vec<String>,
     /// Width of the widest windows that were read.
     #[schema(value_type = crate::time::Grain)]
@@ -255,8 +307,10 @@ impl Receipt {
         sources.extend(second.sources);
         sources.sort_unstable();
         sources.dedup();
+        sources.sort_by_key(|source| SOURCES.iter().position(|known| known == source));
         Self {
             complete: self.complete && second.complete,
+            lacks_only_gaps: false,
             rounded: self.rounded || second.rounded,
             shards: if self.shards.answered < second.shards.answered {
                 self.shards
@@ -499,6 +553,7 @@ mod tests {
             rounded: false,
             compared: None,
             late_open: None,
+            lacks_only_gaps: false,
             watermark: Some(watermark.to_owned()),
             freshness_ms,
             error: BTreeMap::new(),

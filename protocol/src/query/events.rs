@@ -25,7 +25,7 @@ use crate::filter::Filter;
 use crate::hash::ShardId;
 use crate::time::rfc3339;
 use crate::weight::{Weight, events_of};
-pub use matcher::{EventMatcher, TextsRead};
+pub use matcher::{Deciding, EventMatcher, TextsRead};
 
 /// Number of events per page if the query has no `limit`. The next constant is the maximum.
 pub const EVENTS_DEFAULT: usize = 50;

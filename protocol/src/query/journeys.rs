@@ -5,10 +5,11 @@
 //! FunnelQuery -> ShardRowsQuery -> FoundRows of each shard -> Gathering -> People -> FunnelAnswer
 //! ```
 //!
-//! The events of one user are in several shards, because events are routed by their home key and
-//! not by their user. So each shard returns rows that say who did what and when, in a few bytes per
-//! event, mostly from its cache. The node that answers the query groups the rows by user and
-//! evaluates them with [`tallymesh_journeys`], which knows only rows and not events.
+//! Each shard returns rows that say who did what and when, in a few bytes per event. Usually these
+//! are the rows that it stores for its share of the people ([`StoredRows`]). If a query needs
+//! properties, or times for which no rows are stored, each shard makes rows of its raw events. The
+//! node that answers the query evaluates them with [`tallymesh_journeys`], which knows only rows
+//! and not events.
 
 mod duration;
 mod explain;
@@ -21,6 +22,7 @@ mod retention;
 mod runs;
 mod sessions;
 mod steps;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -38,6 +40,7 @@ pub use retention::{RETENTION_PARAMETERS, RetentionAnswer, RetentionQuery};
 pub use runs::TheirRuns;
 pub use sessions::{SESSION_PARAMETERS, SessionsAnswer, SessionsQuery};
 pub use steps::Step;
+pub use stored::{Combined, RowsState, RowsTable, StoredAnswers, StoredRows, StoredRuns};
 pub use wire::{ROW_BYTES, decode_rows, encode_rows};
 
 use crate::error::{ErrorCode, Problem, nearest};

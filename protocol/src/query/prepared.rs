@@ -16,7 +16,7 @@ use crate::time::rfc3339;
 
 pub use self::counted::Counted;
 use super::GroupKey;
-use super::answer::{Answer, Covered, PartialAnswer, Receipt, ShardsAnswered, incomplete};
+use super::answer::{Answer, Covered, PartialAnswer, Receipt, ShardsAnswered, Tiers, incomplete};
 use super::gap::{self, GAPS_MAX, Gap};
 use super::merge::{
     EarlierStep, Layout, Merged, Merger, PagePosition, TopCells, lay_out, value_of,
@@ -64,6 +64,7 @@ pub struct Gathered {
     /// Whether some shard has already deleted requested windows.
     is_cut: bool,
     gaps: Vec<Gap>,
+    tiers: Tiers,
 }
 
 impl QueryRange {
@@ -100,6 +101,25 @@ impl QueryRange {
         TimeRange { from_ms: first_ms.min(range.from_ms), ..range }
     }
 
+    /// For each step of the answer, whether its values depend on a gap. Empty without gaps.
+    fn steps_in_gaps(&self, gaps: &[Gap], running: Option<Running>) -> Vec<bool> {
+        if gaps.is_empty() {
+            return Vec::new();
+        }
+        let steps_affected = match running {
+            None => 1,
+            Some(Running::Average { steps }) => usize::from(steps),
+            Some(Running::Total) => usize::MAX,
+        };
+        let mut unknown = gap::steps_touched(gaps, &self.shard_query.plan);
+        let mut last_touched = None;
+        for (step, is_unknown) in unknown.iter_mut().enumerate() {
+            last_touched = is_unknown.then_some(step).or(last_touched);
+            *is_unknown = last_touched.is_some_and(|touched| step - touched < steps_affected);
+        }
+        unknown.split_off(unknown.len().min(self.lead as usize))
+    }
+
     /// Adds steps before those of the plan.
     fn led(self, LeadIn { scan, steps }: LeadIn) -> Self {
         let shard_query = ShardQuery { plan: scan, ..ShardQuery::clone(&self.shard_query) };
@@ -131,23 +151,13 @@ impl Gathered {
     }
 
     /// Takes away the values of all steps that depend on a gap: a chart would show them as a dip. A
-    /// value for the whole range stays, as it does when a shard is missing.
-    fn forget_gaps(&mut self, range: &QueryRange, running: Option<Running>) {
-        if self.gaps.is_empty() || range.plan.step.is_none() {
-            return;
+    /// value for the whole range stays, as it does when a shard is missing. Returns these steps.
+    fn forget_gaps(&mut self, range: &QueryRange, running: Option<Running>) -> Vec<bool> {
+        let unknown = range.steps_in_gaps(&self.gaps, running);
+        if !unknown.is_empty() && range.plan.step.is_some() {
+            self.merged.forget(|step| unknown.get(step as usize) == Some(&true));
         }
-        let steps_affected = match running {
-            None => 1,
-            Some(Running::Average { steps }) => usize::from(steps),
-            Some(Running::Total) => usize::MAX,
-        };
-        let mut unknown = gap::steps_touched(&self.gaps, &range.shard_query.plan);
-        let mut last_touched = None;
-        for (step, is_unknown) in unknown.iter_mut().enumerate() {
-            last_touched = is_unknown.then_some(step).or(last_touched);
-            *is_unknown = last_touched.is_some_and(|touched| step - touched < steps_affected);
-        }
-        self.merged.forget(|step| unknown.get((range.lead + step) as usize) == Some(&true));
+        unknown
     }
 }
 
@@ -414,7 +424,7 @@ impl PreparedQuery {
     ) -> Result<Gathered, Problem> {
         let mut merger = Merger::new(ANSWER_CELLS_MAX);
         let (mut answered, mut is_cut) = (0, false);
-        let mut gaps = Vec::new();
+        let (mut gaps, mut tiers) = (Vec::new(), Tiers::default());
         let mut failed: Vec<(ShardId, Problem)> = Vec::new();
         // If only some groups are requested separately, the last one contains all others.
         let rest = self.current.shard_query.apart.as_ref().map(Vec::len);
@@ -426,6 +436,7 @@ impl PreparedQuery {
                     }
                     is_cut |= answer.is_cut;
                     gaps.append(&mut answer.gaps);
+                    tiers = tiers.and(answer.tiers_read());
                     merger.push(answer)?;
                     answered += 1;
                 }
@@ -446,7 +457,7 @@ impl PreparedQuery {
         if named_by_event && !merged.metric_known && answered == asked {
             return Err(unknown_metric(&self.query.metric, [], merged.other.names_beyond));
         }
-        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut, gaps })
+        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut, gaps, tiers })
     }
 
     /// Returns the `TopCells` optimisation, if only a few cells will be read.
@@ -499,9 +510,6 @@ impl PreparedQuery {
                 && !gathered.is_cut
                 && !query_range.plan.reaches_expired
         };
-        let covers = |gathered: &Gathered, query_range: &QueryRange| {
-            covers_but_gaps(gathered, query_range) && gathered.gaps.is_empty()
-        };
         if let Some(running) = self.query.running {
             let query_ranges = [
                 (Some(&mut current), Some(&self.current)),
@@ -525,17 +533,15 @@ impl PreparedQuery {
                 )?;
             }
         }
-        current.forget_gaps(&self.current, self.query.running);
-        let mut gaps = current.gaps.clone();
+        let mut in_gaps = [current.forget_gaps(&self.current, self.query.running), Vec::new()];
+        let (mut gaps, mut tiers) = (current.gaps.clone(), current.tiers);
+        let mut is_whole_but_gaps = covers_but_gaps(&current, &self.current);
         if let Some((gathered, query_range)) = earlier.as_mut().zip(self.earlier.as_ref()) {
-            gathered.forget_gaps(query_range, self.query.running);
+            in_gaps[1] = gathered.forget_gaps(query_range, self.query.running);
             gaps.extend_from_slice(&gathered.gaps);
+            tiers = tiers.and(gathered.tiers);
+            is_whole_but_gaps &= covers_but_gaps(gathered, query_range);
         }
-        let complete = covers(&current, &self.current)
-            && earlier
-                .as_ref()
-                .zip(self.earlier.as_ref())
-                .is_none_or(|(gathered, query_range)| covers(gathered, query_range));
         let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
         let covers =
             if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
@@ -547,7 +553,8 @@ impl PreparedQuery {
             limit: if self.query.exact { ROWS_MAX } else { self.query.limit },
             after: self.after.as_ref(),
             fill: self.query.fill,
-            complete,
+            complete: is_whole_but_gaps,
+            in_gaps: [&in_gaps[0], &in_gaps[1]],
             now_ms: self.now_ms,
             covers: &covers,
             earlier: &earlier_steps,
@@ -577,7 +584,8 @@ impl PreparedQuery {
                 .next
                 .map(|position| cursor::encode(self.query.fingerprint(), self.range, &position)),
             receipt: Receipt {
-                complete,
+                complete: is_whole_but_gaps && gaps.is_empty(),
+                lacks_only_gaps: is_whole_but_gaps && !gaps.is_empty(),
                 from: rfc3339(range.from_ms),
                 to: rfc3339(range.to_ms),
                 rounded: self.current.plan.rounded
@@ -597,7 +605,7 @@ impl PreparedQuery {
                     .merged
                     .other_share()
                     .max(earlier.as_ref().map_or(0.0, |e| e.merged.other_share())),
-                sources: vec![if self.reads_events() { "raw" } else { "hot" }.to_owned()],
+                sources: if self.reads_events() { vec!["raw".to_owned()] } else { tiers.names() },
                 grain: self.current.plan.grain.as_str().to_owned(),
                 cache_age_ms: None,
                 took_ms,

@@ -8,6 +8,8 @@
 //!
 //! A query that allows gaps is of kind 3, and answers that have gaps are of version 5. Older builds
 //! read neither, so such a query only goes to a node that has offered gaps ([`super::gap::offer`]).
+//! Answers that name tiers of history are of version 6. They are only sent once all members read
+//! log format 19.
 //!
 //! A body consists of columns, so an answer is a few long arrays of numbers, however many cells it
 //! has. Columns without information are empty.
@@ -46,6 +48,8 @@ const VERSION_APART: u16 = 3;
 const VERSION_LIKE: u16 = 4;
 /// Version for answers with gaps.
 const VERSION_GAPS: u16 = 5;
+/// Version for answers that were read from history files.
+const VERSION_TIERS: u16 = 6;
 const ALIGN: usize = 16;
 const HEADER_BYTES: usize = 16;
 
@@ -58,7 +62,7 @@ pub enum WireError {
     Magic,
     #[error(
         "version {0} of queries between nodes is not supported (this build reads {VERSION} to \
-         {VERSION_GAPS})"
+         {VERSION_TIERS})"
     )]
     Version(u16),
     #[error("a query or answers between nodes are damaged: {0}")]
@@ -134,6 +138,10 @@ fn decode_query_of(kind: Kind, bytes: &[u8]) -> Result<ShardQuery, WireError> {
 pub fn encode_answers(answers: &[(ShardId, ShardResult)]) -> Result<Bytes, WireError> {
     at_most("shards", answers.len(), SHARDS_MAX)?;
     let body = answer::WireAnswers::of(answers)?;
+    if answers.iter().flat_map(|(_, result)| result).any(|answer| answer.tiers.has_files()) {
+        let body = answer::WireTierAnswers::of(body, answers)?;
+        return frame(VERSION_TIERS, Kind::Answers, &body, body.bytes_estimate());
+    }
     if answers.iter().any(|(_, result)| result.as_ref().is_ok_and(|answer| !answer.gaps.is_empty()))
     {
         let body = answer::WireGapAnswers::of(body, answers)?;
@@ -150,6 +158,15 @@ pub fn encode_answers(answers: &[(ShardId, ShardResult)]) -> Result<Bytes, WireE
 /// See [`WireError`]. Hostile bytes are refused safely.
 pub fn decode_answers(bytes: &[u8]) -> Result<Vec<(ShardId, ShardResult)>, WireError> {
     let mut copy = AlignedVec::new();
+    if bytes.get(4..6).is_some_and(|said| said == VERSION_TIERS.to_le_bytes()) {
+        return access::<answer::ArchivedWireTierAnswers>(
+            VERSION_TIERS,
+            Kind::Answers,
+            bytes,
+            &mut copy,
+        )?
+        .read();
+    }
     if bytes.get(4..6).is_some_and(|said| said == VERSION_GAPS.to_le_bytes()) {
         return access::<answer::ArchivedWireGapAnswers>(
             VERSION_GAPS,

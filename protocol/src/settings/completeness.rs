@@ -96,6 +96,7 @@ mod tests {
             retention_hour_ms: None,
             retention_day_ms: None,
             retention_raw_ms: Some(0),
+            journeys: None,
             definitions_version: 1,
             definitions: Vec::new(),
             cardinality: None,

@@ -324,6 +324,7 @@ mod tests {
             retention_hour_ms: None,
             retention_day_ms: None,
             retention_raw_ms: None,
+            journeys: None,
             definitions_version: 1,
             definitions: Vec::new(),
             cardinality: None,

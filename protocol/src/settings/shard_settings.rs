@@ -23,11 +23,24 @@ pub struct ShardSettings {
     /// With 0, none are stored, as in builds that predate this setting.
     #[serde(default = "none_kept", skip_serializing_if = "is_none_kept")]
     pub retention_raw_ms: Option<u64>,
+    /// `None` if no journey rows are stored, as in builds that predate this setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journeys: Option<JourneySettings>,
     pub definitions_version: u64,
     pub definitions: Vec<MetricDefinition>,
     /// Limits on the number of metric keys; `None` for no limit.
     #[serde(default)]
     pub cardinality: Option<KeyBudget>,
+}
+
+/// How journey rows are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JourneySettings {
+    /// How long rows are kept, in milliseconds of event time. `None` means forever.
+    pub kept_ms: Option<u64>,
+    /// Changes each time that rows are switched on again. All shards then start afresh, including
+    /// those that never heard that they were switched off.
+    pub generation: u64,
 }
 
 fn none_kept() -> Option<u64> {
@@ -39,6 +52,11 @@ fn is_none_kept(kept_ms: &Option<u64>) -> bool {
 }
 
 impl ShardSettings {
+    /// How long journey rows are kept, in milliseconds: 0 if none are, `None` for ever.
+    pub fn retention_journeys_ms(&self) -> Option<u64> {
+        self.journeys.map_or(Some(0), |journeys| journeys.kept_ms)
+    }
+
     pub fn keeps_raw(&self) -> bool {
         !is_none_kept(&self.retention_raw_ms)
     }

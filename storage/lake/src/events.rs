@@ -4,6 +4,7 @@
 mod column_reader;
 pub mod columns;
 mod gather;
+mod merge;
 mod read;
 mod rewrite;
 mod split;
@@ -22,6 +23,7 @@ use tallymesh_protocol::history::HistoryFile;
 
 use crate::digest;
 use crate::open::OpenError;
+pub use merge::{MergedEvents, merge_events};
 pub use read::ParquetEvents;
 pub use rewrite::{first_gone, write_without};
 pub use write::write_events;
@@ -31,9 +33,13 @@ pub(crate) use write::{About, write_some};
 /// whether some events have the property in their JSON as well.
 const PROPERTIES_KEY: &str = "tallymesh.properties";
 
-/// Maximum number of open files in the cache. Each takes as much memory as its size, unless it is
-/// memory-mapped.
-const OPEN_FILES_MAX: usize = 32;
+/// Limits of the cache of open files: their number, and their size in bytes. Each takes as much
+/// memory as its size, unless it is memory-mapped. Opening a file again means checking its digest,
+/// which takes longer than most queries of it, so the cache should hold a day of all shards.
+const OPEN_FILES_MAX: usize = 256;
+const OPEN_BYTES_MAX: usize = 256 << 20;
+/// Number of files that stay open whatever their size.
+const OPEN_FILES_MIN: usize = 32;
 
 /// The columns of every file. `number` is the order of arrival within the shard. Column ids are
 /// permanent, as in files of windows, and property columns follow. New columns must begin with
@@ -82,6 +88,12 @@ pub(crate) static SCHEMA: LazyLock<Arc<Type>> = LazyLock::new(|| {
 /// Files by name, with the time of their last use.
 type Held = HashMap<String, (Arc<ParquetEvents>, u64)>;
 
+/// Whether files of these sizes in bytes are too much for the cache.
+fn is_over_limits(sizes: impl ExactSizeIterator<Item = usize>) -> bool {
+    let files = sizes.len();
+    files > OPEN_FILES_MAX || (files > OPEN_FILES_MIN && sizes.sum::<usize>() > OPEN_BYTES_MAX)
+}
+
 /// A cache of open files.
 #[derive(Default)]
 pub struct OpenEvents(Mutex<(u64, Held)>);
@@ -119,7 +131,7 @@ impl OpenEvents {
         let mut held = self.0.lock();
         let now = held.0;
         held.1.insert(file.name.clone(), (open.clone(), now));
-        if held.1.len() > OPEN_FILES_MAX {
+        while is_over_limits(held.1.values().map(|(file, _)| file.bytes)) {
             let oldest =
                 held.1.iter().min_by_key(|(_, (_, used))| *used).map(|(name, _)| name.clone());
             if let Some(name) = oldest {

@@ -19,6 +19,7 @@ pub mod iceberg;
 pub mod merge;
 pub mod open;
 pub mod orphans;
+mod pages;
 pub mod read;
 pub mod rewrite;
 mod schema;
@@ -45,9 +46,9 @@ pub enum Packing {
 }
 
 impl Packing {
-    fn level(self, zstd: i32) -> Compression {
+    fn compression(self) -> Compression {
         match self {
-            Self::Small => Compression::ZSTD(ZstdLevel::try_new(zstd).unwrap_or_default()),
+            Self::Small => Compression::ZSTD(ZstdLevel::default()),
             Self::Quick => Compression::UNCOMPRESSED,
         }
     }

@@ -3,6 +3,7 @@
 
 mod faults;
 mod replay;
+mod rows;
 mod steps;
 mod tables;
 

@@ -1,17 +1,7 @@
 //! Writes windows as a Parquet file.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-
-use parquet::basic::Encoding;
-use parquet::data_type::{
-    BoolType, ByteArray, ByteArrayType, DataType, DoubleType, Int32Type, Int64Type,
-};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{KeyValue, SortingColumn};
-use parquet::file::properties::{EnabledStatistics, WriterProperties};
-use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
-use parquet::schema::types::ColumnPath;
+use parquet::file::metadata::KeyValue;
 use tallymesh_protocol::aggregate::{Accumulator, Distinct, Members};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
@@ -23,21 +13,15 @@ use tallymesh_storage::shard::history::LeavingShard;
 use tallymesh_storage::windows::{FileKeys, WindowRow};
 
 use crate::Packing;
+use crate::pages::{Dictionary, FileWriter, Group, Levels, Optional, Style, TextList};
 use crate::schema::{KEYS_KEY, LAST_ORDER_MASK, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
 
 /// Number of rows in a row group, which readers skip or read together.
 pub const GROUP_ROWS: usize = 131_072;
-pub(crate) const COMPRESSION_LEVEL: i32 = 3;
-/// Compression level for windows. It is higher than `COMPRESSION_LEVEL` because windows are read
-/// for years.
-const WINDOWS_LEVEL: i32 = 5;
-/// Compression level for the lists of users and sessions, in which the same users appear again and
-/// again. At this level and above, the compressor detects four-byte repetitions in pages of up to
-/// 256 KiB.
-const LISTS_LEVEL: i32 = 7;
-const LISTS_PAGE_BYTES: usize = 200 << 10;
-/// Maximum length of a text in column statistics, in bytes.
-pub(crate) const STATISTICS_BYTES: usize = 64;
+/// Compression level for the keys of a file.
+const KEYS_LEVEL: i32 = 3;
+/// Room that is reserved for a window in a file, in bytes.
+const WINDOW_BYTES_EXPECTED: usize = 64;
 
 /// A written file, together with the description of it that goes into the log.
 #[derive(Debug)]
@@ -58,37 +42,25 @@ pub struct About<'a> {
     pub packing: Packing,
 }
 
-#[derive(Default)]
-pub(crate) struct Optional<T> {
-    values: Vec<T>,
-    levels: Vec<i16>,
-}
-
-impl<T> Optional<T> {
-    pub fn of(values: impl Iterator<Item = Option<T>>) -> Self {
-        let rows = values.size_hint().0;
-        let mut column =
-            Self { values: Vec::with_capacity(rows), levels: Vec::with_capacity(rows) };
-        values.for_each(|value| column.push(value));
-        column
-    }
-
-    fn push(&mut self, value: Option<T>) {
-        self.levels.push(i16::from(value.is_some()));
-        self.values.extend(value);
-    }
-}
-
 /// A column of optional lists.
-#[derive(Default)]
 struct Lists<T> {
     values: Vec<T>,
-    levels: Vec<i16>,
+    levels: Vec<u8>,
     /// Repetition levels: 0 where a row begins.
-    repeats: Vec<i16>,
+    repeats: Vec<u8>,
 }
 
 impl<T> Lists<T> {
+    /// Reserves room for rows that mostly have one entry.
+    fn with_capacity(rows: usize) -> Self {
+        let levels = || Vec::with_capacity(2 * rows);
+        Self { values: Vec::with_capacity(2 * rows), levels: levels(), repeats: levels() }
+    }
+
+    fn levels(&self) -> Levels<'_> {
+        Levels { defined: &self.levels, repeats: &self.repeats }
+    }
+
     fn push(&mut self, list: Option<impl IntoIterator<Item = T>>) {
         let Some(list) = list else {
             self.levels.push(0);
@@ -102,39 +74,40 @@ impl<T> Lists<T> {
         self.extend(list, 0);
     }
 
-    fn extend(&mut self, list: impl IntoIterator<Item = T>, level_of_none: i16) {
-        let before = self.values.len();
-        self.values.extend(list);
-        let entries = self.values.len() - before;
-        self.levels.extend(std::iter::repeat_n(
-            if entries == 0 { level_of_none } else { 2 },
-            entries.max(1),
-        ));
-        self.repeats.extend((0..entries.max(1)).map(|at| i16::from(at > 0)));
+    fn extend(&mut self, list: impl IntoIterator<Item = T>, level_of_none: u8) {
+        let mut repeat = 0;
+        list.into_iter().for_each(|value| {
+            self.values.push(value);
+            self.levels.push(2);
+            self.repeats.push(std::mem::replace(&mut repeat, 1));
+        });
+        if repeat == 0 {
+            self.levels.push(level_of_none);
+            self.repeats.push(0);
+        }
     }
 }
 
-/// The texts of a key, as columns store them. Most rows share them with others.
+/// The texts of a key, as codes in the dictionary of [`Texts`].
 #[derive(Clone)]
 struct KeyTexts {
-    tenant: ByteArray,
-    metric: ByteArray,
+    tenant: u32,
+    metric: u32,
     is_defined: bool,
-    usual: [Option<ByteArray>; DEFAULT_DIMENSIONS.len()],
-    own: Vec<(ByteArray, Option<ByteArray>)>,
+    usual: [Option<u32>; DEFAULT_DIMENSIONS.len()],
+    own: Vec<(u32, Option<u32>)>,
 }
 
 /// The rows of one group.
-#[derive(Default)]
 struct Columns {
-    tenant: Vec<ByteArray>,
-    metric: Vec<ByteArray>,
+    tenant: Vec<u32>,
+    metric: Vec<u32>,
     defined: Vec<bool>,
     time: Vec<i64>,
-    usual: [Optional<ByteArray>; DEFAULT_DIMENSIONS.len()],
-    names: Lists<ByteArray>,
+    usual: [Optional<u32>; DEFAULT_DIMENSIONS.len()],
+    names: Lists<u32>,
     /// The Parquet levels of this column differ from those of `names`, because values can be null.
-    texts: Lists<ByteArray>,
+    texts: Lists<u32>,
     events: Vec<i64>,
     count: Optional<f64>,
     value_count: Optional<i64>,
@@ -156,12 +129,19 @@ struct Columns {
     key: Vec<i32>,
 }
 
-fn put_identities(set: &Distinct, lists: &mut Lists<i32>, registers: &mut Lists<i32>) {
+/// Appends the users or sessions of a window: those that are `listed`, or else those of `set`.
+fn put_identities(
+    set: &Distinct,
+    listed: Option<&[u32]>,
+    lists: &mut Lists<i32>,
+    registers: &mut Lists<i32>,
+) {
+    if let Some(coupons) = listed {
+        lists.push_filled(coupons.iter().map(|coupon| *coupon as i32));
+        return registers.push(None::<[i32; 0]>);
+    }
     match set.members(WINDOW_EXACT_ENTRIES_MAX) {
-        Members::Coupons(coupons) => {
-            lists.push_filled(coupons.into_iter().map(|coupon| coupon as i32));
-            registers.push(None::<[i32; 0]>);
-        }
+        Members::Coupons(coupons) => put_identities(set, Some(&coupons), lists, registers),
         Members::Registers(values) => {
             lists.push(None::<[i32; 0]>);
             registers.push(Some(values.values().iter().map(|value| i32::from(*value))));
@@ -170,16 +150,49 @@ fn put_identities(set: &Distinct, lists: &mut Lists<i32>, registers: &mut Lists<
 }
 
 impl Columns {
+    /// Reserves room, because growing copies everything into new pages of memory. Room that stays
+    /// unused is never touched.
+    fn with_capacity(rows: usize) -> Self {
+        Self {
+            tenant: Vec::with_capacity(rows),
+            metric: Vec::with_capacity(rows),
+            defined: Vec::with_capacity(rows),
+            time: Vec::with_capacity(rows),
+            usual: std::array::from_fn(|_| Optional::with_capacity(rows)),
+            names: Lists::with_capacity(rows),
+            texts: Lists::with_capacity(rows),
+            events: Vec::with_capacity(rows),
+            count: Optional::with_capacity(rows),
+            value_count: Optional::with_capacity(rows),
+            value_sum: Optional::with_capacity(rows),
+            value_min: Optional::with_capacity(rows),
+            value_max: Optional::with_capacity(rows),
+            value_last: Optional::with_capacity(rows),
+            value_last_after: Optional::with_capacity(rows),
+            value_last_order: Optional::with_capacity(rows),
+            value_weight: Optional::with_capacity(rows),
+            users: Lists::with_capacity(rows),
+            sessions: Lists::with_capacity(rows),
+            users_hll: Lists::with_capacity(rows),
+            sessions_hll: Lists::with_capacity(rows),
+            bins: Lists::with_capacity(rows),
+            bin_counts: Lists::with_capacity(rows),
+            weighted_bins: Lists::with_capacity(rows),
+            bin_weights: Lists::with_capacity(rows),
+            key: Vec::with_capacity(rows),
+        }
+    }
+
     fn push_key(&mut self, key: &KeyTexts) {
-        self.tenant.push(key.tenant.clone());
-        self.metric.push(key.metric.clone());
+        self.tenant.push(key.tenant);
+        self.metric.push(key.metric);
         self.defined.push(key.is_defined);
-        self.usual
-            .iter_mut()
-            .zip(&key.usual)
-            .for_each(|(column, value)| column.push(value.clone()));
-        self.names
-            .push((!key.own.is_empty()).then(|| key.own.iter().map(|(name, _)| name.clone())));
+        self.usual.iter_mut().zip(key.usual).for_each(|(column, value)| column.push(value));
+        if key.own.is_empty() {
+            self.names.push(None::<[u32; 0]>);
+            return self.texts.push(None::<[u32; 0]>);
+        }
+        self.names.push_filled(key.own.iter().map(|(name, _)| *name));
         // The values have the same list structure as the names, except that the definition level is
         // one higher for values that are not null.
         let begin = self.texts.levels.len();
@@ -188,11 +201,11 @@ impl Columns {
         self.texts.levels[begin..]
             .iter_mut()
             .zip(&key.own)
-            .for_each(|(level, (_, value))| *level += i16::from(value.is_some()));
-        self.texts.values.extend(key.own.iter().filter_map(|(_, value)| value.clone()));
+            .for_each(|(level, (_, value))| *level += u8::from(value.is_some()));
+        self.texts.values.extend(key.own.iter().filter_map(|(_, value)| *value));
     }
 
-    fn push(&mut self, row: &WindowRow) {
+    fn push(&mut self, row: &WindowRow, [users, sessions]: [Option<&[u32]>; 2]) {
         let values: &Accumulator = &row.values;
         self.time.push(row.start_ms.saturating_mul(1_000));
         self.key.push(row.key as i32);
@@ -212,8 +225,8 @@ impl Columns {
         self.value_last_order
             .push(values.last.map(|last| (last.id >> LAST_ORDER_SHIFT) as i32 & LAST_ORDER_MASK));
         self.value_weight.push((has_values && is_weighted).then(|| values.value_weight()));
-        put_identities(&values.users, &mut self.users, &mut self.users_hll);
-        put_identities(&values.sessions, &mut self.sessions, &mut self.sessions_hll);
+        put_identities(&values.users, users, &mut self.users, &mut self.users_hll);
+        put_identities(&values.sessions, sessions, &mut self.sessions, &mut self.sessions_hll);
         self.bins.push_filled(values.quantiles.bins().map(|(bin, _)| bin));
         self.bin_counts.push_filled(values.quantiles.bins().map(|(_, count)| count as i64));
         self.weighted_bins.push_filled(values.quantiles.weights().map(|(bin, _)| bin));
@@ -224,89 +237,68 @@ impl Columns {
 
     /// Writes the columns in the order of the schema.
     fn write(
-        self,
-        group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
+        &self,
+        group: &mut Group<'_>,
+        texts: &TextList,
         shard: ShardId,
     ) -> Result<(), ParquetError> {
-        let rows = self.key.len();
-        put::<ByteArrayType>(group, &self.tenant, None, None)?;
-        put::<ByteArrayType>(group, &self.metric, None, None)?;
-        put::<BoolType>(group, &self.defined, None, None)?;
-        put::<Int64Type>(group, &self.time, None, None)?;
+        const REQUIRED: Levels<'_> = Levels::REQUIRED;
+        group.coded(texts, &self.tenant, REQUIRED, Style::USUAL)?;
+        group.coded(texts, &self.metric, REQUIRED, Style::USUAL)?;
+        group.booleans(&self.defined, REQUIRED)?;
+        // Columns that ascend within a metric, or are random, have differences and no dictionary.
+        group.deltas(&self.time, REQUIRED)?;
         for column in &self.usual {
-            put_optional::<ByteArrayType>(group, column)?;
+            group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
         }
-        put_lists::<ByteArrayType>(group, &self.names)?;
-        put_lists::<ByteArrayType>(group, &self.texts)?;
-        put::<Int64Type>(group, &self.events, None, None)?;
-        put_optional::<DoubleType>(group, &self.count)?;
-        put_optional::<Int64Type>(group, &self.value_count)?;
+        for column in [&self.names, &self.texts] {
+            group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
+        }
+        group.numbers(&self.events, REQUIRED)?;
+        group.numbers(&self.count.values, self.count.levels())?;
+        group.numbers(&self.value_count.values, self.value_count.levels())?;
         for column in [&self.value_sum, &self.value_min, &self.value_max, &self.value_last] {
-            put_optional::<DoubleType>(group, column)?;
+            group.numbers(&column.values, column.levels())?;
         }
-        put_optional::<Int32Type>(group, &self.value_last_after)?;
-        put_optional::<Int32Type>(group, &self.value_last_order)?;
-        put_optional::<DoubleType>(group, &self.value_weight)?;
-        for column in [&self.users, &self.sessions, &self.users_hll, &self.sessions_hll, &self.bins]
-        {
-            put_lists::<Int32Type>(group, column)?;
+        group.deltas(&self.value_last_after.values, self.value_last_after.levels())?;
+        group.numbers(&self.value_last_order.values, self.value_last_order.levels())?;
+        group.numbers(&self.value_weight.values, self.value_weight.levels())?;
+        // Most of these values are distinct, so a dictionary would only be a second copy.
+        for column in [&self.users, &self.sessions] {
+            group.plain_numbers(&column.values, column.levels(), Style::HASHES)?;
         }
-        put_lists::<Int64Type>(group, &self.bin_counts)?;
-        put_lists::<Int32Type>(group, &self.weighted_bins)?;
-        put_lists::<DoubleType>(group, &self.bin_weights)?;
-        put::<Int32Type>(group, &vec![i32::from(shard.0); rows], None, None)?;
-        put::<Int32Type>(group, &self.key, None, None)
+        for column in [&self.users_hll, &self.sessions_hll, &self.bins] {
+            group.numbers(&column.values, column.levels())?;
+        }
+        group.numbers(&self.bin_counts.values, self.bin_counts.levels())?;
+        group.numbers(&self.weighted_bins.values, self.weighted_bins.levels())?;
+        group.numbers(&self.bin_weights.values, self.bin_weights.levels())?;
+        group.numbers(&vec![i32::from(shard.0); self.key.len()], REQUIRED)?;
+        group.deltas(&self.key, REQUIRED)
     }
-}
-
-pub(crate) fn put<T: DataType>(
-    group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
-    values: &[T::T],
-    levels: Option<&[i16]>,
-    repeats: Option<&[i16]>,
-) -> Result<(), ParquetError> {
-    let mut column = group
-        .next_column()?
-        .ok_or_else(|| ParquetError::General("the schema has fewer columns".to_owned()))?;
-    column.typed::<T>().write_batch(values, levels, repeats)?;
-    column.close()
-}
-
-pub(crate) fn put_optional<T: DataType>(
-    group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
-    column: &Optional<T::T>,
-) -> Result<(), ParquetError> {
-    put::<T>(group, &column.values, Some(&column.levels), None)
-}
-
-fn put_lists<T: DataType>(
-    group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
-    column: &Lists<T::T>,
-) -> Result<(), ParquetError> {
-    put::<T>(group, &column.values, Some(&column.levels), Some(&column.repeats))
 }
 
 /// The texts of keys, each stored once.
 struct Texts<'a> {
     keys: &'a FileKeys,
     default_dimensions: Vec<String>,
-    texts: HashMap<String, ByteArray>,
+    texts: Dictionary,
     known: Vec<Option<KeyTexts>>,
 }
 
 impl<'a> Texts<'a> {
     fn new(keys: &'a FileKeys) -> Self {
         let default_dimensions = DEFAULT_DIMENSIONS.map(str::to_owned).to_vec();
-        Self { keys, default_dimensions, texts: HashMap::new(), known: vec![None; keys.len()] }
+        Self {
+            keys,
+            default_dimensions,
+            texts: Dictionary::default(),
+            known: vec![None; keys.len()],
+        }
     }
 
-    fn text(&mut self, text: &str) -> ByteArray {
-        if let Some(known) = self.texts.get(text) {
-            return known.clone();
-        }
-        let bytes = ByteArray::from(text.as_bytes().to_vec());
-        self.texts.insert(text.to_owned(), bytes.clone());
-        bytes
+    fn text(&mut self, text: &str) -> u32 {
+        self.texts.code_of(text.as_bytes())
     }
 
     fn of(&mut self, place: u32) -> Option<&KeyTexts> {
@@ -340,52 +332,6 @@ impl<'a> Texts<'a> {
     }
 }
 
-fn properties(about: &About<'_>) -> WriterProperties {
-    let facts = [
-        (VERSION_KEY, VERSION.to_owned()),
-        ("tallymesh.shard", about.shard.0.to_string()),
-        ("tallymesh.applied_index", about.applied_index.to_string()),
-    ];
-    let facts = facts.into_iter().map(|(name, fact)| KeyValue::new(name.to_owned(), Some(fact)));
-    let zstd = |level| about.packing.level(level);
-    // The sort order is the first four columns: tenant, metric, whether it is a defined metric, and
-    // time.
-    let sorted = (0..4).map(|column_idx| SortingColumn {
-        column_idx,
-        descending: false,
-        nulls_first: false,
-    });
-    let mut properties = WriterProperties::builder()
-        .set_compression(zstd(WINDOWS_LEVEL))
-        .set_created_by(concat!("tallymesh ", env!("CARGO_PKG_VERSION")).to_owned())
-        .set_statistics_truncate_length(Some(STATISTICS_BYTES))
-        .set_column_index_truncate_length(Some(STATISTICS_BYTES))
-        .set_sorting_columns(Some(sorted.collect()))
-        .set_key_value_metadata(Some(facts.collect()));
-    // These columns are either ascending within a metric or random, so they use delta encoding
-    // instead of a dictionary.
-    for column in ["time", "key", "value_last_after"] {
-        let path = ColumnPath::from(column);
-        properties = properties
-            .set_column_dictionary_enabled(path.clone(), false)
-            .set_column_encoding(path, Encoding::DELTA_BINARY_PACKED);
-    }
-    // Most of these values are distinct, so a dictionary would only be a second copy. They are
-    // never filtered by range.
-    let lists = ["users", "sessions"].map(|column| {
-        ColumnPath::from(vec![column.to_owned(), "list".to_owned(), "element".to_owned()])
-    });
-    for path in lists {
-        properties = properties
-            .set_column_dictionary_enabled(path.clone(), false)
-            .set_column_statistics_enabled(path.clone(), EnabledStatistics::None)
-            .set_column_compression(path.clone(), zstd(LISTS_LEVEL))
-            .set_column_data_page_size_limit(path.clone(), LISTS_PAGE_BYTES)
-            .set_column_data_page_row_count_limit(path, GROUP_ROWS);
-    }
-    properties.build()
-}
-
 /// The folder for files of a tenant's windows of one grain and month.
 fn folder(tenant: &str, grain: Grain, (year, month): (i64, u8)) -> String {
     format!("{tenant}/rollups_{}/data/month={year:04}-{month:02}", grain.as_str())
@@ -401,63 +347,108 @@ pub fn write(
     about: &About<'_>,
     rows: impl Iterator<Item = Result<WindowRow, ParquetError>>,
 ) -> Result<Written, ParquetError> {
-    let mut out =
-        SerializedFileWriter::new(Vec::new(), SCHEMA.clone(), Arc::new(properties(about)))?;
-    let mut texts = Texts::new(about.keys);
-    let (mut windows, mut events, mut from_ms, mut last_ms) = (0, 0, i64::MAX, i64::MIN);
-    let mut columns = Columns::default();
-    let mut flush = |columns: &mut Columns| {
-        let mut group = out.next_row_group()?;
-        std::mem::take(columns).write(&mut group, about.shard)?;
-        group.close().map(drop)
-    };
+    let mut writer = Writer::new(about, rows.size_hint().0)?;
     for row in rows {
-        let row = row?;
-        columns.push_key(
-            texts
-                .of(row.key)
-                .ok_or_else(|| ParquetError::General(format!("there is no key {}", row.key)))?,
-        );
-        columns.push(&row);
-        (windows, events) = (windows + 1, events + row.values.count);
-        (from_ms, last_ms) = (from_ms.min(row.start_ms), last_ms.max(row.start_ms));
-        if columns.key.len() >= GROUP_ROWS {
-            flush(&mut columns)?;
+        writer.push(&row?, [None; 2])?;
+    }
+    writer.finish()
+}
+
+/// A file of windows that is being written.
+struct Writer<'a> {
+    about: &'a About<'a>,
+    out: FileWriter,
+    texts: Texts<'a>,
+    columns: Columns,
+    windows: u64,
+    events: u64,
+    from_ms: i64,
+    last_ms: i64,
+}
+
+impl<'a> Writer<'a> {
+    /// Begins a file, with room for about `windows`.
+    fn new(about: &'a About<'a>, windows: usize) -> Result<Self, ParquetError> {
+        let facts = vec![
+            (VERSION_KEY, VERSION.to_owned()),
+            ("tallymesh.shard", about.shard.0.to_string()),
+            ("tallymesh.applied_index", about.applied_index.to_string()),
+        ];
+        // The sort order is the first four columns: tenant, metric, whether it is a defined metric,
+        // and time.
+        let (sorted_by, bytes) = (0..4, windows * WINDOW_BYTES_EXPECTED);
+        Ok(Self {
+            about,
+            out: FileWriter::new(SCHEMA.clone(), about.packing, sorted_by, facts, bytes)?,
+            texts: Texts::new(about.keys),
+            columns: Columns::with_capacity(windows.min(GROUP_ROWS)),
+            windows: 0,
+            events: 0,
+            from_ms: i64::MAX,
+            last_ms: i64::MIN,
+        })
+    }
+
+    /// Adds a window. `listed` has the coupons of its users and sessions if its row does not.
+    fn push(&mut self, row: &WindowRow, listed: [Option<&[u32]>; 2]) -> Result<(), ParquetError> {
+        if self.columns.key.len() >= GROUP_ROWS {
+            self.write_group()?;
+            self.columns = Columns::with_capacity(GROUP_ROWS);
         }
+        let key = self.texts.of(row.key);
+        self.columns.push_key(
+            key.ok_or_else(|| ParquetError::General(format!("there is no key {}", row.key)))?,
+        );
+        self.columns.push(row, listed);
+        self.windows += 1;
+        self.events += row.values.count;
+        self.from_ms = self.from_ms.min(row.start_ms);
+        self.last_ms = self.last_ms.max(row.start_ms);
+        Ok(())
     }
-    if !columns.key.is_empty() {
-        flush(&mut columns)?;
+
+    fn write_group(&mut self) -> Result<(), ParquetError> {
+        self.out
+            .group(|group| self.columns.write(group, self.texts.texts.texts(), self.about.shard))
     }
-    // The keys are stored between the last row group and the footer, where other readers ignore
-    // them.
-    let keys = about.keys.encode();
-    let packed = zstd::bulk::compress(&keys, COMPRESSION_LEVEL)
-        .map_err(|error| ParquetError::General(format!("packing keys: {error}")))?;
-    let place = format!("{}+{}/{}", out.bytes_written(), packed.len(), keys.len());
-    out.write_all(&packed).map_err(|error| ParquetError::General(error.to_string()))?;
-    out.append_key_value_metadata(KeyValue::new(KEYS_KEY.to_owned(), Some(place)));
-    let bytes = out.into_inner()?;
-    let (sha256, mark) = about.packing.mark(&bytes);
-    let name = format!(
-        "{}/{}-{}-{mark}.parquet",
-        folder(about.tenant, about.grain, month_of(from_ms)),
-        about.shard.0,
-        about.applied_index,
-    );
-    let file = HistoryFile {
-        tenant: about.tenant.to_owned(),
-        grain: about.grain,
-        from_ms,
-        to_ms: last_ms.saturating_add(about.grain.ms()),
-        name,
-        bytes: bytes.len() as u64,
-        sha256,
-        windows,
-        events,
-        merges: about.merges,
-        arrived_ms: None,
-    };
-    Ok(Written { bytes, file })
+
+    fn finish(mut self) -> Result<Written, ParquetError> {
+        if !self.columns.key.is_empty() {
+            self.write_group()?;
+        }
+        let Self { about, out, windows, events, from_ms, last_ms, .. } = self;
+        let mut out = out.into_end();
+        // The keys are stored between the last row group and the footer, where other readers ignore
+        // them.
+        let keys = about.keys.encode();
+        let packed = zstd::bulk::compress(&keys, KEYS_LEVEL)
+            .map_err(|error| ParquetError::General(format!("packing keys: {error}")))?;
+        let place = format!("{}+{}/{}", out.bytes_written(), packed.len(), keys.len());
+        out.write_all(&packed).map_err(|error| ParquetError::General(error.to_string()))?;
+        out.append_key_value_metadata(KeyValue::new(KEYS_KEY.to_owned(), Some(place)));
+        let bytes = out.into_inner()?;
+        let (sha256, mark) = about.packing.mark(&bytes);
+        let name = format!(
+            "{}/{}-{}-{mark}.parquet",
+            folder(about.tenant, about.grain, month_of(from_ms)),
+            about.shard.0,
+            about.applied_index,
+        );
+        let file = HistoryFile {
+            tenant: about.tenant.to_owned(),
+            grain: about.grain,
+            from_ms,
+            to_ms: last_ms.saturating_add(about.grain.ms()),
+            name,
+            bytes: bytes.len() as u64,
+            sha256,
+            windows,
+            events,
+            merges: about.merges,
+            arrived_ms: None,
+        };
+        Ok(Written { bytes, file })
+    }
 }
 
 /// Writes all selected windows, one file for each tenant and month.
@@ -490,7 +481,9 @@ pub(crate) fn write_some(
             merges: 0,
             packing,
         };
-        write(&about, made.rows(file).map(Ok))
+        let mut writer = Writer::new(&about, file.windows.len())?;
+        made.each_row(file, |row, listed| writer.push(row, listed))?;
+        writer.finish()
     };
     made.files.iter().filter(|file| is_wanted(&file.tenant)).map(of).collect()
 }

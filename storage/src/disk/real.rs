@@ -1,17 +1,22 @@
 //! Implements `Disk` on the file system of the machine.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use memmap2::{Mmap, UncheckedAdvice};
+use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 
-use super::{Disk, DiskFile, MAPPED_BYTES_ABOVE, READ_ALIGN, ReadAt, Space, parts_within};
+use super::{
+    Disk, DiskFile, MAPPED_BYTES_ABOVE, PARTS_MAPPED_BYTES_ABOVE, READ_ALIGN, ReadAt, Space,
+    parts_within,
+};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
@@ -23,6 +28,16 @@ static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 /// file that the kernel demands for it. In bytes.
 const DIRECT_BYTES: usize = 1 << 20;
 const DIRECT_ALIGN: usize = 4 << 10;
+/// Maximum number of buffers for direct I/O that are kept for reuse.
+const DIRECT_BUFFERS_MAX: usize = 2;
+/// Synced bytes leave the page cache in steps of this many, so small appends rarely pay for it.
+const RELEASE_STEP_BYTES: u64 = 1 << 20;
+
+/// Empty buffers for direct I/O. Getting fresh pages costs more than writing to them.
+static DIRECT_BUFFERS: Mutex<Vec<AlignedVec<DIRECT_ALIGN>>> = Mutex::new(Vec::new());
+
+/// The mappings that [`Disk::read_parts`] has made, by directory.
+static MAPS: Mutex<BTreeMap<PathBuf, Vec<Weak<Mmap>>>> = Mutex::new(BTreeMap::new());
 
 struct RealFile {
     file: File,
@@ -30,12 +45,16 @@ struct RealFile {
     end: u64,
     /// Current length of the file, including zeroes written ahead.
     len: u64,
+    /// Offset up to which this handle has synced the file.
+    synced: u64,
+    /// Offset up to which the file has left the page cache.
+    released: u64,
 }
 
 impl RealFile {
     fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        Ok(Self { file, end: 0, len: 0 })
+        Ok(Self { file, end: 0, len: 0, synced: 0, released: 0 })
     }
 
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -61,6 +80,17 @@ fn open_direct(path: &Path) -> Option<File> {
 fn open_direct(_: &Path) -> Option<File> {
     None
 }
+
+/// Removes the first `len` bytes of a file from the page cache, as far as they are on the disk.
+#[cfg(target_os = "linux")]
+fn uncache(file: &File, len: u64) {
+    // It is only advice, so a failure is ignored.
+    let _ =
+        rustix::fs::fadvise(file, 0, std::num::NonZeroU64::new(len), rustix::fs::Advice::DontNeed);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn uncache(_: &File, _: u64) {}
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -91,7 +121,8 @@ impl Disk for RealDisk {
     ) -> io::Result<Box<dyn DiskFile>> {
         let mut file = RealFile::create(path)?;
         let mut direct = open_direct(path);
-        let mut buffer = AlignedVec::<DIRECT_ALIGN>::with_capacity(DIRECT_BYTES);
+        let spare = DIRECT_BUFFERS.lock().pop();
+        let mut buffer = spare.unwrap_or_else(|| AlignedVec::with_capacity(DIRECT_BYTES));
         let mut end = 0;
         for mut piece in pieces {
             while !piece.is_empty() {
@@ -115,13 +146,18 @@ impl Disk for RealDisk {
             }
         }
         file.write_at(&buffer, end)?;
+        buffer.clear();
+        let mut spare = DIRECT_BUFFERS.lock();
+        if spare.len() < DIRECT_BUFFERS_MAX {
+            spare.push(buffer);
+        }
         Ok(Box::new(file))
     }
 
     fn append(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = OpenOptions::new().write(true).open(path)?;
         let len = file.metadata()?.len();
-        Ok(Box::new(RealFile { file, end: len, len }))
+        Ok(Box::new(RealFile { file, end: len, len, synced: 0, released: 0 }))
     }
 
     fn read(&self, path: &Path) -> io::Result<Bytes> {
@@ -135,12 +171,18 @@ impl Disk for RealDisk {
         let found =
             usize::try_from(file.metadata()?.len()).map_err(|_| io::ErrorKind::FileTooLarge)?;
         let ranges = parts_within(found, len, parts)?;
-        if len <= MAPPED_BYTES_ABOVE {
+        if len <= PARTS_MAPPED_BYTES_ABOVE {
             let whole = copy(&file, 0, found)?;
             return Ok(ranges.map(|range| whole.slice(range)).collect());
         }
         let map = Arc::new(mapped(&file)?);
+        register(path.parent().unwrap_or(path), &map);
         Ok(ranges.map(|range| Bytes::from_owner(Part { map: map.clone(), range })).collect())
+    }
+
+    fn release_parts(&self, dir: &Path) {
+        let maps = MAPS.lock().get(dir).cloned().unwrap_or_default();
+        maps.iter().filter_map(Weak::upgrade).for_each(|map| release(&map, 0..map.len()));
     }
 
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
@@ -235,7 +277,18 @@ impl DiskFile for RealFile {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file.sync_data()?;
+        self.synced = self.end;
+        Ok(())
+    }
+
+    fn release_synced(&mut self) {
+        let end = self.synced / RELEASE_STEP_BYTES * RELEASE_STEP_BYTES;
+        if end > self.released {
+            // Begins at 0 each time, because pages come in groups that the last end may have cut.
+            uncache(&self.file, end);
+            self.released = end;
+        }
     }
 }
 
@@ -272,17 +325,31 @@ impl AsRef<[u8]> for Part {
 }
 
 impl Drop for Part {
-    #[expect(unsafe_code, reason = "there is no safe way to give back pages of a map")]
     fn drop(&mut self) {
         let page = rustix::param::page_size();
-        let (start, end) = (self.range.start.next_multiple_of(page), self.range.end / page * page);
-        if start < end {
-            // SAFETY: the mapping is of an immutable file, is shared and is never written. If a
-            // released page is accessed again, it is reread from the file with the same bytes. The
-            // call is only advice, so a failure is ignored.
-            let _ = unsafe {
-                self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start)
-            };
-        }
+        release(&self.map, self.range.start.next_multiple_of(page)..self.range.end / page * page);
+    }
+}
+
+/// Records a mapping for [`Disk::release_parts`].
+fn register(dir: &Path, map: &Arc<Mmap>) {
+    let mut all = MAPS.lock();
+    let maps = all.entry(dir.to_owned()).or_default();
+    if maps.len() == maps.capacity() {
+        maps.retain(|map| map.strong_count() > 0);
+    }
+    maps.push(Arc::downgrade(map));
+}
+
+/// Takes the pages of a range out of the memory of this process. They stay in the page cache.
+#[expect(unsafe_code, reason = "there is no safe way to give back pages of a map")]
+fn release(map: &Mmap, range: Range<usize>) {
+    if !range.is_empty() {
+        // SAFETY: the mapping is of an immutable file, is shared and is never written. If a
+        // released page is accessed again, it is reread from the file with the same bytes. The
+        // call is only advice, so a failure is ignored.
+        let _ = unsafe {
+            map.unchecked_advise_range(UncheckedAdvice::DontNeed, range.start, range.len())
+        };
     }
 }

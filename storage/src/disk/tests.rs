@@ -153,6 +153,27 @@ fn dropping_a_part_frees_its_pages() {
     assert_eq!(resident_of(&path), 4 << 20);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_snapshot_frees_the_pages_of_files_that_it_keeps() {
+    use crate::files::{ImmutableFiles, ShardFiles};
+
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().canonicalize().unwrap();
+    let files = ShardFiles::open(Arc::new(RealDisk), &dir).unwrap();
+    let mut writer = files.writer();
+    let file = writer.write("events", &vec![7; 512 << 10]).unwrap();
+    let content = writer.map(&file, &[(0, file.bytes)]).unwrap().remove(0);
+    let mut writer = Some(writer);
+    for order in 1..=2 {
+        assert!(content.iter().all(|byte| *byte == 7));
+        assert_eq!(resident_of(&dir.join(&file.name)), file.bytes);
+        let writer = writer.take().unwrap_or_else(|| files.writer());
+        writer.commit(order, b"manifest", [file.name.clone()].into()).unwrap();
+        assert_eq!(resident_of(&dir.join(&file.name)), 0);
+    }
+}
+
 #[test]
 fn a_mapped_file_stays_readable_after_its_removal() {
     each(|disk, dir| {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{FileRef, ImmutableFiles};
-use crate::disk::{Disk, DiskFile, MAPPED_BYTES_ABOVE, ReadAt};
+use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt};
 use crate::{StorageError, fail_point};
 
 const MANIFEST: &str = "snapshot";
@@ -294,7 +294,7 @@ impl ImmutableFiles for ShardFiles {
     }
 
     fn is_mapped(&self, file: &FileRef) -> bool {
-        file.bytes > MAPPED_BYTES_ABOVE
+        file.bytes > PARTS_MAPPED_BYTES_ABOVE
     }
 
     fn map(&self, file: &FileRef, parts: &[(u64, u64)]) -> Result<Vec<Bytes>, StorageError> {
@@ -316,7 +316,8 @@ impl ShardWriter {
     }
 
     /// Makes `manifest` the current one, unless one of a higher `order` is already durable. Then
-    /// deletes the files that only the previous manifest named.
+    /// deletes the files that only the previous manifest named, and frees the pages that were read
+    /// of the others.
     ///
     /// # Errors
     /// I/O errors; after a failed sync or rename nothing more is accepted.
@@ -367,6 +368,10 @@ impl ShardWriter {
         for name in old {
             files.remove(&name)?;
         }
+        drop(committed);
+        // Otherwise all that a query, an audit or a merge has ever read would stay in the memory
+        // of the process for as long as its file exists.
+        files.disk.release_parts(&files.dir);
         Ok(Commit::Durable)
     }
 }

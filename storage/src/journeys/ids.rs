@@ -3,17 +3,9 @@
 
 use tallymesh_journeys::person_of;
 use tallymesh_protocol::event::Event;
+use tallymesh_protocol::event::person::{PLACEHOLDERS, real};
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::query::journeys::Kind;
-
-/// Texts that programs print in place of a missing id. Treating them as ids would merge unrelated
-/// people into one.
-const PLACEHOLDERS: [&str; 6] = ["null", "undefined", "None", "nil", "NaN", "[object Object]"];
-
-/// Returns the id, or `None` if it is a placeholder.
-pub(super) fn real(id: Option<&str>) -> Option<&str> {
-    id.filter(|id| !PLACEHOLDERS.contains(id))
-}
 
 /// The hashes of all placeholders, for events whose ids are only available as hashes.
 pub(super) struct Placeholders([[u64; PLACEHOLDERS.len()]; 3]);

@@ -12,13 +12,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_journeys::{Meaning, Run, RunBuilder, Source, person_of};
+use tallymesh_protocol::event::person;
 use tallymesh_protocol::event::raw::RawText;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
 use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
 use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, ShardRowsQuery};
 
-use super::ids::{self, Id, Placeholders};
+use super::ids::{Id, Placeholders};
 use super::kinds::Kinds;
 use super::{GatherStopped, READ_BYTES_MAX};
 use crate::raw::{Done, Looked, OpenRaw, PinnedRaw, RawEvent, RawPart};
@@ -218,7 +219,7 @@ impl KnownRows {
                 meanings: meanings.clone(),
                 is_final,
                 number: *number,
-                members: Vec::new(),
+                ..Source::default()
             }
         };
         // Runs outside the time range are included too, because a block of several runs is only
@@ -368,7 +369,7 @@ impl Maker<'_> {
                     (None, placeholders.real(Kind::Anonymous, user))
                 } else {
                     let device = said.anonymous_id.text().ok_or(ScanStopped::History)?;
-                    let device = ids::real(device.as_deref()).map(|id| keys.anonymous(id));
+                    let device = person::real(device.as_deref()).map(|id| keys.anonymous(id));
                     (placeholders.real(Kind::User, user), device)
                 };
                 let visitor = device.or_else(|| placeholders.real(Kind::Session, session));

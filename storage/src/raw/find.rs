@@ -1,6 +1,7 @@
 //! Searches raw events. The data that may contain matching events is pinned under the shard's lock
 //! and then read without it, newest first.
 
+mod count;
 mod numbered;
 
 use std::collections::BTreeMap;
@@ -19,8 +20,10 @@ use super::leaving::parts_of;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::save::RawFile;
+use super::tally::{Counted, Tally};
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
+pub(crate) use count::Needs;
 pub(crate) use numbered::Done;
 
 /// Maximum number of bytes read by a search that has no events to return yet. This happens if
@@ -44,6 +47,14 @@ pub struct Looked<'a> {
 impl Looked<'_> {
     pub const ALL: Looked<'static> =
         Looked { texts: TextsRead::ALL, properties: None, filters: &[] };
+}
+
+impl<'a> Looked<'a> {
+    /// What [`Counted::add_event`] needs.
+    pub fn of(counted: &Counted<'a>) -> Self {
+        let properties = Some(counted.deciding.properties.as_slice());
+        Self { texts: counted.texts, properties, filters: counted.filters }
+    }
 }
 
 /// An open history file of raw events.
@@ -73,6 +84,17 @@ pub trait OpenRaw: Send + Sync {
         has_name: &dyn Fn(&str) -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped>;
+
+    /// Passes the events that count to `tally`. Unless a file knows better, it rebuilds each.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    fn count(&self, counted: &Counted<'_>, tally: &mut dyn Tally) -> Result<(), ScanStopped> {
+        let has_name = |name: &str| !(counted.arrivals)(name).is_empty();
+        self.read_looked(&Looked::of(counted), counted.times.clone(), &has_name, &mut |raw| {
+            counted.add_event(raw, tally)
+        })
+    }
 }
 
 /// Opens a history file that is on this machine. `None` if it has to be fetched first.
@@ -301,28 +323,7 @@ impl PinnedRaw {
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
         let names = EventMatcher::new(asked);
-        let mut read_part = |part: &RawPart| {
-            if should_stop() {
-                return Err(ScanStopped::Cancelled);
-            }
-            self.part(part, &names, each).map(drop)
-        };
-        for (.., source) in self.sources(asked).map_err(|_| ScanStopped::History)? {
-            match source {
-                Source::Part(part) => read_part(&part)?,
-                Source::Stretch(file, stretch) => {
-                    let bytes = file
-                        .content
-                        .as_ref()
-                        .and_then(|content| stretch.of(content))
-                        .ok_or(ScanStopped::History)?;
-                    stretch
-                        .parts(bytes)
-                        .try_for_each(|part| read_part(&part.ok_or(ScanStopped::History)?))?;
-                }
-                Source::File(_) => {}
-            }
-        }
+        self.each_part(asked, should_stop, &mut |part| self.part(part, &names, each).map(drop))?;
         let times = asked.from_ms..asked.before.time_ms.saturating_add(1);
         let properties = self.properties.as_deref();
         let looked = Looked {
@@ -340,6 +341,38 @@ impl PinnedRaw {
                 }
                 if self.is_kept(asked, event) { each(event) } else { Ok(()) }
             })?;
+        }
+        Ok(())
+    }
+
+    /// Passes the parts that may have events of the right time to `each`.
+    fn each_part(
+        &self,
+        asked: &ShardEventsQuery,
+        should_stop: &dyn Fn() -> bool,
+        each: &mut dyn FnMut(&RawPart) -> Result<(), ScanStopped>,
+    ) -> Result<(), ScanStopped> {
+        let mut read_part = |part: &RawPart| {
+            if should_stop() {
+                return Err(ScanStopped::Cancelled);
+            }
+            each(part)
+        };
+        for (.., source) in self.sources(asked).map_err(|_| ScanStopped::History)? {
+            match source {
+                Source::Part(part) => read_part(&part)?,
+                Source::Stretch(file, stretch) => {
+                    let bytes = file
+                        .content
+                        .as_ref()
+                        .and_then(|content| stretch.of(content))
+                        .ok_or(ScanStopped::History)?;
+                    stretch
+                        .parts(bytes)
+                        .try_for_each(|part| read_part(&part.ok_or(ScanStopped::History)?))?;
+                }
+                Source::File(_) => {}
+            }
         }
         Ok(())
     }

@@ -3,9 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use tallymesh_protocol::event::batch::{check_but_keys, raw_section};
+use tallymesh_protocol::event::raw::{RawRow, RawSection};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
+use tallymesh_protocol::weight::Weight;
 
 use super::file_format::directory;
 use super::own_retention::OwnRaw;
@@ -16,6 +19,19 @@ use crate::windows::ScanStopped;
 
 /// Callback that receives events one by one.
 pub type Each<'a> = &'a mut dyn FnMut(&KeyView<'_>, &RawEvent<'_>) -> Result<(), ScanStopped>;
+
+/// An event as its batch has it. Of its key and texts, only the properties have been checked.
+pub struct StoredEvent<'a> {
+    /// The encoded home key.
+    pub key: &'a [u8],
+    pub row: RawRow<'a>,
+    pub time_ms: i64,
+    /// NaN if there is none.
+    pub value: f64,
+    pub weight: Weight,
+    pub number: u64,
+    pub received_ms: i64,
+}
 
 /// Passes all parts of a file to `each`, in order of arrival.
 pub(super) fn parts_of(
@@ -107,11 +123,33 @@ impl LeavingRaw {
         Ok(())
     }
 
+    /// An upper bound on the number of selected events.
+    pub fn events_max(&self) -> u64 {
+        self.below.saturating_sub(self.first)
+    }
+
     /// Passes all selected events to `each`, in order of arrival.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if the file is damaged.
     pub fn read(&self, each: Each<'_>) -> Result<(), ScanStopped> {
+        self.read_stored(&mut |stored| {
+            let StoredEvent { row, time_ms, value, weight, number, received_ms, .. } = *stored;
+            let key = KeyView::parse(stored.key).ok_or(ScanStopped::History)?;
+            let event =
+                row.event(&key, time_ms, value, weight.millionths()).ok_or(ScanStopped::History)?;
+            each(&key, &RawEvent { event, number, received_ms, is_cut: row.is_cut })
+        })
+    }
+
+    /// Like [`Self::read`], without decoding keys and ids, which takes longer than all the rest.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn read_stored(
+        &self,
+        each: &mut dyn FnMut(&StoredEvent<'_>) -> Result<(), ScanStopped>,
+    ) -> Result<(), ScanStopped> {
         let leaves = self.first..self.below;
         parts_of(&self.file, &mut |part| {
             if part.arrived_ms < self.gone_ms
@@ -120,15 +158,38 @@ impl LeavingRaw {
             {
                 return Ok(());
             }
-            let mut is_kept = |key: &KeyView<'_>| !self.own.has_key_gone(key, part.arrived_ms);
-            part.read(&mut is_kept, &mut |key, event| {
-                if leaves.contains(&event.number) && !self.taken.has(event.number) {
-                    each(key, event)
-                } else {
-                    Ok(())
+            let batch = check_but_keys(&part.batch).map_err(|_| ScanStopped::History)?;
+            let section =
+                raw_section(&part.batch).and_then(RawSection::open).ok_or(ScanStopped::History)?;
+            let has_gone = |key| {
+                self.own.times.is_some()
+                    && KeyView::parse_name(key)
+                        .is_some_and(|key| self.own.has_key_gone(&key, part.arrived_ms))
+            };
+            let (mut rows, mut skipped) = (section.rows(), part.skipped.iter().peekable());
+            let mut next = part.first;
+            for (place, key) in batch.keys.iter().enumerate() {
+                let row = rows.next().ok_or(ScanStopped::History)?;
+                if skipped.next_if(|skipped| **skipped as usize == place).is_some() {
+                    continue;
                 }
-            })
-            .map(drop)
+                let (number, key) = (next, batch.key(key.to_native() as usize));
+                next += 1;
+                if !leaves.contains(&number) || self.taken.has(number) || has_gone(key) {
+                    continue;
+                }
+                each(&StoredEvent {
+                    key,
+                    row,
+                    time_ms: batch.times[place].to_native(),
+                    value: batch.values[place].to_native(),
+                    weight: Weight::of_millionths(batch.weight(place))
+                        .ok_or(ScanStopped::History)?,
+                    number,
+                    received_ms: part.arrived_ms,
+                })?;
+            }
+            Ok(())
         })
     }
 

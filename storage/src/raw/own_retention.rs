@@ -32,6 +32,12 @@ impl OwnRaw {
             .is_some_and(|own| Some(arrived_ms) < self.gone_ms(own.of(tenant, name).raw))
     }
 
+    /// Events with this name that arrived before this time are expired, UTC milliseconds.
+    pub fn kept_from_ms(&self, tenant: &str, name: &str) -> i64 {
+        let gone_ms = self.times.as_ref().and_then(|own| self.gone_ms(own.of(tenant, name).raw));
+        gone_ms.unwrap_or(i64::MIN)
+    }
+
     /// Like [`Self::is_gone`], but takes the tenant and event name from the event's home key.
     pub fn has_key_gone(&self, key: &KeyView<'_>, arrived_ms: i64) -> bool {
         self.is_gone(key.tenant, key.metric, arrived_ms)
@@ -82,6 +88,11 @@ impl RawStore {
     /// The retention settings by event name and tenant.
     pub fn own(&self) -> Option<&OwnRetention> {
         self.own.times.as_deref()
+    }
+
+    /// Like [`Self::own`], for use after the shard's lock is released.
+    pub fn shared_own(&self) -> Option<Arc<OwnRetention>> {
+        self.own.times.clone()
     }
 
     pub fn keep_own(&mut self, own: &OwnRetention) {

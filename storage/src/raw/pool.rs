@@ -11,9 +11,11 @@ use tallymesh_protocol::event::batch::BATCH_ALIGN;
 const PIECE_BYTES: usize = 1 << 20;
 /// Maximum size of a pooled batch, in bytes. Larger batches would waste much of a block.
 const BATCH_BYTES_MAX: usize = PIECE_BYTES / 4;
-/// Maximum number of full blocks that the pool tracks for reuse, across all shards. Other blocks
-/// are freed as soon as nothing in them is in use.
-const PIECES_MAX: usize = 64;
+/// Maximum number of full blocks that the pool tracks for reuse, across all shards: enough for a
+/// full log of the default size. Other blocks are freed as soon as nothing in them is in use.
+const PIECES_MAX: usize = 256;
+/// Maximum number of unused blocks that are kept after a snapshot.
+const UNUSED_PIECES_MAX: usize = 32;
 
 /// Blocks that are or were full, oldest first.
 static PIECES: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
@@ -62,14 +64,34 @@ impl BatchPool {
         self.0 = Some(piece);
         Some(held)
     }
-}
 
-impl BatchPool {
-    /// Frees unused memory. Meant for times when no events arrive.
+    /// Gives up the block that is being filled. Meant for times when no events arrive.
     pub fn free_unused(&mut self) {
         self.0 = None;
-        PIECES.lock().retain_mut(|piece| !piece.try_reclaim(PIECE_BYTES));
     }
+}
+
+/// When dropped, frees the blocks that will probably not be needed again.
+#[derive(Default)]
+pub struct Trim;
+
+impl Drop for Trim {
+    fn drop(&mut self) {
+        let surplus = take_surplus(&mut PIECES.lock());
+        drop(surplus);
+    }
+}
+
+/// Removes unused blocks until no more of them are left than are in use. So a busy node keeps
+/// some, even if one of its shards is idle, and an idle node keeps none.
+fn take_surplus(pieces: &mut VecDeque<BytesMut>) -> Vec<BytesMut> {
+    let mut unused = Vec::new();
+    for mut piece in std::mem::take(pieces) {
+        if piece.try_reclaim(PIECE_BYTES) { unused.push(piece) } else { pieces.push_back(piece) }
+    }
+    let surplus = unused.split_off(unused.len().min(pieces.len()).min(UNUSED_PIECES_MAX));
+    unused.into_iter().for_each(|piece| pieces.push_front(piece));
+    surplus
 }
 
 #[cfg(test)]
@@ -97,5 +119,20 @@ mod tests {
         // the same blocks.
         assert!(places.len() < 60, "{} pieces", places.len());
         assert_eq!(pool.store(&vec![0; BATCH_BYTES_MAX + 1]), None);
+    }
+
+    #[test]
+    fn unused_blocks_are_kept_only_while_others_are_in_use() {
+        let fill = |_| {
+            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+            piece.put_u8(1);
+            (piece.split().freeze(), piece)
+        };
+        let (mut batches, mut pieces): (Vec<_>, VecDeque<_>) = (0..100).map(fill).unzip();
+        for (in_use, left) in [(100, 100), (50, 50 + UNUSED_PIECES_MAX), (3, 6), (0, 0)] {
+            batches.truncate(in_use);
+            take_surplus(&mut pieces);
+            assert_eq!(pieces.len(), left, "{in_use} in use");
+        }
     }
 }

@@ -12,6 +12,7 @@ use tallymesh_protocol::retention::OwnRetention;
 use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
+use super::pool::Trim;
 use super::{DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
@@ -120,6 +121,8 @@ pub struct SavedRaw {
 pub struct NowInFiles {
     _parts: Vec<Arc<RawPart>>,
     _files: Vec<Arc<RawFile>>,
+    /// Dropped last, when the parts no longer use their blocks of the pool.
+    _trim: Trim,
 }
 
 impl RawStore {
@@ -166,7 +169,7 @@ impl RawStore {
         let files = std::mem::replace(&mut self.files, saved.files.clone());
         // Some events may have been deleted meanwhile.
         self.drop_gone();
-        NowInFiles { _parts: parts, _files: files }
+        NowInFiles { _parts: parts, _files: files, _trim: Trim }
     }
 
     /// Loads the state from a manifest. Files are mapped and only read when they are needed; one

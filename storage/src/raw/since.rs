@@ -8,6 +8,7 @@ use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
 
 use super::file_format::directory;
+use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::save::RawFile;
 use super::{RawEvent, RawStore};
@@ -21,6 +22,7 @@ pub struct RawSince {
     pub next: u64,
     from: u64,
     gone_ms: i64,
+    own: OwnRaw,
     files: Vec<Arc<RawFile>>,
     recent: Vec<Arc<RawPart>>,
     taken: Arc<Numbers>,
@@ -34,6 +36,7 @@ impl RawStore {
             next: self.next,
             from: from.max(self.first),
             gone_ms: self.gone_ms.unwrap_or(i64::MIN),
+            own: self.own.clone(),
             files: self.files.iter().filter(|file| file.entry.end > from).cloned().collect(),
             recent: self.recent.iter().filter(|part| part.end() > from).cloned().collect(),
             taken: self.taken.clone(),
@@ -45,6 +48,17 @@ impl RawSince {
     /// Numbers of deleted events, which history files may still contain.
     pub fn taken(&self) -> &Arc<Numbers> {
         &self.taken
+    }
+
+    /// Whether an event arrived so long ago that queries no longer find it. History files may still
+    /// have it.
+    pub(crate) fn has_expired(&self, raw: &RawEvent<'_>) -> bool {
+        raw.received_ms < self.gone_ms
+    }
+
+    /// Like [`Self::has_expired`], for the retention of the event's own name or tenant.
+    pub(crate) fn has_expired_early(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+        self.own.is_gone(tenant, &raw.event.name, raw.received_ms)
     }
 
     /// Passes events that are not in history files to `each`, up to `bytes_max`, but at least those

@@ -10,6 +10,7 @@ use tallymesh_protocol::command::{CommandBody, CommandError, CommandView, PartVi
 use tallymesh_protocol::event::batch::{
     self, ArchivedShardBatch, BATCH_ALIGN, BatchError, raw_section,
 };
+use tallymesh_protocol::parcel::Envelope;
 use tallymesh_protocol::profile::ProfileChanges;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::DAY_MS;
@@ -125,6 +126,7 @@ impl ShardState {
         self.requests.advance(self.log_time_ms);
         self.profiles.advance(self.log_time_ms);
         self.expire_raw(false);
+        self.expire_journeys(false);
         self.changes.begin(index, self.watermark_ms());
         let mut applied = EntryOutcome::default();
         match view.body {
@@ -142,7 +144,9 @@ impl ShardState {
             }
             CommandBody::Tick => {}
             CommandBody::Configure(settings) => self.configure(settings),
-            CommandBody::History(entry, contents) => self.move_history(&entry, contents),
+            CommandBody::History(entry, contents) => {
+                self.move_history(&entry, &command.slice_ref(contents));
+            }
             CommandBody::Replay(entry, batch) => self.replay(index, entry, batch),
         }
         self.windows.tick(self.log_time_ms);
@@ -188,6 +192,7 @@ impl ShardState {
         }
         self.settings = settings;
         self.expire_raw(true);
+        self.configure_journeys();
     }
 
     fn expire_raw(&mut self, at_once: bool) {
@@ -220,6 +225,11 @@ impl ShardState {
             && let Some(changes) = ProfileChanges::parse(bytes)
         {
             return Ok(self.change_profiles(RequestKey::of_bytes(request, bytes), &changes));
+        }
+        if let Err(PartError::Malformed(BatchError::Magic)) = checked
+            && let Some((envelope, body)) = Envelope::decode(bytes)
+        {
+            return Ok(self.tell_journeys(envelope, body));
         }
         let key = checked.as_ref().ok().and_then(|batch| RequestKey::new(request, batch));
         if let Some(counts) = key.and_then(|key| self.requests.find(key)) {
@@ -355,9 +365,7 @@ impl ShardState {
             for (i, &hash) in hashes[..ids.len()].iter().enumerate() {
                 let event = chunk * INSERT_CHUNK + i;
                 if new & (1 << i) == 0 {
-                    if keeps_raw {
-                        skipped.push(event as u32);
-                    }
+                    skipped.push(event as u32);
                     continue;
                 }
                 let entry = entries[i].to_native() as usize;
@@ -419,7 +427,14 @@ impl ShardState {
             *self.other_rows.entry(id).or_default() += rows[entry as usize];
         }
         self.running_checksum.rows(rows_sum);
-        if keeps_raw && raw_section(part.bytes).is_some() {
+        // The late rows are published now.
+        drop(late);
+        let is_kept = keeps_raw && raw_section(part.bytes).is_some();
+        if counts.counted > 0 {
+            let (first, kept) = (self.raw.next(), if is_kept { counts.counted } else { 0 });
+            self.record_rows(part, &skipped, (first, first + u64::from(kept)));
+        }
+        if is_kept {
             self.raw.keep(self.log_time_ms, part, skipped, counts.counted);
         } else if keeps_raw && counts.counted > 0 {
             self.raw.miss(self.log_time_ms);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::{MetricDefinition, ready_made};
 use tallymesh_protocol::hash::DEFAULT_TENANT;
@@ -156,6 +157,17 @@ impl ShardState {
         Some((self.windows.moves(), self.windows.mergeable(can_read)?))
     }
 
+    /// Like [`Self::mergeable`], for files of raw events.
+    pub fn mergeable_raw(
+        &self,
+        now_ms: i64,
+        can_merge: impl Fn(&str) -> bool,
+    ) -> Option<(u64, Vec<Arc<KeptFile>>)> {
+        let moved_ms = self.raw.stats().oldest_ms.unwrap_or(now_ms);
+        let files = self.windows.mergeable_raw(self.settings.retention_raw_ms, moved_ms, can_merge);
+        Some((self.windows.moves(), files?))
+    }
+
     /// Start of the oldest window of a grain in memory and local files, UTC milliseconds.
     /// `with_stored` includes the object store.
     pub fn oldest_window_ms(&self, grain: Grain, with_stored: bool) -> Option<i64> {
@@ -283,7 +295,7 @@ impl ShardState {
     pub(super) fn move_history(
         &mut self,
         HistoryEntry { number, what }: &HistoryEntry,
-        contents: &[u8],
+        contents: &Bytes,
     ) {
         if *number != self.windows.moves() {
             return;
@@ -296,6 +308,7 @@ impl ShardState {
             }
             Move::KeepRaw { own } => {
                 self.raw.keep_own(own);
+                self.expire_journeys(true);
                 true
             }
             Move::LeaveRaw { below, files } => {

@@ -277,6 +277,8 @@ impl PinnedQuery {
                 *events += cell.values.count;
             }
         }
+        let mut tiers = self.history.tiers();
+        tiers.hot = tiers.has_files() && cells.has_cells();
         self.read_history(&mut cells, &mut other, should_stop)?;
         let (cells, counts) = self.view.finish(cells);
         Ok(PartialAnswer {
@@ -289,6 +291,7 @@ impl PinnedQuery {
             other,
             is_cut: self.is_cut,
             gaps: Vec::new(),
+            tiers,
         })
     }
 }

@@ -170,6 +170,7 @@ impl ShardState {
             ReplayStep::GiveUp { number } => {
                 if self.replays.running.take_if(|running| running.of.number == number).is_some() {
                     self.replays.end(number);
+                    self.unstage_rows(false);
                 }
                 return;
             }
@@ -195,6 +196,14 @@ impl ShardState {
                 );
                 running.taken_of.extend(days);
             }
+            ReplayStep::TakeRows { piece, generation }
+                if piece == running.pieces && !running.is_whole =>
+            {
+                // Rows that were switched on again meanwhile have none of these events.
+                let rows = self.journeys.as_mut().filter(|rows| rows.generation() == generation);
+                let is_staged = rows.is_none_or(|rows| rows.stage(batch));
+                running.pieces += u64::from(is_staged);
+            }
             ReplayStep::Whole { pieces } => running.is_whole = pieces == running.pieces,
             ReplayStep::Swap { moves, files, parts, .. }
                 if running.is_whole && moves == moves_now =>
@@ -217,6 +226,14 @@ impl ShardState {
         let running =
             Running { attempt, of, border, pieces: 0, is_whole: false, windows, taken, taken_of };
         self.replays.running = Some(running.into());
+        self.unstage_rows(false);
+    }
+
+    /// Deletes the journey rows that the running replay has listed, or forgets that list.
+    fn unstage_rows(&mut self, are_deleted: bool) {
+        if let Some(journeys) = &mut self.journeys {
+            journeys.unstage(self.log_time_ms, are_deleted);
+        }
     }
 
     /// Counts earlier events into the new windows, as if the new definition had been in place when
@@ -289,6 +306,7 @@ impl ShardState {
             // The old data stays on disk until the next snapshot.
             self.raw.went.replaced += 1;
         }
+        self.unstage_rows(true);
         // Invalidates history entries that were prepared with the old windows, and cached answers.
         self.windows.count_move();
         self.late.replaced();

@@ -15,6 +15,7 @@ use super::requests::{RecentRequests, SavedRequests};
 use super::{Counters, LateChanges, RunningChecksum, ShardOptions, ShardState, window_settings};
 use crate::dedup::{Dedup, DedupSave, SavedDedup};
 use crate::files::{Commit, FileRef, ShardFiles};
+use crate::journeys::{JourneyStore, JourneysSave, SavedJourneys};
 use crate::profiles::{ProfileStore, ProfilesSave, SavedProfiles};
 use crate::raw::{NowInFiles, RawSave, RawStore, SavedRaw};
 use crate::windows::{Replaced, SavedWindows, WindowStore, WindowsSave};
@@ -38,6 +39,7 @@ pub struct ShardSave {
     changes: ChangesSave,
     windows: WindowsSave,
     raw: RawSave,
+    journeys: Option<JourneysSave>,
     profiles: ProfilesSave,
     replays: ReplaysSave,
     used_keys: Option<BTreeSet<KeyId>>,
@@ -53,6 +55,7 @@ pub struct SavedShard {
     dedup: SavedDedup,
     windows: SavedWindows,
     raw: SavedRaw,
+    journeys: Option<SavedJourneys>,
     profiles: SavedProfiles,
     replays: SavedReplays,
 }
@@ -130,7 +133,8 @@ impl ShardSave {
                 .chain(parts)
                 .chain(self.raw.checksum())
                 .chain(self.profiles.checksum())
-                .chain(self.replays.checksum()),
+                .chain(self.replays.checksum())
+                .chain(self.journeys.as_ref().map(JourneysSave::checksum)),
         )
     }
 
@@ -158,6 +162,7 @@ impl ShardSave {
         let windows = self.windows.write(&mut writer)?;
         let changes = self.changes.write(&mut writer)?;
         let raw = self.raw.write(&mut writer)?;
+        let journeys = self.journeys.map(|rows| rows.write(&mut writer)).transpose()?;
         let profiles = self.profiles.write(&mut writer)?;
         let replays = self.replays.write(&mut writer)?;
         let mut manifest = Manifest {
@@ -174,6 +179,7 @@ impl ShardSave {
             changes,
             windows: windows.manifest.clone(),
             raw: raw.manifest.clone(),
+            journeys: journeys.as_ref().map(|saved| saved.manifest.clone()),
             profiles: profiles.manifest.clone(),
             replays: replays.manifest.clone(),
             used_keys: self.used_keys,
@@ -192,6 +198,7 @@ impl ShardSave {
             dedup,
             windows,
             raw,
+            journeys,
             profiles,
             replays,
         })
@@ -216,6 +223,7 @@ impl ShardState {
             changes: self.changes.save_plan(),
             windows: self.windows.save_plan(),
             raw: self.raw.save_plan(),
+            journeys: self.journeys.as_ref().map(|rows| rows.save_plan(self.log_time_ms)),
             profiles: self.profiles.save_plan(),
             replays: self.replays.save_plan(),
             used_keys: self.used_keys.clone(),
@@ -233,6 +241,9 @@ impl ShardState {
         self.keys.mark_saved(&saved.keys);
         self.dedup.mark_saved(&saved.dedup);
         self.profiles.mark_saved(&saved.profiles);
+        if let Some((journeys, saved)) = self.journeys.as_mut().zip(saved.journeys.as_ref()) {
+            journeys.mark_saved(saved);
+        }
         self.saved_index = Some(saved.applied_index);
         let replaced =
             self.windows.mark_saved(&saved.windows).and(self.replays.mark_saved(&saved.replays));
@@ -333,6 +344,11 @@ impl ShardState {
             changes: ChangeFeed::load(&manifest.changes, files)?,
             windows: WindowStore::load(&manifest.windows, window_settings(&settings), files)?,
             raw: RawStore::load(&manifest.raw, files, manifest.log_time_ms),
+            journeys: manifest
+                .journeys
+                .as_ref()
+                .map(|rows| JourneyStore::load(rows, files))
+                .transpose()?,
             profiles: ProfileStore::load(&manifest.profiles, files)?,
             replays: Replays::load(&manifest.replays, window_settings(&settings), files)?,
             used_keys: manifest.used_keys.clone(),

@@ -4,6 +4,8 @@
 mod damage;
 mod golden;
 mod oracle;
+#[cfg(target_os = "linux")]
+mod page_cache;
 mod power_cut;
 mod removal;
 mod requests;

@@ -125,6 +125,7 @@ impl WalWriter {
                 for request in batch {
                     request.answer.tell(Ok(()));
                 }
+                self.release_synced();
                 if let Err(error) = self.remove_dead() {
                     self.fail(&error, Vec::new());
                 }
@@ -296,6 +297,7 @@ impl WalWriter {
             self.cut_ahead()?;
         }
         self.sync()?;
+        self.release_synced();
         let open = segment::create(
             self.disk.as_ref(),
             &self.dir,
@@ -365,6 +367,14 @@ impl WalWriter {
         self.shared.record_sync(self.clock.monotonic().saturating_sub(before));
         self.synced = self.end;
         Ok(())
+    }
+
+    /// Lets the system write the next batches into the same pages, unless other nodes may ask for
+    /// the entries. Fresh pages cost more than writing to them, above all in a virtual machine.
+    fn release_synced(&mut self) {
+        if self.options.cache_bytes_max < self.options.batch_bytes_max {
+            self.open.file.release_synced();
+        }
     }
 
     fn write_mark(&mut self) -> Result<(), StorageError> {

@@ -15,6 +15,7 @@ mod key_use;
 mod keys;
 mod leaving;
 mod own_retention;
+mod small_raw;
 mod superseded;
 mod view;
 
@@ -224,11 +225,12 @@ impl WindowStore {
 
     /// Applies a change to the history. Returns `false` and changes nothing if the change does not
     /// fit the current state.
-    pub fn apply_move(&mut self, what: &Move, contents: &[u8]) -> bool {
+    pub fn apply_move(&mut self, what: &Move, contents: &Bytes) -> bool {
         match what {
             Move::Leave { grain, blocks, files } => {
                 self.leave(*grain, blocks) && self.add_files(files, contents)
             }
+            Move::Merge { names, file } if file.is_raw() => self.merge_raw(names, file, contents),
             Move::Merge { names, file } => {
                 let is_merged = |kept: &Arc<KeptFile>| names.contains(&kept.file.name);
                 if self.history.files.iter().filter(|kept| is_merged(kept)).count() != names.len() {
@@ -272,14 +274,12 @@ impl WindowStore {
         }
     }
 
-    pub(crate) fn add_files(&mut self, files: &[HistoryFile], contents: &[u8]) -> bool {
+    pub(crate) fn add_files(&mut self, files: &[HistoryFile], contents: &Bytes) -> bool {
         self.history.expired_to_ms = Default::default();
-        let mut rest = contents;
+        let mut rest = contents.clone();
         for file in files {
             // The lengths were checked when the entry was parsed.
-            let (content, behind) = rest.split_at(rest.len().min(file.bytes as usize));
-            rest = behind;
-            let content = Content::New(Bytes::copy_from_slice(content));
+            let content = Content::New(rest.split_to(rest.len().min(file.bytes as usize)));
             let kept = Arc::new(KeptFile { file: file.clone(), content, superseded: Vec::new() });
             if file.is_raw() { self.history.raw.push(kept) } else { self.history.files.push(kept) }
         }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::cardinality::CardinalityBudget;
 use tallymesh_protocol::hot::HotSettings;
-use tallymesh_protocol::log_format::{FORMAT_OWN_RETENTION, FORMAT_RAW};
+use tallymesh_protocol::log_format::{FORMAT_JOURNEYS, FORMAT_OWN_RETENTION, FORMAT_RAW};
 use tallymesh_protocol::retention::{OwnRetention, Times};
 use tallymesh_protocol::sampling::Sampling;
-use tallymesh_protocol::shard_settings::ShardSettings;
+use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
 
 use super::MetaState;
 
@@ -118,6 +118,7 @@ impl MetaState {
             ("retention.hour", mine.retention_hour_ms != theirs.retention_hour_ms),
             ("retention.day", mine.retention_day_ms != theirs.retention_day_ms),
             ("retention.raw", mine.retention_raw_ms != theirs.retention_raw_ms),
+            ("retention.journeys", mine.retention_journeys_ms() != theirs.retention_journeys_ms()),
             ("cardinality", intake.cardinality != self.intake.cardinality),
             ("sampling", intake.sampling != self.intake.sampling),
             ("hot_events", intake.hot_events != self.intake.hot_events),
@@ -216,6 +217,16 @@ impl MetaState {
                         upgrade all nodes first"
                 .to_owned());
         }
+        if shards.as_ref().is_some_and(|shards| shards.journeys.is_some())
+            && !self.all_read(FORMAT_JOURNEYS)
+        {
+            // An older build would stop at the first entry about rows.
+            return Err(
+                "retention.journeys: some node runs a build without journey rows: upgrade \
+                        all nodes first"
+                    .to_owned(),
+            );
+        }
         if intake.as_ref().is_some_and(|intake| !intake.retention.is_none())
             && !self.all_read(FORMAT_OWN_RETENTION)
         {
@@ -231,7 +242,10 @@ impl MetaState {
             };
             let (definitions_version, definitions) =
                 (settings.definitions_version, std::mem::take(&mut settings.definitions));
-            let wanted = ShardSettings { definitions_version, definitions, ..wanted };
+            let generation = settings.journeys.map_or(self.settings_version, |on| on.generation);
+            let journeys =
+                wanted.journeys.map(|journeys| JourneySettings { generation, ..journeys });
+            let wanted = ShardSettings { journeys, definitions_version, definitions, ..wanted };
             let known = std::mem::replace(settings, wanted);
             // Update only the dedup horizon; `keep_whole` handles the rest.
             let ids = self.whole_since.changed(&known, settings, at_ms).ids_ms;

@@ -33,7 +33,7 @@ use super::restarts;
 use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
 use crate::router::read::journeys;
-use crate::router::{Inner, Owned, ShardRouter, hot};
+use crate::router::{Inner, Owned, ShardRouter, hot, parcels};
 use checks::{check_alone, check_definitions, check_shape};
 use cluster_file::ClusterFile;
 
@@ -94,6 +94,7 @@ impl Opened {
         restarts::start(&inner);
         hot::start(&inner);
         journeys::start(&inner);
+        parcels::start(&inner);
         ShardRouter { inner }
     }
 }

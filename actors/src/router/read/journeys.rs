@@ -1,6 +1,8 @@
 //! Gathers the rows for funnels, sessions, retention and paths from all shards, and prepares them
 //! in the background before they are queried.
 
+mod stored;
+
 use std::sync::Arc;
 use std::time::Duration;
 

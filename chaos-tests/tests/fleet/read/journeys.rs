@@ -22,6 +22,29 @@ struct TestCluster {
 }
 
 impl TestCluster {
+    /// Starts three nodes whose rows move to the shards of their people after a second. They keep
+    /// no raw events, which could stand in for rows that are lost.
+    async fn start(replication: &str) -> Result<Self> {
+        let mut options = FleetOptions::new(3, binary()?);
+        options.replication = replication.to_owned();
+        options.settings.extend(["windows.lateness=1s", "retention.raw=0s"].map(str::to_owned));
+        Ok(Self { fleet: Fleet::start(options).await?, now_ms: wall_ms() })
+    }
+
+    /// Waits until no rows are on their way, as far as these nodes know.
+    async fn delivered(&self, nodes: &[usize]) -> Result<()> {
+        let waiting = async {
+            for node in nodes.iter().map(|node| &self.fleet.nodes[*node]) {
+                let name = "tallymesh_shard_journey_rows_waiting";
+                while self.fleet.http.figure(node, name).await? > 0.0 {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(PATIENCE, waiting).await.context("rows stay in their outbox")?
+    }
+
     /// Sends an event for each person whose number modulo 3 is in `thirds`, and retries until it is
     /// acknowledged. `ids` names the id fields to set.
     async fn did(
@@ -82,17 +105,14 @@ impl TestCluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn people_stay_who_they_are_whoever_leads_and_whatever_comes_late() -> Result<()> {
-    let test = TestCluster {
-        fleet: Fleet::start(FleetOptions::new(3, binary()?)).await?,
-        now_ms: wall_ms(),
-    };
+    let test = TestCluster::start("3").await?;
     test.did(0, &[0, 1, 2], "page_view", 180, &["anonymous_id"]).await?;
     test.did(1, &[0], "signup_started", 120, &["anonymous_id"]).await?;
     // This purchase is too early to count in the funnel, but it makes the event name known.
     test.did(2, &[2], "purchase", 200, &["anonymous_id"]).await?;
     test.says(&[0, 1, 2], [90, 30, 0], 90).await?;
 
-    // The new leaders have cached no rows of these shards yet.
+    // Rows may be on their way.
     test.fleet.nodes[0].kill().await?;
     // The users are not linked to their devices yet.
     test.did(1, &[0, 1], "purchase", 60, &["user_id"]).await?;
@@ -106,5 +126,19 @@ async fn people_stay_who_they_are_whoever_leads_and_whatever_comes_late() -> Res
     for node in [0, 2] {
         test.did(node, &[1], "signup_started", 100, &["anonymous_id"]).await?;
     }
+    test.says(&[0, 1, 2], [90, 60, 60], 90).await?;
+    test.delivered(&[0, 1, 2]).await?;
+    test.says(&[0, 1, 2], [90, 60, 60], 90).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_shards_without_a_copy_here_are_fetched() -> Result<()> {
+    let test = TestCluster::start("1").await?;
+    test.did(0, &[0, 1, 2], "page_view", 180, &["anonymous_id"]).await?;
+    test.did(1, &[0, 1], "signup_started", 120, &["anonymous_id", "user_id"]).await?;
+    test.did(2, &[0], "purchase", 60, &["user_id"]).await?;
+    test.says(&[0, 1, 2], [90, 60, 30], 90).await?;
+    test.delivered(&[0, 1, 2]).await?;
+    test.did(2, &[1], "purchase", 60, &["user_id"]).await?;
     test.says(&[0, 1, 2], [90, 60, 60], 90).await
 }

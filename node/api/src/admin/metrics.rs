@@ -503,7 +503,7 @@ const SHARD_UP: &str = "tallymesh_shard_up";
 
 type ShardGauge = (&'static str, Kind, &'static str, fn(&ShardStatus) -> f64);
 
-const SHARD_GAUGES: [ShardGauge; 33] = [
+const SHARD_GAUGES: [ShardGauge; 37] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
@@ -616,6 +616,30 @@ const SHARD_GAUGES: [ShardGauge; 33] = [
         Kind::Gauge,
         "Size of Parquet files with raw events on this node.",
         |s| s.history.raw_here.bytes as f64,
+    ),
+    (
+        "tallymesh_shard_journey_rows",
+        Kind::Gauge,
+        "Journey rows of the shard's share of the people.",
+        |s| s.journeys.rows as f64,
+    ),
+    (
+        "tallymesh_shard_journey_bytes",
+        Kind::Gauge,
+        "Size of the files of journey rows on this disk.",
+        |s| s.journeys.bytes as f64,
+    ),
+    (
+        "tallymesh_shard_journey_rows_waiting",
+        Kind::Gauge,
+        "Journey rows that have not reached the shards of their people yet. Queries count them too.",
+        |s| s.journeys.waiting as f64,
+    ),
+    (
+        "tallymesh_shard_journey_rows_missing",
+        Kind::Gauge,
+        "Raw events whose journey rows are still to be made. Until then, journeys read raw events.",
+        |s| s.journeys.unfilled as f64,
     ),
     ("tallymesh_shard_profiles", Kind::Gauge, "User profiles.", |s| s.profiles as f64),
     ("tallymesh_shard_profile_bytes", Kind::Gauge, "Memory of user profiles.", |s| {

@@ -33,8 +33,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// Returns how many people completed a sequence of events within `window` of the first event. Each
 /// person counts once, based on the attempt that got furthest. Anonymous activity is attributed to
 /// a user as soon as one event has both ids. People who still have time to convert are counted as
-/// `open`, not as dropped. Funnels are computed from raw events, within their retention period
-/// (`retention.raw`), so nothing has to be defined in advance.
+/// `open`, not as dropped. Nothing has to be defined in advance. Funnels reach back as far as
+/// `retention.journeys`, or `retention.raw` if they filter or group by properties.
 #[utoipa::path(
     get, path = "/v1/funnel", operation_id = "get_funnel", tag = "query", params(FunnelParameters),
     responses(

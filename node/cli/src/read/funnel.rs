@@ -270,13 +270,14 @@ pub(super) fn footer(receipt: &JourneyReceipt) -> String {
     // Both times have the same format, so they can be compared as text.
     if let Some(since) = kept_since.as_ref().filter(|since| **since > receipt.from) {
         parts.push(format!(
-            "INCOMPLETE: some events that arrived before {since} are no longer kept \
-             (retention.raw)"
+            "INCOMPLETE: some events from before {since} are no longer kept \
+             (retention.journeys; for properties retention.raw)"
         ));
     }
     if !receipt.complete && parts.len() == 1 {
         parts.push(
-            "INCOMPLETE: some of these events had more properties than can be kept".to_owned(),
+            "INCOMPLETE: some of these events were lost, or had more properties than can be kept"
+                .to_owned(),
         );
     }
     if *sampled < 1.0 {

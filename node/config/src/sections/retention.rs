@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::retention::{self, FOREVER, OwnTimes, Times};
+use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
 
 use crate::ConfigError;
 use crate::units::{Keep, Period};
@@ -20,6 +21,8 @@ pub struct Retention {
     /// Retention of raw events, measured from their arrival. The other retentions are measured from
     /// the event's time.
     pub raw: Keep,
+    /// Retention of the rows for funnels, sessions, retention and paths.
+    pub journeys: Keep,
     pub minute: Keep,
     pub hour: Keep,
     pub day: Keep,
@@ -47,6 +50,7 @@ impl Default for Retention {
     fn default() -> Self {
         Self {
             raw: Keep::For(Period::days(30)),
+            journeys: Keep::For(Period::days(400)),
             minute: Keep::For(Period::days(2 * 365)),
             hour: Keep::For(Period::days(7 * 365)),
             day: Keep::For(Period::days(7 * 365)),
@@ -89,9 +93,16 @@ pub fn to_cluster(config: &Retention) -> retention::OwnRetention {
     }
 }
 
+/// How shards store journey rows; `None` if they store none.
+pub fn journeys(config: &Retention) -> Option<JourneySettings> {
+    let kept_ms = config.journeys.as_ms();
+    (kept_ms != Some(0)).then_some(JourneySettings { kept_ms, generation: 0 })
+}
+
 /// Returns the cluster's agreed retention as a `[retention]` section.
 pub fn from_cluster(state: &MetaState) -> Retention {
     let retention::OwnRetention { others, metrics, tenants } = state.own_retention();
+    let journeys_ms = state.settings.as_ref().map_or(Some(0), ShardSettings::retention_journeys_ms);
     let of = |(name, own): (String, OwnTimes)| {
         let OwnTimes { raw, minute, hour, day } = own;
         (
@@ -106,6 +117,7 @@ pub fn from_cluster(state: &MetaState) -> Retention {
     };
     Retention {
         raw: keep(others.raw),
+        journeys: keep(journeys_ms.unwrap_or(FOREVER)),
         minute: keep(others.minute),
         hour: keep(others.hour),
         day: keep(others.day),
@@ -130,6 +142,10 @@ pub fn check(config: &Retention) -> Result<(), ConfigError> {
     check_order("retention.hour", "retention.day", "retention.hour", config.hour, config.day)?;
     if config.minute < Keep::For(Period::hours(1)) {
         return invalid("retention.minute", format!("is {}; choose at least 1h", config.minute));
+    }
+    if journeys(config).is_some() && config.journeys < Keep::For(Period::days(1)) {
+        let problem = format!("is {}; choose at least 1d, or 0s to keep none", config.journeys);
+        return invalid("retention.journeys", problem);
     }
     for (key, own) in
         [("retention.metrics", &config.metrics), ("retention.tenants", &config.tenants)]

@@ -28,6 +28,8 @@ pub struct Rules {
     schemas: Option<Arc<CompiledSchemas>>,
     /// Whether raw events are stored as well.
     keeps_raw: bool,
+    /// Whether journey rows are stored.
+    follows_people: bool,
 }
 
 impl Rules {
@@ -50,7 +52,16 @@ impl Rules {
         let (identities, keeps_raw) =
             (agreed.identities(tenant).ok_or_else(unknown)?, agreed.settings().keeps_raw());
         let (sampling, hot) = (agreed.intake().sampling.clone(), agreed.state().hot.clone());
-        Ok(Self { identities, accepted_times, sampling, hot, hot_before: None, schemas, keeps_raw })
+        Ok(Self {
+            identities,
+            accepted_times,
+            sampling,
+            hot,
+            hot_before: None,
+            schemas,
+            keeps_raw,
+            follows_people: agreed.settings().journeys.is_some(),
+        })
     }
 
     /// Returns the same rules with the newest list of event names that are spread over several
@@ -82,6 +93,6 @@ impl Rules {
         );
         encoder.sample(&self.sampling);
         encoder.widen(&self.hot, self.hot_before.as_ref());
-        encoder.keeping_raw(self.keeps_raw)
+        encoder.keeping_raw(self.keeps_raw).following_people(self.follows_people)
     }
 }

@@ -6,6 +6,8 @@
 //! Deletion goes by time, and so takes everything older with it, wherever that is. If only this
 //! node's disk is short while a store has room, years in the store must not be lost for it. Data
 //! then moves to the store sooner, and nothing is deleted.
+//!
+//! Journey rows never leave the node, and have a share of their own (`lake.journeys_max`).
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::disk::{Disk, Space};
@@ -58,6 +61,9 @@ pub struct DiskBudget {
     store_dir: Option<PathBuf>,
     /// Fraction of a disk that history may use.
     share: f64,
+    /// The same for journey rows, and the time before which this node had them deleted.
+    journeys_share: f64,
+    rows_evicted_ms: AtomicI64,
     thresholds: SpaceThresholds,
     next_ms: AtomicI64,
     /// Whether history exceeded its share at the last check.
@@ -84,6 +90,8 @@ impl DiskBudget {
             has_store: !url.is_empty(),
             store_dir,
             share,
+            journeys_share: config.lake.journeys_max.0,
+            rows_evicted_ms: AtomicI64::new(i64::MIN),
             thresholds,
             next_ms,
             is_over: AtomicBool::new(false),
@@ -104,6 +112,17 @@ impl DiskBudget {
             "history takes more than its share of a disk (lake.disk_max); use a larger disk, or \
              lower lake.hot and lake.raw so that more of it moves to the store"
                 .to_owned()
+        })
+    }
+
+    pub fn rows_warning(&self) -> Option<String> {
+        let before_ms = self.rows_evicted_ms.load(Ordering::Relaxed);
+        (before_ms > i64::MIN).then(|| {
+            format!(
+                "journey rows before {} were deleted for lack of space; use a larger disk, raise \
+                 lake.journeys_max, or lower retention.journeys",
+                rfc3339(before_ms)
+            )
         })
     }
 
@@ -176,6 +195,9 @@ impl DiskBudget {
             return;
         }
         let shards = router.status();
+        if self.drop_journey_rows(router, &shards, now_ms).await {
+            return;
+        }
         let over = self.over(&shards, 0);
         self.is_over.store(over.is_some(), Ordering::Relaxed);
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
@@ -216,6 +238,48 @@ impl DiskBudget {
                 "disk limit reached (lake.disk_max), but the oldest windows cannot be deleted yet"
             ),
         }
+    }
+
+    /// Deletes the oldest days of journey rows if they take too much. Returns whether it did.
+    async fn drop_journey_rows(
+        &self,
+        router: &ShardRouter,
+        shards: &[ShardStatus],
+        now_ms: i64,
+    ) -> bool {
+        let rows = || shards.iter().map(|shard| shard.journeys);
+        let is_over = self.disk.space(&self.data_dir).is_ok_and(|space| {
+            let read_only_below = self.thresholds.read_only_below(space.total_bytes);
+            exceeds_budget(
+                rows().map(|own| own.bytes).sum(),
+                space,
+                self.journeys_share,
+                read_only_below,
+            )
+        });
+        let oldest_ms = rows().filter_map(|own| own.oldest_ms).min().filter(|_| is_over);
+        let before_ms = oldest_ms.and_then(|oldest_ms| drop_before(oldest_ms, now_ms, KEPT_MIN_MS));
+        // Rows are deleted by whole days.
+        let before_ms = before_ms.map(|before_ms| Grain::Day.floor(before_ms));
+        let Some(before_ms) = before_ms.filter(|before_ms| Some(*before_ms) > oldest_ms) else {
+            return false;
+        };
+        let told = router.tell_about_rows(Message::Evict { before_ms }).await;
+        match &told {
+            Ok(()) => {
+                self.rows_evicted_ms.store(before_ms, Ordering::Relaxed);
+                tracing::warn!(
+                    before = rfc3339(before_ms),
+                    "disk limit reached (lake.journeys_max): deleting the oldest journey rows"
+                );
+            }
+            Err(error) => tracing::warn!(
+                error,
+                "disk limit reached (lake.journeys_max), but the oldest journey rows cannot be \
+                 deleted yet"
+            ),
+        }
+        told.is_ok()
     }
 
     /// Halves what shards may keep out of files, so that more of it goes to the store.

@@ -23,7 +23,7 @@ use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::journeys::{
     ExplainQuery, Explained, FunnelAnswer, FunnelQuery, GatheredRows, JourneyReceipt,
-    PreparedFunnel, ShardRowsQuery, Step, Who, found_of, hashes_of, ids_of,
+    PreparedFunnel, ShardRowsQuery, Step, StoredAnswers, Who, found_of, hashes_of, ids_of,
 };
 use tallymesh_protocol::query::request::{MetricQuery, Partial};
 use tallymesh_protocol::sampling::WHOLE;
@@ -216,6 +216,54 @@ impl Run {
         &self,
         asked: &ShardRowsQuery,
         partial: Partial,
+    ) -> Result<(GatheredRows, Option<MergeOnDrop>), Problem> {
+        let raw = async |asked: &ShardRowsQuery| {
+            let (gathered, later) = self.gather_raw(asked, partial).await?;
+            Ok((gathered, Some(later)))
+        };
+        let Some((mut gathered, border_ms)) = self.gather_stored(asked, partial).await? else {
+            return raw(asked).await;
+        };
+        // If rows were lost, the raw events may still be there.
+        if gathered.all.found.is_cut
+            && let Ok(whole) = raw(asked).await
+            && whole.0.is_complete(asked.from_ms)
+        {
+            return Ok(whole);
+        }
+        if asked.from_ms >= border_ms {
+            return Ok((gathered, None));
+        }
+        let (older, later) = raw(&ShardRowsQuery { to_ms: border_ms - 1, ..asked.clone() }).await?;
+        gathered.add_older(older, border_ms);
+        Ok((gathered, later))
+    }
+
+    /// Gathers the rows that shards store, and returns the time from which they have them. `None`
+    /// if they are of no use for the query.
+    async fn gather_stored(
+        &self,
+        asked: &ShardRowsQuery,
+        partial: Partial,
+    ) -> Result<Option<(GatheredRows, i64)>, Problem> {
+        let router = &self.service().shared.router;
+        let answers = router.gather_stored_rows(asked, self.left(), partial).await;
+        let combined = answers.map(StoredAnswers::combine);
+        let Some(combined) = combined.filter(|rows| rows.from_ms <= asked.to_ms) else {
+            return Ok(None);
+        };
+        let border_ms = combined.from_ms;
+        let gathered = GatheredRows::of_stored(combined, partial)?;
+        self.progress.asked.fetch_add(gathered.shards.asked, Ordering::Relaxed);
+        self.progress.answered.fetch_add(gathered.shards.answered, Ordering::Relaxed);
+        Ok(Some((gathered, border_ms)))
+    }
+
+    /// Like [`Self::gather`], from raw events.
+    async fn gather_raw(
+        &self,
+        asked: &ShardRowsQuery,
+        partial: Partial,
     ) -> Result<(GatheredRows, MergeOnDrop), Problem> {
         let router = &self.service().shared.router;
         let shards = u32::from(router.shards());
@@ -319,6 +367,45 @@ impl Run {
         }
     }
 
+    /// Gathers all events of some people. Raw events come first, because they have the ids as they
+    /// were sent. Where they are gone, stored rows are read.
+    async fn gather_people(
+        &self,
+        prepared: &PreparedFunnel,
+        mut ids: BTreeSet<u64>,
+        partial: Partial,
+    ) -> Result<GatheredRows, Problem> {
+        let mut rounds = 0;
+        let of_raw = loop {
+            let gathered = match self.gather_raw(&prepared.of_people(ids.clone()), partial).await {
+                Ok((gathered, _)) => gathered,
+                Err(problem) => break Err(problem),
+            };
+            let all = ids_of(&ids, &gathered.all.found.links);
+            rounds += 1;
+            if all.len() == ids.len() || rounds == ROUNDS_MAX {
+                break Ok(gathered);
+            }
+            ids = all;
+        };
+        let everybody = ShardRowsQuery { people: None, ..prepared.of_people(BTreeSet::new()) };
+        let is_enough = match &of_raw {
+            Ok(gathered) => gathered.all.found.kept_since_ms <= Some(everybody.from_ms),
+            Err(problem) => problem.code != ErrorCode::BadRange,
+        };
+        if is_enough || !everybody.fits_stored_rows() {
+            return of_raw;
+        }
+        let (mut gathered, _later) = self.gather(&everybody, partial).await?;
+        let names = of_raw.map(|raw| raw.all.found.names).unwrap_or_default();
+        let work = move |_: Stop<'_>| {
+            gathered.all.keep_only(&ids, &everybody);
+            gathered.all.found.names = names;
+            Some(gathered)
+        };
+        self.compute(work).await
+    }
+
     async fn explain(
         &self,
         query: Arc<ExplainQuery>,
@@ -327,7 +414,7 @@ impl Run {
     ) -> Result<Explained, Problem> {
         let place = Arc::new(place);
         let partial = query.funnel.number.partial;
-        let (mut ids, mut order, named) = match &query.who {
+        let (ids, mut order, named) = match &query.who {
             Who::Person(id) => {
                 let tenant = &self.caller().tenant;
                 let keys = self.service().agreed().identities(tenant);
@@ -356,16 +443,7 @@ impl Run {
                 (ids, order, None)
             }
         };
-        let mut rounds = 0;
-        let mut gathered = loop {
-            let (gathered, _) = self.gather(&prepared.of_people(ids.clone()), partial).await?;
-            let all = ids_of(&ids, &gathered.all.found.links);
-            rounds += 1;
-            if all.len() == ids.len() || rounds == ROUNDS_MAX {
-                break gathered;
-            }
-            ids = all;
-        };
+        let mut gathered = self.gather_people(&prepared, ids, partial).await?;
         let sampled = self.sampled(&prepared.asked);
         let work = move |should_stop: Stop<'_>| {
             let _place = place;

@@ -108,6 +108,11 @@ impl ForgottenPerson {
         people.iter().any(|person| Some(person.0) == user || Some(person.1) == anonymous)
     }
 
+    /// The person's numbers in journey rows, as a user and as a device.
+    pub fn in_rows(self) -> [u64; 2] {
+        [self.0, self.1].map(tallymesh_journeys::person_of)
+    }
+
     /// Returns the first hash in hexadecimal, for display.
     pub fn number(self) -> String {
         format!("{:016x}", self.0)

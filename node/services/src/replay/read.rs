@@ -11,6 +11,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
+use tallymesh_protocol::parcel::{Erased, Parcel};
 use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery};
 use tallymesh_protocol::replay::deleted::{
     DELETED_MAX, DeletedEvents, Numbers, STRETCHES_MAX, half_of, ids_of,
@@ -18,6 +19,7 @@ use tallymesh_protocol::replay::deleted::{
 use tallymesh_protocol::replay::{Days, is_within, stretches_of};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_replica::local::HistoryReader;
+use tallymesh_storage::journeys::WithRows;
 use tallymesh_storage::raw::PinnedRaw;
 use tallymesh_storage::shard::PinnedQuery;
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
@@ -78,6 +80,8 @@ pub struct DeletionScan {
     pub ids_max: usize,
     /// The arrival time from which the shard remembers event ids, in UTC milliseconds.
     pub known_ms: i64,
+    /// Which events have journey rows. These are deleted with them.
+    pub with_rows: Option<WithRows>,
 }
 
 /// Looks up the ids of events in files. The files only have ids that clients sent, not the hashes
@@ -119,6 +123,8 @@ pub enum Piece {
     Rows(AlignedVec<16>),
     /// Deleted events, and their days.
     Taken(Vec<u8>, Vec<Days>),
+    /// An encoded parcel with journey rows to delete, and their generation.
+    TakenRows(Vec<u8>, u64),
 }
 
 impl ShardEvents {
@@ -160,6 +166,13 @@ impl ShardEvents {
             }
             None => Ok(()),
         };
+        let mut rows = Parcel::removal();
+        let send_rows = |rows: &mut Parcel, of: &WithRows| {
+            let mut bytes = Vec::new();
+            std::mem::replace(rows, Parcel::removal()).encode(&mut bytes);
+            let piece = Piece::TakenRows(bytes, of.generation);
+            pieces.blocking_send(piece).map_err(|_| ScanStopped::Cancelled)
+        };
         let (mut numbers, mut taken_of, mut not_looked_up) = (Vec::new(), BTreeSet::new(), None);
         let mut matcher = takes.as_ref().map(|takes| {
             let ids =
@@ -195,6 +208,12 @@ impl ShardEvents {
             {
                 numbers.push(raw.number);
                 taken_of.insert(Grain::Day.floor(time_ms));
+                if let Some(of) = ids.takes.with_rows.as_ref().filter(|of| of.has(raw.number)) {
+                    rows.push_event(&asked.tenant, &raw.event, identities);
+                    if rows.is_full() {
+                        send_rows(&mut rows, of)?;
+                    }
+                }
                 if ids.takes.people.is_empty()
                     && raw.received_ms >= ids.takes.known_ms
                     && let Err(why) = ids.push(&raw.event)
@@ -246,6 +265,12 @@ impl ShardEvents {
             let taken = DeletedEvents { numbers, ids };
             if taken.numbers.stretches().len() > STRETCHES_MAX || taken.ids.len() > DELETED_MAX {
                 return Err(too_many());
+            }
+            // People may have rows that are older than their raw events.
+            let people = takes.people.iter().flat_map(|person| person.in_rows()).collect();
+            rows.erased = Erased { tenant: asked.tenant.clone(), people };
+            if let Some(of) = takes.with_rows.as_ref().filter(|_| !rows.is_empty()) {
+                send_rows(&mut rows, of).map_err(stopped)?;
             }
             let mut days = stretches_of(&taken_of);
             for piece in taken.pieces() {

@@ -218,7 +218,7 @@ impl Replays {
         for shard in shards {
             match self.swap(tenant, order, *shard).await {
                 Ok(Some(stage)) => done.push((*shard, stage)),
-                // Windows were moved to files meanwhile.
+                // Windows were moved to files meanwhile, or deleted rows are still on their way.
                 Ok(None) => {}
                 Err(ReplayError::Unreadable(unread)) => waits = Some((*shard, unread)),
                 Err(ReplayError::Transient(why)) => {
@@ -268,7 +268,11 @@ impl Replays {
             status.filter(|status| status.number == number && status.is_whole && !has_replayed)
         else {
             // If another order has replaced the new windows, the shard starts again.
-            return Ok(Some(if has_replayed { Stage::Done } else { Stage::Reading }));
+            return if has_replayed {
+                self.done(shard, number).await
+            } else {
+                Ok(Some(Stage::Reading))
+            };
         };
         // Windows may have moved to files since the rows were read. If more windows move before the
         // log entry is applied, the entry has no effect.
@@ -282,7 +286,15 @@ impl Replays {
             step: ReplayStep::Swap { tenant, metric, moves, files, parts, metrics },
         };
         self.router.local().replay(shard, &entry, &[]).await?;
-        Ok(self.look(shard, move |state| state.has_replayed(number)).await?.then_some(Stage::Done))
+        self.done(shard, number).await
+    }
+
+    /// Returns [`Stage::Done`] once a shard has swapped its windows, and all shards know which
+    /// journey rows went with its events.
+    async fn done(&self, shard: ShardId, number: u64) -> Result<Option<Stage>, ReplayError> {
+        let is_done =
+            move |state: &ShardState| state.has_replayed(number) && !state.is_removing_rows();
+        Ok(self.look(shard, is_done).await?.then_some(Stage::Done))
     }
 
     /// Builds the new windows of a shard. Returns its progress.
@@ -371,6 +383,9 @@ impl Replays {
                 Piece::Rows(rows) => (ReplayStep::Count { piece: sent }, rows),
                 Piece::Taken(taken, days) => {
                     (ReplayStep::Take { piece: sent, days: days.clone() }, taken)
+                }
+                Piece::TakenRows(rows, generation) => {
+                    (ReplayStep::TakeRows { piece: sent, generation: *generation }, rows)
                 }
             };
             self.router.local().replay(shard, &ReplayEntry { attempt, step }, bytes).await?;
@@ -480,9 +495,10 @@ impl Replays {
                 state.prepare(&by_day),
                 kept,
                 state.forgets_more(),
+                state.with_rows(),
             )
         };
-        let (status, raw, counted, kept, ids_max) = self.look(shard, take).await?;
+        let (status, raw, counted, kept, ids_max, with_rows) = self.look(shard, take).await?;
         let Some(status) = status.filter(|status| status.attempt == attempt) else {
             return Err(ReplayError::Transient(
                 "the shard does not know the definition yet".to_owned(),
@@ -508,7 +524,7 @@ impl Replays {
                 .map(|of| of.metric.clone())
                 .collect();
             let which = ShardEventsQuery { names: Some(names), ..back.which.clone() };
-            DeletionScan { which, people: back.people.clone(), ids_max, known_ms }
+            DeletionScan { which, people: back.people.clone(), ids_max, known_ms, with_rows }
         });
         Ok(ShardEvents {
             shard,

@@ -45,6 +45,27 @@ async fn bucket(dir: PathBuf, is_restored: Arc<AtomicBool>) -> String {
     format!("s3://bucket?endpoint=http://{address}&region=none")
 }
 
+/// Continues a stopped node with a bucket. Credentials come from the environment, so it has to be
+/// a process of its own.
+pub(super) fn serve(node: &TestNode, url: &str, settings: &[&str]) -> Running {
+    let mut command = program();
+    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
+    command.args(["serve", "--http", "127.0.0.1:0", "--data-dir", &node.config.node.data_dir]);
+    command.args(["--set", &format!("lake.url={url}")]);
+    let usual = [
+        "cluster.shards=1",
+        "dedup.memory=16MiB",
+        "disk.readonly_below=1MiB",
+        "retention.minute=forever",
+        "retention.hour=forever",
+        "retention.day=forever",
+    ];
+    for setting in usual.iter().chain(settings) {
+        command.args(["--set", setting]);
+    }
+    Running::start(command)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_archived_file_is_a_gap_until_it_is_restored() {
     // The files go to a directory first, so that none of them is in the node's cache.
@@ -64,24 +85,9 @@ async fn an_archived_file_is_a_gap_until_it_is_restored() {
     let whole = node.get(MINUTES).await.body["data"].clone();
     node.stop().await;
 
-    // Credentials come from the environment, so this has to be a process of its own.
     let is_restored = Arc::new(AtomicBool::new(false));
     let url = bucket(lake.path().to_owned(), is_restored.clone()).await;
-    let mut command = program();
-    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
-    command.args(["serve", "--http", "127.0.0.1:0", "--data-dir", &node.config.node.data_dir]);
-    for setting in [
-        &format!("lake.url={url}"),
-        "cluster.shards=1",
-        "dedup.memory=16MiB",
-        "disk.readonly_below=1MiB",
-        "retention.minute=forever",
-        "retention.hour=forever",
-        "retention.day=forever",
-    ] {
-        command.args(["--set", setting]);
-    }
-    let (running, client) = (Running::start(command), client());
+    let (running, client) = (serve(&node, &url, &[]), client());
     let get = async |path: &str| {
         in_time(path, answer(client.get(format!("{}{path}", running.url)))).await
     };

@@ -2,13 +2,14 @@
 //! late, or before the person was identified.
 
 mod cases;
+mod stored;
 mod surprises;
 
 use std::collections::BTreeMap;
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tallymesh_node::config::units::ByteSize;
+use tallymesh_node::config::units::{ByteSize, Keep, Period};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 use crate::http::harness::{TestNode, answer};
@@ -29,8 +30,9 @@ fn people(answer: &Value) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_are_prepared_before_anybody_asks() {
-    let mut node = TestNode::start().await;
+async fn without_stored_rows_they_are_prepared_before_anybody_asks() {
+    let mut node =
+        TestNode::start_with(|config| config.retention.journeys = Keep::For(Period::ZERO)).await;
     let event = |n: u32| json!({"event": "page_view", "event_id": n, "user_id": n % 500});
     let bytes_min = 20_000.0;
     assert!(node.metric("tallymesh_journey_rows_bytes").await < bytes_min);

@@ -55,7 +55,7 @@ fn source(rows: impl Iterator<Item = Row>, is_final: bool) -> Source {
     let mut run = RunBuilder::default();
     rows.for_each(|row| run.push(row.person, false, row.time_ms, row.fits.trailing_zeros()));
     let meanings = (0..3).map(|step| Some((1 << step, 0))).collect();
-    Source { run: Arc::new(run.build()), meanings, is_final, number: 0, members: Vec::new() }
+    Source { run: Arc::new(run.build()), meanings, is_final, ..Source::default() }
 }
 
 fn sources(of_step: u64) -> Vec<Source> {

@@ -55,7 +55,7 @@ fn sources(runs: usize, rows: u64) -> Vec<Source> {
             meanings: meanings[run % 2].clone(),
             is_final: true,
             number: 0,
-            members: Vec::new(),
+            ..Source::default()
         }
     };
     (0..runs).map(run).collect()

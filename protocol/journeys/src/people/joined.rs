@@ -61,6 +61,14 @@ impl Chosen {
 }
 
 impl People {
+    /// The links for the ids in a part that were reported within the relevant time.
+    pub(super) fn links(&self, part: usize) -> impl Iterator<Item = Link> {
+        self.sources_of(part).flat_map(move |source| {
+            let (from, to) = self.times_of(source);
+            source.links(part, from, to)
+        })
+    }
+
     /// Reassigns the rows of linked ids to their users. Most links belong to users who are always
     /// logged in, and most anonymous ids are never linked, so a filter over the ids finds the few
     /// links that matter without reading any rows.
@@ -88,13 +96,13 @@ impl People {
 
     fn join_part(&self, part: usize, found: &mut Found) {
         let Found { ids, rows, has_unnamed, links } = found;
-        let said = || self.sources.iter().flat_map(|source| source.links(part, self.from, self.to));
+        let said = || self.links(part);
         if said().next().is_none() {
             return;
         }
         has_unnamed.clear();
         has_unnamed.resize(1 << LIKE_BITS, false);
-        let with_unnamed = || self.sources.iter().filter(|source| source.run.has_unnamed());
+        let with_unnamed = || self.sources_of(part).filter(|source| source.run.has_unnamed());
         with_unnamed()
             .flat_map(|source| source.run.unnamed(part))
             .for_each(|id| has_unnamed[like(id)] = true);
@@ -111,9 +119,9 @@ impl People {
             return;
         }
         let mut joined = Vec::new();
-        for Chosen { run, kinds, .. } in with_unnamed() {
+        for source in with_unnamed() {
             let (mut cursor, mut next, key_of) =
-                (Cursor::new(run, part), links.iter().peekable(), self.keys_of(kinds));
+                (Cursor::new(&source.run, part), links.iter().peekable(), self.keys_of(source));
             while cursor.person() != NOBODY {
                 let id = cursor.person();
                 while next.next_if(|(linked, ..)| *linked < id).is_some() {}

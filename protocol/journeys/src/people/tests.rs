@@ -83,6 +83,30 @@ fn an_estimate_sees_its_share_of_people_with_all_that_they_did() {
     );
 }
 
+#[test]
+fn only_rows_and_links_within_the_scope_of_their_run_count() {
+    let [ada, phone, bob, tablet] = [1, 2, 3, 4].map(spread);
+    let row = |person, time_ms| Row { person, time_ms, fits: 1, context: 0 };
+    let link = |id, user, time_ms| Link { id, user, time_ms };
+    let rows = [row(ada, 9), row(ada, 10), row(ada, 20), row(ada, 21), row(bob, 15), row(phone, 9)];
+    let scoped = Source::of(&rows, [link(phone, ada, 12), link(tablet, ada, 21)]);
+    let whole = Source::of(&[row(phone, 1), row(tablet, 2)], []);
+    let told = |scope: &Scope, large_rows| -> [Vec<i64>; 4] {
+        let sources = vec![Source { scope: scope.clone(), ..scoped.clone() }, whole.clone()];
+        let people = People::reading(sources, 0, 100, large_rows);
+        [ada, phone, bob, tablet].map(|one| people.of(one).iter().map(|row| row.time_ms).collect())
+    };
+    let by_time = Scope { from_ms: 10, to_ms: 20, parts: None };
+    let parts = (0..PARTS).map(|part| ![phone, bob].map(part_of).contains(&part)).collect();
+    let by_part = Scope { parts: Some(parts), ..Scope::default() };
+    let nothing = Scope { from_ms: 20, to_ms: 10, parts: None };
+    for large_rows in [0, usize::MAX] {
+        assert_eq!(told(&by_time, large_rows), [vec![1, 10, 20], vec![], vec![15], vec![2]]);
+        assert_eq!(told(&by_part, large_rows), [vec![2, 9, 10, 20, 21], vec![1], vec![], vec![]]);
+        assert_eq!(told(&nothing, large_rows), [vec![], vec![1], vec![], vec![2]]);
+    }
+}
+
 /// Some runs with rows of a few people at a few moments, links, and a time range in which all links
 /// were made.
 fn worlds() -> impl Strategy<Value = (Vec<Vec<Row>>, Vec<Link>, i64, i64)> {

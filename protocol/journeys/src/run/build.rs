@@ -1,22 +1,27 @@
 //! Builds a run from rows in any order.
 
+use bytes::Bytes;
 use hashbrown::HashMap;
 
 use super::{
-    BEGIN_MS, KeptLink, PADDING, PARTS, PERSON_BYTES, REST_BITS, Run, TIME_BITS, from_begin, mask,
-    part_of, since_begin,
+    BEGIN_MS, CountedLink, KeptLink, LINK_BYTES, PADDING, PARTS, PERSON_BYTES, REST_BITS, Run,
+    TIME_BITS, from_begin, mask, part_of, since_begin,
 };
 
 /// Bit layout of a row before it is stored: the person, whether it is an unnamed id, the time, and
 /// the kind. Sorting these keys gives the order in which rows are stored.
 const KEY_KIND_BITS: u32 = 30;
 const KEY_PERSON_AT: u32 = KEY_KIND_BITS + TIME_BITS;
+const DAY_MS: u64 = 86_400_000;
+
+/// Identifies a link: the id, the user, and for counted links the day.
+type LinkKey = (u64, u64, u64);
 
 #[derive(Debug, Default)]
 pub struct RunBuilder {
     keys: Vec<u128>,
-    /// By id and user: when the link was first and last reported, since the year 1.
-    links: HashMap<(u64, u64), (u64, u64)>,
+    /// When each link was first and last reported, since the year 1, and by how many events.
+    links: HashMap<LinkKey, (u64, u64, u32)>,
 }
 
 impl RunBuilder {
@@ -44,8 +49,27 @@ impl RunBuilder {
     }
 
     fn link_at(&mut self, id: u64, user: u64, from: u64, to: u64) {
-        let (first, last) = self.links.entry((id, user)).or_insert((from, to));
-        (*first, *last) = ((*first).min(from), (*last).max(to));
+        self.merge_link((id, user, 0), (from, to, 0));
+    }
+
+    /// Adds a link whose reports are counted by day.
+    #[inline]
+    pub fn count_link(&mut self, link: CountedLink) {
+        let (first, last) = (since_begin(link.first_ms), since_begin(link.last_ms));
+        self.merge_link((link.id, link.user, first / DAY_MS), (first, last, link.events));
+    }
+
+    #[inline]
+    fn merge_link(&mut self, key: LinkKey, (from, to, more): (u64, u64, u32)) {
+        let (first, last, events) = self.links.entry(key).or_insert((from, to, 0));
+        (*first, *last, *events) =
+            ((*first).min(from), (*last).max(to), events.saturating_add(more));
+    }
+
+    /// Adds the rows and links of another builder.
+    pub fn append(&mut self, mut other: Self) {
+        self.keys.append(&mut other.keys);
+        other.links.into_iter().for_each(|(key, link)| self.merge_link(key, link));
     }
 
     /// Number of rows and links added so far.
@@ -66,7 +90,7 @@ impl RunBuilder {
         to: u64,
         kind_of: &mut dyn FnMut(u32) -> Option<u32>,
     ) {
-        for part in 0..PARTS {
+        for part in run.parts() {
             run.each(part, |person, is_unnamed, time, kind| {
                 if from <= time
                     && time <= to
@@ -77,7 +101,7 @@ impl RunBuilder {
             });
         }
         let shift = run.link_shift();
-        for link in &run.links {
+        for link in run.kept_links().iter().map(KeptLink::decode) {
             let [first, last] =
                 [link.first, link.last].map(|steps| run.base + (u64::from(steps) << shift));
             if first <= to && last + mask(shift) >= from {
@@ -92,7 +116,7 @@ impl RunBuilder {
         keys.sort();
         let time_of = |key: u128| (key >> KEY_KIND_BITS) as u64 & mask(TIME_BITS);
         let kind_of = |key: u128| key as u64 & mask(KEY_KIND_BITS);
-        let of_links = links.values().flat_map(|(first, last)| [*first, *last]);
+        let of_links = links.values().flat_map(|(first, last, _)| [*first, *last]);
         let (first, last) = keys
             .iter()
             .map(|key| time_of(*key))
@@ -108,7 +132,8 @@ impl RunBuilder {
         let mut run =
             Run { ends: vec![[0; 3]; PARTS], base, last, kind_bits, time_bits, ..Run::default() };
         let row_bytes = run.row_bytes();
-        run.rows.reserve_exact(keys.len() * row_bytes + PADDING);
+        let (mut persons, mut rows) =
+            (Vec::new(), Vec::with_capacity(keys.len() * row_bytes + PADDING));
         let (mut who_before, mut people) = (None, 0u32);
         for (at, key) in keys.iter().enumerate() {
             let who = (key >> KEY_PERSON_AT) as u64;
@@ -117,47 +142,61 @@ impl RunBuilder {
                 who_before = Some(who);
                 people += 1;
                 run.has_unnamed |= who & 1 == 1;
-                run.people
+                persons
                     .extend_from_slice(&(who & mask(REST_BITS + 1)).to_le_bytes()[..PERSON_BYTES]);
             }
             let time = time_of(*key).saturating_sub(base);
             let word =
                 u64::from(is_first) << (time_bits + kind_bits) | time << kind_bits | kind_of(*key);
-            run.rows.extend_from_slice(&word.to_le_bytes()[..row_bytes]);
+            // Copying a whole word is faster than copying a length that is not a constant.
+            rows.extend_from_slice(&word.to_le_bytes());
+            rows.truncate((at + 1) * row_bytes);
             let end = &mut run.ends[part_of(who >> 1)];
             (end[0], end[1]) = (people, at as u32 + 1);
         }
         drop(keys);
         let shift = run.link_shift();
         let steps = |time: u64| (time.saturating_sub(base) >> shift) as u32;
-        let link = |((id, user), (first, last)): ((u64, u64), (u64, u64))| KeptLink {
+        let link = |((id, user, _), (first, last, events)): (LinkKey, (u64, u64, u32))| KeptLink {
             id,
             user,
             first: steps(first),
             last: steps(last),
+            events,
         };
-        run.links = links.into_iter().map(link).collect();
-        run.links.sort_unstable_by_key(|link| (link.id, link.user));
-        run.links
-            .iter()
-            .enumerate()
-            .for_each(|(at, link)| run.ends[part_of(link.id)][2] = at as u32 + 1);
+        let mut links: Vec<KeptLink> = links.into_iter().map(link).collect();
+        links.sort_unstable_by_key(|link| (link.id, link.user, link.first));
+        let mut encoded = Vec::with_capacity(links.len() * LINK_BYTES);
+        for (at, link) in links.iter().enumerate() {
+            run.ends[part_of(link.id)][2] = at as u32 + 1;
+            encoded.extend(link.encode());
+        }
+        (run.people, run.rows, run.links) = (padded(persons), padded(rows), encoded.into());
         run.close();
         run
     }
 }
 
+pub(super) fn padded(mut bytes: Vec<u8>) -> Bytes {
+    bytes.extend_from_slice(&[0; PADDING]);
+    bytes.into_boxed_slice().into()
+}
+
 impl Run {
-    /// Empty parts end where the part before them ends.
+    /// Completes the `ends` of all parts: empty parts end where the part before them ends, and are
+    /// dropped at both ends of the list.
     pub(super) fn close(&mut self) {
         let mut before = [0; 3];
         for end in &mut self.ends {
             (0..3).for_each(|of| end[of] = end[of].max(before[of]));
             before = *end;
         }
-        self.people.extend_from_slice(&[0; PADDING]);
-        self.rows.extend_from_slice(&[0; PADDING]);
-        self.people.shrink_to_fit();
+        let first = self.ends.iter().position(|end| *end != [0; 3]);
+        let last = self.ends.iter().position(|end| *end == before);
+        (self.first_part, self.ends) = match first.zip(last) {
+            Some((first, last)) => (first, self.ends[first..=last].to_vec()),
+            None => (0, Vec::new()),
+        };
     }
 }
 

@@ -8,11 +8,11 @@
 //! - For each part, its numbers of people, rows and links, with seven bits per byte (LEB128).
 //! - The people, the rows and the links.
 
-use super::{KeptLink, PADDING, PARTS, PERSON_BYTES, Run, TIME_BITS};
+use super::build::padded;
+use super::{KeptLink, LINK_BYTES, PARTS, PERSON_BYTES, Run, TIME_BITS};
 use crate::varint;
 
 const WORDS: usize = 9;
-const LINK_BYTES: usize = 24;
 
 impl Run {
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -27,20 +27,49 @@ impl Run {
             0,
         ];
         words.chain(rest).for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
-        let mut before = [0; 3];
-        for part in 0..PARTS {
-            let end = self.ends.get(part).copied().unwrap_or(before);
-            (0..3).for_each(|of| varint::put(out, u64::from(end[of] - before[of])));
-            before = end;
-        }
+        (0..PARTS).for_each(|part| self.write_sizes(part, out));
         out.extend_from_slice(&self.people[..people as usize * PERSON_BYTES]);
         out.extend_from_slice(&self.rows[..rows as usize * self.row_bytes()]);
-        for link in &self.links {
-            let times = u64::from(link.last) << 32 | u64::from(link.first);
-            [link.id, link.user, times]
-                .iter()
-                .for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+        for link in self.kept_links().iter().map(KeptLink::decode) {
+            // This format has no counts.
+            out.extend(KeptLink { events: 0, ..link }.encode());
         }
+    }
+
+    /// Writes the numbers of people, rows and links in a part.
+    pub(super) fn write_sizes(&self, part: usize, out: &mut Vec<u8>) {
+        let (begin, end) = self.bounds(part);
+        (0..3).for_each(|of| varint::put(out, u64::from(end[of] - begin[of])));
+    }
+
+    /// Reads what [`Self::write_sizes`] wrote for consecutive parts, and returns the sums.
+    pub(super) fn read_sizes(&mut self, parts: usize, bytes: &mut &[u8]) -> Option<[u32; 3]> {
+        let mut end = [0u32; 3];
+        for _ in 0..parts {
+            for of in &mut end {
+                *of = of.checked_add(u32::try_from(varint::take(bytes)?).ok()?)?;
+            }
+            self.ends.push(end);
+        }
+        Some(end)
+    }
+
+    /// An empty run with the given layout of rows. `None` if no run can have it.
+    pub(super) fn with_layout(
+        [base, last, kind_bits, time_bits, has_unnamed]: [u64; 5],
+    ) -> Option<Self> {
+        let is_possible = time_bits <= u64::from(TIME_BITS)
+            && kind_bits.saturating_add(time_bits) < u64::from(u64::BITS)
+            && base <= last
+            && last >> TIME_BITS == 0;
+        is_possible.then(|| Self {
+            base,
+            last,
+            kind_bits: kind_bits as u32,
+            time_bits: time_bits as u32,
+            has_unnamed: has_unnamed == 1,
+            ..Self::default()
+        })
     }
 
     /// Reads a run from the beginning of `bytes`. `None` if it is invalid.
@@ -55,55 +84,15 @@ impl Run {
         else {
             return None;
         };
-        if time_bits > u64::from(TIME_BITS)
-            || kind_bits.saturating_add(time_bits) >= u64::from(u64::BITS)
-            || base > last
-            || last >> TIME_BITS != 0
-        {
-            return None;
-        }
-        let mut run = Self {
-            base,
-            last,
-            kind_bits: kind_bits as u32,
-            time_bits: time_bits as u32,
-            has_unnamed: has_unnamed == 1,
-            ..Self::default()
-        };
-        let mut end = [0u32; 3];
-        for _ in 0..PARTS {
-            for of in &mut end {
-                *of = of.checked_add(u32::try_from(varint::take(bytes)?).ok()?)?;
-            }
-            run.ends.push(end);
-        }
+        let mut run = Self::with_layout([base, last, kind_bits, time_bits, has_unnamed])?;
+        let end = run.read_sizes(PARTS, bytes)?;
         if end.map(u64::from) != [people, rows, links] {
             return None;
         }
-        run.people = take(bytes, end[0] as usize * PERSON_BYTES)?.to_vec();
-        run.rows = take(bytes, end[1] as usize * run.row_bytes())?.to_vec();
-        let of_link = |bytes: &[u8; LINK_BYTES]| {
-            let word = |at: usize| {
-                bytes[8 * at..8 * at + 8]
-                    .iter()
-                    .rev()
-                    .fold(0, |word, byte| word << 8 | u64::from(*byte))
-            };
-            KeptLink {
-                id: word(0),
-                user: word(1),
-                first: word(2) as u32,
-                last: (word(2) >> 32) as u32,
-            }
-        };
-        run.links = take(bytes, end[2] as usize * LINK_BYTES)?
-            .as_chunks::<LINK_BYTES>()
-            .0
-            .iter()
-            .map(of_link)
-            .collect();
-        run.people.extend_from_slice(&[0; PADDING]);
-        run.rows.extend_from_slice(&[0; PADDING]);
+        run.people = padded(take(bytes, end[0] as usize * PERSON_BYTES)?.to_vec());
+        run.rows = padded(take(bytes, end[1] as usize * run.row_bytes())?.to_vec());
+        run.links = take(bytes, end[2] as usize * LINK_BYTES)?.to_vec().into();
+        run.close();
         Some(run)
     }
 }

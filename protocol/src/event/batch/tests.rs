@@ -1,8 +1,11 @@
 use proptest::prelude::*;
+use tallymesh_journeys::person_of;
 
 use super::*;
 use crate::event::parse::parse_event;
+use crate::event::person::{self, Actor};
 use crate::event::raw::{RawRow, RawSection};
+use crate::hash::IdentityKeys;
 use crate::key::{MetricKind, encode_key};
 
 const GOLDEN: &[u8] = include_bytes!("../../../testdata/shard_batch_v2.bin");
@@ -114,6 +117,47 @@ fn version_3_is_still_read_with_its_raw_events() {
     let [golden, own] =
         sections.each_ref().map(|section| section.rows().collect::<Vec<RawRow<'_>>>());
     assert_eq!((golden.len(), &golden), (3, &own));
+}
+
+/// Batches that say whose events they hold are in logs on disk too. Never edit the golden file.
+#[test]
+fn version_4_is_still_read_and_written_with_its_people() {
+    let keys = IdentityKeys::new([7; 16]);
+    let events = [
+        r#"{"event":"page_view","user_id":"ada","anonymous_id":"phone"}"#,
+        r#"{"event":"page_view","anonymous_id":"tablet","session_id":"s"}"#,
+        r#"{"event":"page_view","anonymous_id":"null","session_id":"s"}"#,
+    ];
+    let (mut raw, mut people) = (RawColumns::default(), Vec::new());
+    for event in events.map(|event| parse_event(event).expect("valid")) {
+        raw.push(&event, true);
+        person::put(&mut people, &event, &keys);
+    }
+    let bytes = sample().encode_all(&raw, &people);
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/shard_batch_v4.bin");
+    if std::env::var_os("TALLYMESH_WRITE_GOLDEN").is_some() {
+        std::fs::write(path, &bytes).expect("writes");
+    }
+    let golden = aligned(&std::fs::read(path).expect("reads"));
+    assert_eq!(bytes.as_slice(), golden.as_slice());
+    let without_raw = sample().encode_all(&RawColumns::default(), &people);
+    for (bytes, raw_events) in [(&golden, Some(3)), (&without_raw, None)] {
+        assert_same(&read(bytes), &sample());
+        let raw = raw_section(bytes).and_then(RawSection::open);
+        assert_eq!(raw.map(|section| section.rows().count()), raw_events);
+        let (batch, people) = (check(bytes).expect("valid"), people_section(bytes).expect("there"));
+        // All hashes but that of the phone come from the columns of the sample.
+        let expected = [(42, keys.anonymous("phone")), (0, u64::MAX), (0, 8)]
+            .map(|(user, visitor)| Actor { user: person_of(user), visitor: person_of(visitor) });
+        assert_eq!(person::actors(batch, people).collect::<Vec<_>>(), expected);
+        assert!((0..people.len()).all(|cut| person::actors(batch, &people[..cut]).count() == 3));
+        // The lengths of the two sections.
+        for at in [11, 15] {
+            let mut bytes = bytes.clone();
+            bytes[at] = 0xff;
+            assert_eq!(check(&bytes).err(), Some(BatchError::Layout));
+        }
+    }
 }
 
 #[test]

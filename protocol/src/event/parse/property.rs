@@ -17,7 +17,7 @@ use crate::event::Event;
 use crate::event::visitor::Visitor;
 use crate::limits::JSON_DEPTH_MAX;
 pub use each::each_member;
-pub use flat::PropertyNames;
+pub use flat::{PropertyNames, PropertySigner};
 
 /// Finds the members with these names in the valid object at `object` of `text`. If a name occurs
 /// twice, the last member wins.

@@ -60,6 +60,19 @@ impl<'a> RawText<'a> {
         Some(Self::Text(text))
     }
 
+    /// Passes over a text.
+    #[inline(always)]
+    pub(super) fn skip(rest: &mut &'a [u8]) -> Option<()> {
+        // Whether an event has a user cannot be predicted, so absent and short texts share an arm.
+        let bytes = match *rest.first()? {
+            UUID => 17,
+            LONG => 3 + usize::from(u16::from_le_bytes(*rest.get(1..)?.first_chunk()?)),
+            first => usize::from(first.max(SHORT) - SHORT) + 1,
+        };
+        *rest = rest.get(bytes..)?;
+        Some(())
+    }
+
     /// The original text. The outer `None` means that it is damaged.
     pub fn text(&self) -> Option<Option<Cow<'a, str>>> {
         match self {
@@ -81,6 +94,7 @@ pub(super) fn put_length(out: &mut Vec<u8>, mut length: usize) {
     out.push(length as u8);
 }
 
+#[inline]
 pub(super) fn take_length(rest: &mut &[u8]) -> Option<usize> {
     let mut length = 0;
     for shift in (0..32).step_by(7) {

@@ -30,6 +30,15 @@ impl TextsRead {
     pub const ALL: Self = Self { ids: true, people: true, sessions: true, dimensions: true };
 }
 
+/// All that a matcher looks at. It says the same about events that agree in these.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deciding {
+    pub name: bool,
+    /// `source`, `device_type` and `country_code`.
+    pub dimensions: [bool; 3],
+    pub properties: Vec<String>,
+}
+
 /// Matches many events, one after the other, without allocating for each.
 pub struct EventMatcher<'q> {
     asked: &'q ShardEventsQuery,
@@ -121,6 +130,29 @@ impl<'q> EventMatcher<'q> {
     /// Returns the names of the properties that the matcher needs; `None` if it may need all.
     pub fn properties_read(&self) -> Option<Vec<String>> {
         self.search.is_none().then(|| self.properties.all().to_vec())
+    }
+
+    /// Returns what the matcher looks at, or `None` if that includes something that few events
+    /// share, such as an id. `number` is the index of a field that is only read with
+    /// [`Self::number`]; if that is the event's own value, it is left to the caller.
+    pub fn deciding(&self, number: usize) -> Option<Deciding> {
+        if self.asked.user.is_some() {
+            return None;
+        }
+        let mut deciding = Deciding { properties: self.properties_read()?, ..Deciding::default() };
+        let texts = self.fields.iter().enumerate().filter(|(at, _)| *at != number);
+        let filtered = self.filters.iter().map(|(field, _)| field);
+        for field in filtered.chain(texts.map(|(_, field)| field)) {
+            match field {
+                Field::Known(FieldRef::Event) => deciding.name = true,
+                Field::Known(FieldRef::Source) => deciding.dimensions[0] = true,
+                Field::Known(FieldRef::DeviceType) => deciding.dimensions[1] = true,
+                Field::Known(FieldRef::CountryCode) => deciding.dimensions[2] = true,
+                Field::Known(_) => return None,
+                Field::Property(_) => {}
+            }
+        }
+        Some(deciding)
     }
 
     /// The text of an additional field, by its index. `event` must be the one that was matched

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
-use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin};
+use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin, users_of};
 
 use crate::filter::Filter;
 use crate::query::GroupKey;
@@ -90,7 +90,7 @@ pub struct FoundRows {
     pub nameless: u64,
     /// Whether history files were read.
     pub has_read_files: bool,
-    /// Whether the query needs properties that were too long to be stored.
+    /// Whether the query needs properties that were too long to be stored, or rows that were lost.
     pub is_cut: bool,
     /// Tells the requesting node that [`ShardRowsQuery::is_by_session`] was honoured. Older builds
     /// ignore that flag, and return rows by person.
@@ -206,6 +206,16 @@ impl Gathering {
         sources.push(Source::of(&rows, self.found.links.iter().copied()));
         drop(rows);
         People::new(sources, asked.from_ms, asked.to_ms)
+    }
+
+    /// Keeps only the rows of some ids, and of the users that they belong to.
+    pub fn keep_only(&mut self, ids: &BTreeSet<u64>, asked: &ShardRowsQuery) {
+        let people = self.people(asked);
+        self.found.links = ids.iter().flat_map(|id| people.links_of(*id)).collect();
+        let users = users_of(self.found.links.iter().copied());
+        let all: BTreeSet<u64> =
+            ids.iter().copied().chain(users.values().map(|(_, user)| *user)).collect();
+        self.found.rows = all.into_iter().flat_map(|person| people.of(person)).collect();
     }
 
     /// Returns the parts of the query that at least one event may match, as bits of [`Row::fits`].

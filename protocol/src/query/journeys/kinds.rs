@@ -11,7 +11,7 @@ use super::gather::{Others, ShardRowsQuery};
 use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
 use crate::filter::Filter;
-use crate::key::DEFAULT_DIMENSIONS;
+use crate::key::{DEFAULT_DIMENSIONS, KeyView};
 use crate::query::GroupKey;
 
 /// Maximum number of properties that can distinguish kinds. Queries that need more read events one
@@ -64,6 +64,12 @@ fn place(name: &str, properties: &[String]) -> Place {
 }
 
 impl KindSaid {
+    /// The kind of the events with a home key.
+    pub fn of_key(key: &KeyView<'_>) -> Self {
+        let texts = key.dimensions().map(|text| text.map(str::to_owned)).collect();
+        Self { name: key.metric.to_owned(), texts, is_cut: false }
+    }
+
     fn text(&self, place: Place) -> Option<&str> {
         place.map_or(Some(&self.name), |at| self.texts.get(at)?.as_deref())
     }
@@ -74,6 +80,11 @@ impl KindSaid {
 }
 
 impl ShardRowsQuery {
+    /// Whether stored rows have all that the query needs: names and default dimensions.
+    pub fn fits_stored_rows(&self) -> bool {
+        self.properties().is_some_and(|properties| properties.is_empty())
+    }
+
     /// Returns the sorted properties by which event kinds must be distinguished for this query.
     /// `None` if the query needs data that kinds do not have.
     pub fn properties(&self) -> Option<Vec<String>> {

@@ -5,6 +5,7 @@ use tallymesh_journeys::{People, Row, Stop, Tally};
 use utoipa::ToSchema;
 
 use super::gather::{FoundRows, Gathering};
+use super::stored::Combined;
 use crate::error::Problem;
 use crate::hash::ShardId;
 use crate::query::answer::{ShardsAnswered, incomplete};
@@ -24,8 +25,8 @@ pub struct JourneyReceipt {
     #[schema(format = DateTime)]
     pub to: String,
     pub shards: ShardsAnswered,
-    /// Events that arrived before this time may be missing, because raw events are retained only
-    /// for `retention.raw`. Null if none are missing.
+    /// Events from before this time may be missing, because journey rows are retained only for
+    /// `retention.journeys`, and raw events for `retention.raw`. Null if none are missing.
     #[schema(required, format = DateTime)]
     pub kept_since: Option<String>,
     /// Number of events that were evaluated.
@@ -49,7 +50,8 @@ pub struct JourneyReceipt {
     pub one_person_of: Option<u64>,
     /// Amount of data that was read, in bytes.
     pub scanned_bytes: u64,
-    /// Where the events were read from: `raw` for the shards, `files` for history files.
+    /// Where the events were read from: `rows` for the journey rows that shards store, `raw` for
+    /// their raw events, `files` for raw events in history files.
     pub sources: Vec<String>,
     /// Age of the cached result, in milliseconds. Null if it was computed for this request.
     #[schema(required)]
@@ -95,6 +97,8 @@ impl JourneyReceipt {
 pub struct GatheredRows {
     pub all: Gathering,
     pub shards: ShardsAnswered,
+    has_read_rows: bool,
+    has_read_raw: bool,
 }
 
 impl GatheredRows {
@@ -122,15 +126,47 @@ impl GatheredRows {
         if answered < shards && (partial == Partial::Fail || answered == 0) {
             return Err(incomplete(shards, answered, &failed));
         }
-        Ok(Self { all, shards: ShardsAnswered { asked: shards, answered } })
+        let shards = ShardsAnswered { asked: shards, answered };
+        Ok(Self { all, shards, has_read_rows: false, has_read_raw: true })
+    }
+
+    /// Like [`Self::new`], for answers from stored rows.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn of_stored(combined: Combined, partial: Partial) -> Result<Self, Problem> {
+        let all = Self::new(combined.answers.len() as u32, combined.answers, partial)?;
+        Ok(Self { has_read_rows: true, has_read_raw: false, ..all })
+    }
+
+    /// Adds rows from raw events for the time before `border_ms`, for which no rows are stored.
+    /// Imported events may be that old.
+    pub fn add_older(&mut self, older: Self, border_ms: i64) {
+        let mut found = older.all.found;
+        found.kept.iter_mut().for_each(|source| source.scope.to_ms = border_ms - 1);
+        found.kept_since_ms = found.kept_since_ms.map(|since_ms| since_ms.min(border_ms));
+        self.shards.answered = self.shards.answered.min(older.shards.answered);
+        self.has_read_raw = true;
+        self.all.add(found);
+    }
+
+    /// Whether all shards answered, and have all events from a time on.
+    pub fn is_complete(&self, from_ms: i64) -> bool {
+        let found = &self.all.found;
+        let is_kept = found.kept_since_ms.is_none_or(|since_ms| since_ms <= from_ms);
+        self.shards.answered == self.shards.asked && is_kept && !found.is_cut
     }
 
     /// Returns the receipt, with the fields that are known before people are counted.
     pub fn receipt(&self, range: TimeRange) -> JourneyReceipt {
         let found = &self.all.found;
-        let is_kept = found.kept_since_ms.is_none_or(|since_ms| since_ms <= range.from_ms);
+        let sources = [
+            (self.has_read_rows, "rows"),
+            (self.has_read_raw, "raw"),
+            (found.has_read_files, "files"),
+        ];
         JourneyReceipt {
-            complete: self.shards.answered == self.shards.asked && is_kept && !found.is_cut,
+            complete: self.is_complete(range.from_ms),
             from: rfc3339(range.from_ms),
             to: rfc3339(range.to_ms),
             shards: self.shards,
@@ -142,10 +178,10 @@ impl GatheredRows {
             sampled: 1.0,
             one_person_of: None,
             scanned_bytes: found.scanned_bytes,
-            sources: [Some("raw"), found.has_read_files.then_some("files")]
+            sources: sources
                 .into_iter()
-                .flatten()
-                .map(str::to_owned)
+                .filter(|(was_read, _)| *was_read)
+                .map(|(_, name)| name.to_owned())
                 .collect(),
             cache_age_ms: None,
             took_ms: 0,

@@ -152,7 +152,7 @@ impl TheirRuns {
                 meanings: head.meanings.clone(),
                 is_final: *is_final,
                 number: *number,
-                members: Vec::new(),
+                ..Source::default()
             })
         };
         Some(Some(FoundRows {
@@ -183,7 +183,7 @@ mod tests {
             meanings: meanings.clone(),
             is_final: number < 5,
             number,
-            members: Vec::new(),
+            ..Source::default()
         }
     }
 

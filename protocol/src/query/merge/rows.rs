@@ -17,6 +17,9 @@ use crate::time::rfc3339;
 
 /// Name of the group that contains all remaining groups.
 const REST: &str = "Other";
+/// Positions in [`Layout::in_gaps`].
+const CURRENT: usize = 0;
+const EARLIER: usize = 1;
 
 /// How cells become rows.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +34,12 @@ pub struct Layout<'a> {
     /// Only rows after this position.
     pub after: Option<&'a PagePosition>,
     pub fill: Fill,
-    /// Whether the data is complete, in which case a step without a cell had no events.
+    /// Whether the data is complete outside gaps, in which case a step without a cell had no
+    /// events.
     pub complete: bool,
+    /// For each step, whether it depends on a gap: in the requested range, and in the earlier one.
+    /// Empty if the range has no gaps.
+    pub in_gaps: [&'a [bool]; 2],
     /// The current time. Later steps are not over yet, so a lack of events there does not mean
     /// zero.
     pub now_ms: i64,
@@ -99,6 +106,7 @@ pub fn lay_out(
         && layout.starts.is_none()
         && layout.group_names.is_empty()
         && layout.complete
+        && layout.in_gaps.iter().all(|steps| steps.is_empty())
         && layout.after.is_none()
     {
         // Without any match the answer is 0, unless data is missing.
@@ -112,7 +120,8 @@ pub fn lay_out(
                 && groups.get(line.group as usize).is_some_and(|g| g.is_empty())
         };
         for line in lines.iter_mut().filter(|line| !is_rest(line)) {
-            line.value = layout.value(0, current, line.current, layout.time_ms(line.bucket));
+            let is_known = layout.is_known(CURRENT, line.bucket, layout.time_ms(line.bucket));
+            line.value = layout.value(0, current, line.current, is_known);
         }
     }
     if let Some(after) = layout.after {
@@ -266,13 +275,20 @@ impl Layout<'_> {
         }
     }
 
+    /// Whether a missing cell in this step of a range means that there were no events.
+    fn is_known(&self, range: usize, bucket: u32, start_ms: i64) -> bool {
+        self.complete
+            && start_ms <= self.now_ms
+            && self.in_gaps[range].get(bucket as usize) != Some(&true)
+    }
+
     /// The value of an aggregate in a cell, or the value for a missing cell.
-    fn value(&self, at: usize, merged: &Merged, cell: Option<u32>, start_ms: i64) -> Option<f64> {
+    fn value(&self, at: usize, merged: &Merged, cell: Option<u32>, is_known: bool) -> Option<f64> {
         let aggregate = self.aggregates.get(at)?;
         match (cell, &merged.figures) {
             (Some(cell), None) => value_of(aggregate, &merged.cells[cell as usize].values),
             (Some(cell), Some(figures)) => figures.value(cell as usize, at),
-            _ if self.fill == Fill::Null || !self.complete || start_ms > self.now_ms => None,
+            _ if self.fill == Fill::Null || !is_known => None,
             _ if self.fill == Fill::Zero && *aggregate == Aggregate::Sum => Some(0.0),
             _ => value_of(aggregate, &Accumulator::default()),
         }
@@ -282,12 +298,12 @@ impl Layout<'_> {
         &self,
         merged: &Merged,
         cell: Option<u32>,
-        start_ms: i64,
+        is_known: bool,
     ) -> BTreeMap<String, Option<f64>> {
         self.aggregates
             .iter()
             .enumerate()
-            .map(|(at, a)| (a.label().to_owned(), self.value(at, merged, cell, start_ms)))
+            .map(|(at, a)| (a.label().to_owned(), self.value(at, merged, cell, is_known)))
             .collect()
     }
 }
@@ -317,7 +333,11 @@ fn row(
                 .collect()
         }),
         rest: is_rest,
-        values: layout.values(current, line.current, time_ms),
+        values: layout.values(
+            current,
+            line.current,
+            layout.is_known(CURRENT, line.bucket, time_ms),
+        ),
         covers: layout
             .covers
             .get(line.bucket as usize)
@@ -333,7 +353,8 @@ fn row(
             let values = if step.covers.is_none() {
                 layout.aggregates.iter().map(|a| (a.label().to_owned(), None)).collect()
             } else {
-                layout.values(earlier, line.earlier, step.start_ms)
+                let is_known = layout.is_known(EARLIER, line.bucket, step.start_ms);
+                layout.values(earlier, line.earlier, is_known)
             };
             let covers =
                 step.covers.filter(|_| step.is_rounded).map(|range| Covered::of(range).into());

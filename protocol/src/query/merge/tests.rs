@@ -133,6 +133,7 @@ fn layout<'a>(
         after: None,
         fill: Fill::None,
         complete: true,
+        in_gaps: [&[], &[]],
         now_ms: i64::MAX,
         covers: &[],
         earlier: &EARLIER,

@@ -1,8 +1,9 @@
 //! Combines the answers for the parts of a formula, row by row.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::{PreparedQuery, too_many_rows};
+use super::{PreparedQuery, QueryRange, too_many_rows};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::ROWS_MAX;
 use crate::query::answer::{Answer, Compared, Receipt, Row};
@@ -76,7 +77,11 @@ pub(crate) fn combine(
         receipt.shards.answered == receipt.shards.asked
             && (has_steps || receipt.archived.is_empty())
     });
-    let is_complete = answers.iter().all(|answer| answer.receipt.complete);
+    let is_complete = answers
+        .iter()
+        .all(|Answer { receipt, .. }| receipt.complete || (has_steps && receipt.lacks_only_gaps));
+    let in_gaps = times_in_gaps(parts, &answers, |part| Some(&part.current));
+    let earlier_in_gaps = times_in_gaps(parts, &answers, |part| part.earlier.as_ref());
     // Steps begin on whole seconds, so their timestamps can be compared as text.
     let now = rfc3339(prepared.now_ms().div_euclid(SECOND_MS) * SECOND_MS);
     let errors: Vec<f64> = sources
@@ -108,7 +113,8 @@ pub(crate) fn combine(
             all.insert(formula.name.clone(), result.map(|figure| figure.value * scale));
             all
         };
-        let values = reckon(&side(|row| Some(&row.values), has_begun));
+        let is_outside = |gaps: &BTreeSet<String>| place.0.is_none_or(|time| !gaps.contains(time));
+        let values = reckon(&side(|row| Some(&row.values), has_begun && is_outside(&in_gaps)));
         let earlier = line.iter().flatten().find_map(|row| row.compare.as_ref());
         let compare = earlier.map(|earlier| {
             // If no part has a value for the earlier step, the formula has none either.
@@ -116,7 +122,7 @@ pub(crate) fn combine(
             let is_there = all.flat_map(|compared| compared.values.values()).any(Option::is_some);
             let values = reckon(&side(
                 |row| row.compare.as_ref().map(|compared| &compared.values),
-                is_there,
+                is_there && is_outside(&earlier_in_gaps),
             ));
             Compared { time: earlier.time.clone(), values, covers: earlier.covers.clone() }
         });
@@ -156,6 +162,22 @@ pub(crate) fn combine(
     let receipt =
         receipt.ok_or_else(|| Problem::new(ErrorCode::Internal, "a formula without parts"))?;
     Ok(Answer { data: rows.into(), cursor: None, receipt: Receipt { error: errors, ..receipt } })
+}
+
+/// The times of the rows for which one range of some part depends on a gap.
+fn times_in_gaps(
+    parts: &[Arc<PreparedQuery>],
+    answers: &[Answer],
+    range_of: fn(&PreparedQuery) -> Option<&QueryRange>,
+) -> BTreeSet<String> {
+    let mut times = BTreeSet::new();
+    for (part, answer) in parts.iter().zip(answers) {
+        let Some(range) = range_of(part) else { continue };
+        let unknown = range.steps_in_gaps(&answer.receipt.archived, part.query.running);
+        let steps = part.current.plan.starts.iter().zip(unknown);
+        times.extend(steps.filter(|(_, is_unknown)| *is_unknown).map(|(ms, _)| rfc3339(*ms)));
+    }
+    times
 }
 
 fn place<'r>(row: &'r Row, names: &[String]) -> Place<'r> {

@@ -37,6 +37,7 @@ fn partial(cells: &[(&str, u32, u64)]) -> PartialAnswer {
         other: OtherEvents::default(),
         is_cut: false,
         gaps: Vec::new(),
+        tiers: Tiers::default(),
     }
 }
 
@@ -96,6 +97,77 @@ fn an_empty_step_outside_a_gap_counts_as_zero_in_averages() {
     let got = answer(&prepared, [Ok(PartialAnswer { gaps, ..partial(&[("", last, 2)]) })]);
     let counts: Vec<_> = got.expect("answers").data.iter().map(|row| row.values["count"]).collect();
     assert_eq!(counts, [None, None, Some(0.0), Some(1.0)]);
+}
+
+/// An answer with two events in the last of four hours, which lacks the second hour.
+fn sparse_with_gap(hours_earlier: i64) -> PartialAnswer {
+    let to_ms = NOW - (2 + hours_earlier) * 3_600_000;
+    let gaps = vec![Gap { from_ms: to_ms - 3_600_000, to_ms, restore: "aws".to_owned(), files: 1 }];
+    PartialAnswer { gaps, ..partial(&[("", 3, 2)]) }
+}
+
+#[test]
+fn only_empty_steps_that_a_gap_touches_are_unknown() {
+    let (zero, two) = (Some(0.0), Some(2.0));
+    let hourly = [&FOUR_HOURS[..], &[("step", "1h"), ("fill", "zero")]].concat();
+    let prepared = prepare(&hourly).expect("prepares");
+    let counts = |partial: PartialAnswer| -> Vec<_> {
+        let got = answer(&prepared, [Ok(partial)]).expect("answers");
+        assert!(!got.receipt.complete);
+        got.data.iter().map(|row| row.values["count"]).collect()
+    };
+    assert_eq!(counts(sparse_with_gap(0)), [zero, None, zero, two]);
+    let cut = PartialAnswer { is_cut: true, ..sparse_with_gap(0) };
+    assert_eq!(counts(cut), [None, None, None, two], "more than the gap is missing");
+
+    let compared = prepare(&[&hourly[..], &[("compare", "previous")]].concat()).expect("prepares");
+    let gather = |partial| compared.gather(1, shards([Ok(partial)])).expect("gathers");
+    let got = compared.answer(gather(partial(&[])), Some(gather(sparse_with_gap(4))), 0, 0);
+    let both = |row: &crate::query::answer::Row| {
+        (row.values["count"], row.compare.as_ref().expect("compared").values["count"])
+    };
+    assert_eq!(
+        got.expect("answers").data.iter().map(both).collect::<Vec<_>>(),
+        [(zero, zero), (zero, None), (zero, zero), (zero, two)]
+    );
+
+    let total = prepare(&FOUR_HOURS).expect("prepares");
+    let nothing = PartialAnswer { gaps: sparse_with_gap(0).gaps, ..partial(&[]) };
+    assert!(answer(&total, [Ok(nothing)]).expect("answers").data.is_empty(), "it is not 0");
+}
+
+#[test]
+fn a_formula_counts_zero_for_a_part_without_events_outside_gaps() {
+    let pairs = [&FOUR_HOURS[..], &[("step", "1h"), ("formula", "a + b")]].concat();
+    let query = MetricQuery::parse(&QueryParams::from_pairs(pairs).expect("known"));
+    let (definitions, retention) = (DefinitionSet::default(), Retention::default());
+    let prepared =
+        PreparedQuery::new(query.expect("parses"), "default", &definitions, retention, NOW);
+    let prepared = prepared.expect("prepares");
+    let sums = |of_a: PartialAnswer| -> Vec<_> {
+        let of_b = partial(&[("", 0, 1), ("", 1, 1), ("", 3, 1)]);
+        let parts = prepared.parts().iter().zip([of_a, of_b]);
+        let answers = parts.map(|(part, partial)| answer(part, [Ok(partial)]).expect("answers"));
+        let got = prepared.combine(answers.collect()).expect("combines");
+        got.data.iter().map(|row| row.values["value"]).collect()
+    };
+    assert_eq!(sums(sparse_with_gap(0)), [Some(1.0), None, Some(3.0)]);
+    assert_eq!(sums(PartialAnswer { is_cut: true, ..sparse_with_gap(0) }), [None, None, Some(3.0)]);
+}
+
+#[test]
+fn sources_name_the_tiers_that_any_shard_read() {
+    let prepared = prepare(&[]).expect("prepares");
+    let receipt = |answers: Vec<PartialAnswer>| {
+        answer(&prepared, answers.into_iter().map(Ok)).expect("answers").receipt
+    };
+    let (nothing, some) = (|| partial(&[]), || partial(&[("", 0, 1)]));
+    let read = |hot, warm, cold| PartialAnswer { tiers: Tiers { hot, warm, cold }, ..some() };
+    assert_eq!(receipt(vec![nothing()]).sources, ["hot"]);
+    let cold = receipt(vec![nothing(), read(false, false, true)]);
+    assert_eq!(cold.sources, ["cold"]);
+    assert_eq!(receipt(vec![some(), read(false, true, false)]).sources, ["hot", "warm"]);
+    assert_eq!(cold.then(receipt(vec![read(true, true, false)])).sources, ["hot", "warm", "cold"]);
 }
 
 #[test]

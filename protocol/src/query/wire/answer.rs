@@ -10,7 +10,7 @@ use super::groups::WireGroups;
 use super::{ShardResult, WireError, at_most};
 use crate::hash::ShardId;
 use crate::limits::{ANSWER_EVENTS_MAX, SHARDS_MAX};
-use crate::query::answer::{OtherEvents, PartialAnswer, StepCounts};
+use crate::query::answer::{OtherEvents, PartialAnswer, StepCounts, Tiers};
 use crate::query::gap::{GAPS_MAX, Gap};
 
 #[derive(Archive, Serialize)]
@@ -24,6 +24,14 @@ pub(super) struct WireGapAnswers {
     answers: WireAnswers,
     /// JSON: a list of gaps for each shard, in the order of the answers.
     gaps: Vec<u8>,
+}
+
+/// Answers of which some were read from history files.
+#[derive(Archive, Serialize)]
+pub(super) struct WireTierAnswers {
+    answers: WireGapAnswers,
+    /// Hot, warm and cold for each shard, in the order of the answers.
+    tiers: Vec<[bool; 3]>,
 }
 
 #[derive(Archive, Serialize)]
@@ -115,6 +123,40 @@ impl ArchivedWireGapAnswers {
     }
 }
 
+impl WireTierAnswers {
+    pub(super) fn of(
+        answers: WireAnswers,
+        results: &[(ShardId, ShardResult)],
+    ) -> Result<Self, WireError> {
+        let tiers = results.iter().map(|(_, result)| {
+            let tiers = result.as_ref().map(|answer| answer.tiers).unwrap_or_default();
+            [tiers.hot, tiers.warm, tiers.cold]
+        });
+        Ok(Self { answers: WireGapAnswers::of(answers, results)?, tiers: tiers.collect() })
+    }
+
+    pub(super) fn bytes_estimate(&self) -> usize {
+        self.answers.bytes_estimate() + size_of_val(self.tiers.as_slice())
+    }
+}
+
+impl ArchivedWireTierAnswers {
+    pub(super) fn read(&self) -> Result<Vec<(ShardId, ShardResult)>, WireError> {
+        let mut answers = self.answers.read()?;
+        if self.tiers.len() != answers.len() {
+            return Err(WireError::Damaged("the tiers do not fit the answers"));
+        }
+        for ((_, result), &[hot, warm, cold]) in answers.iter_mut().zip(self.tiers.iter()) {
+            if let Ok(answer) = result
+                && (warm || cold)
+            {
+                answer.tiers = Tiers { hot, warm, cold };
+            }
+        }
+        Ok(answers)
+    }
+}
+
 impl WireAnswer {
     fn of(answer: &PartialAnswer) -> Result<Self, WireError> {
         let cells = match answer.counts.counts.as_slice() {
@@ -173,6 +215,7 @@ impl ArchivedWireAnswer {
             other: OtherEvents { counted, unjudged, names_beyond: self.names_beyond },
             is_cut: self.is_cut,
             gaps: Vec::new(),
+            tiers: Tiers::default(),
         })
     }
 }

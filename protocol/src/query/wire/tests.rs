@@ -360,6 +360,19 @@ fn gaps_travel_in_forms_of_their_own() {
 }
 
 #[test]
+fn tiers_travel_in_a_form_of_their_own() {
+    let mut answers = sample_answers();
+    let tiers = crate::query::answer::Tiers { hot: true, warm: false, cold: true };
+    let gaps = vec![Gap { from_ms: 0, to_ms: 60_000, restore: "aws".to_owned(), files: 1 }];
+    let first = answers[0].1.as_mut().expect("an answer");
+    (first.tiers, first.gaps) = (tiers, gaps.clone());
+    let bytes = encode_answers(&answers).expect("encodes");
+    let read = decode_answers(&bytes).expect("decodes");
+    let first = read[0].1.as_ref().expect("an answer");
+    assert_eq!((bytes[4], read.len(), first.tiers, &first.gaps), (6, answers.len(), tiers, &gaps));
+}
+
+#[test]
 fn an_answer_to_another_query_is_refused() {
     let query = sample_query();
     let (_, Ok(answer)) = &sample_answers()[0] else { panic!("an answer") };

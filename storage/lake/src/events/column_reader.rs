@@ -26,7 +26,7 @@ pub(super) struct OwnColumn {
     begin: String,
     kind: Physical,
     /// Position among all columns of the file.
-    at: usize,
+    pub at: usize,
     /// Whether some events have the property in their JSON, instead of or in addition to the
     /// column.
     is_astray: bool,
@@ -68,6 +68,59 @@ impl OwnColumn {
         }
         Some(all)
     }
+
+    /// The columns of some properties, or of all. Also returns whether the JSON column has to be
+    /// read.
+    pub fn read<'f>(all: &'f [Self], names: Option<&[String]>) -> (Vec<&'f Self>, bool) {
+        let is_read = |own: &&Self| names.is_none_or(|names| names.contains(&own.name));
+        let is_whole = |name: &String| all.iter().any(|own| own.name == *name && !own.is_astray);
+        let needs_json = names.is_none_or(|names| !names.iter().all(is_whole));
+        (all.iter().filter(is_read).collect(), needs_json)
+    }
+
+    /// Appends a member to the JSON of an event, which [`close`] completes. `rest` is the event's
+    /// value in the JSON column.
+    pub fn put(
+        &self,
+        json: &mut String,
+        cell: Cell<'_>,
+        rest: Option<&str>,
+    ) -> Result<(), ParquetError> {
+        // The original text in the JSON column takes precedence.
+        if self.is_astray && rest.is_some_and(|rest| has_member(rest, &self.name)) {
+            return Ok(());
+        }
+        json.push(if json.is_empty() { '{' } else { ',' });
+        json.push_str(&self.begin);
+        match cell {
+            Cell::Text(value) => put_text(json, value)?,
+            Cell::Number(value) => json.push_str(&value.to_string()),
+            Cell::Boolean(value) => json.push_str(if value { "true" } else { "false" }),
+        }
+        Ok(())
+    }
+}
+
+/// A value in a column.
+#[derive(Clone, Copy)]
+pub(super) enum Cell<'a> {
+    Text(&'a str),
+    Number(f64),
+    Boolean(bool),
+}
+
+/// Returns the properties of an event: the members in `json`, and those of `rest`.
+pub(super) fn close<'r>(json: &'r mut String, rest: Option<&'r str>) -> Option<&'r str> {
+    if json.is_empty() {
+        return rest;
+    }
+    let inner = rest.map(inner).unwrap_or_default();
+    if !inner.is_empty() {
+        json.push(',');
+        json.push_str(inner);
+    }
+    json.push('}');
+    Some(json)
 }
 
 enum Cells {
@@ -90,7 +143,7 @@ impl<'f> OwnCells<'f> {
         all: &'f [OwnColumn],
         names: Option<&[String]>,
     ) -> Result<(Self, bool), ParquetError> {
-        let is_read = |own: &&OwnColumn| names.is_none_or(|names| names.contains(&own.name));
+        let (read, needs_json) = OwnColumn::read(all, names);
         let open = |own: &'f OwnColumn| {
             let cells = match own.kind {
                 Physical::DOUBLE => Cells::Number(Column::at(group, own.at, "of a property")?),
@@ -99,10 +152,7 @@ impl<'f> OwnCells<'f> {
             };
             Ok::<_, ParquetError>((own, cells))
         };
-        let columns = all.iter().filter(is_read).map(open).collect::<Result<Vec<_>, _>>()?;
-        let is_whole =
-            |name: &String| columns.iter().any(|(own, _)| own.name == *name && !own.is_astray);
-        let needs_json = names.is_none_or(|names| !names.iter().all(is_whole));
+        let columns = read.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
         Ok((Self { columns, json: String::new() }, needs_json))
     }
 
@@ -122,37 +172,20 @@ impl<'f> OwnCells<'f> {
         let json = &mut self.json;
         json.clear();
         for (own, cells) in &mut self.columns {
-            let begin = json.len();
-            json.push(if begin == 0 { '{' } else { ',' });
-            json.push_str(&own.begin);
-            let is_there = match cells {
+            let bytes;
+            let cell = match cells {
                 Cells::Text(cells) => {
-                    cells.next()?.map(|value| put_text(json, text(&value)?)).transpose()?.is_some()
+                    bytes = cells.next()?;
+                    bytes.as_ref().map(text).transpose()?.map(Cell::Text)
                 }
-                Cells::Number(cells) => {
-                    cells.next()?.map(|value| put_number(json, value)).is_some()
-                }
-                Cells::Boolean(cells) => cells
-                    .next()?
-                    .map(|value| json.push_str(if value { "true" } else { "false" }))
-                    .is_some(),
+                Cells::Number(cells) => cells.next()?.map(Cell::Number),
+                Cells::Boolean(cells) => cells.next()?.map(Cell::Boolean),
             };
-            // The original text in the JSON column takes precedence.
-            if !is_there || (own.is_astray && rest.is_some_and(|rest| has_member(rest, &own.name)))
-            {
-                json.truncate(begin);
+            if let Some(cell) = cell {
+                own.put(json, cell, rest)?;
             }
         }
-        if json.is_empty() {
-            return Ok(rest);
-        }
-        let inner = rest.map(inner).unwrap_or_default();
-        if !inner.is_empty() {
-            json.push(',');
-            json.push_str(inner);
-        }
-        json.push('}');
-        Ok(Some(json))
+        Ok(close(json, rest))
     }
 }
 
@@ -168,10 +201,6 @@ fn put_text(json: &mut String, value: &str) -> Result<(), ParquetError> {
         json.push('"');
     }
     Ok(())
-}
-
-fn put_number(json: &mut String, value: f64) {
-    json.push_str(&value.to_string());
 }
 
 fn has_member(object: &str, name: &str) -> bool {

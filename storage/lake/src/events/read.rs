@@ -1,5 +1,8 @@
 //! Reads events from a file: names and times first, everything else only for matching events.
 
+mod coded;
+mod count;
+
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -12,7 +15,7 @@ use parquet::file::statistics::Statistics;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::query::events::TextsRead;
 use tallymesh_protocol::weight::Weight;
-use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
+use tallymesh_storage::raw::{Counted, Looked, OpenRaw, RawEvent, Tally};
 use tallymesh_storage::windows::ScanStopped;
 
 use super::TEXTS;
@@ -22,6 +25,8 @@ use crate::schema::{VERSION, VERSION_KEY};
 
 pub struct ParquetEvents {
     name: String,
+    /// Size of the file.
+    pub(super) bytes: usize,
     file: SerializedFileReader<Bytes>,
     own: Vec<OwnColumn>,
 }
@@ -53,7 +58,7 @@ impl ParquetEvents {
     /// # Errors
     /// The bytes are not a file of this kind and version.
     pub fn open(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        let file = SerializedFileReader::new(bytes)?;
+        let (bytes, file) = (bytes.len(), SerializedFileReader::new(bytes)?);
         let about = file.metadata().file_metadata();
         let version = about
             .key_value_metadata()
@@ -63,7 +68,7 @@ impl ParquetEvents {
             .and_then(|fact| fact.value.as_deref());
         let own = OwnColumn::all(file.metadata()).filter(|_| version == Some(VERSION));
         let own = own.ok_or_else(|| invalid("its version or its columns are not known here"))?;
-        Ok(Self { name: name.to_owned(), file, own })
+        Ok(Self { name: name.to_owned(), bytes, file, own })
     }
 
     /// Whether a row group may have events in a time range, judging by its statistics.
@@ -186,8 +191,21 @@ impl OpenRaw for ParquetEvents {
         has_name: &dyn Fn(&str) -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
+        self.each_group(|group| self.read_group(group, looked, &times, has_name, each))
+    }
+
+    fn count(&self, counted: &Counted<'_>, tally: &mut dyn Tally) -> Result<(), ScanStopped> {
+        self.each_group(|group| self.count_group(group, counted, tally))
+    }
+}
+
+impl ParquetEvents {
+    fn each_group(
+        &self,
+        mut read: impl FnMut(usize) -> Result<(), Stopped>,
+    ) -> Result<(), ScanStopped> {
         for group in 0..self.file.num_row_groups() {
-            match self.read_group(group, looked, &times, has_name, each) {
+            match read(group) {
                 Ok(()) => {}
                 Err(Stopped::Asker(stopped)) => return Err(stopped),
                 Err(Stopped::File(error)) => {

@@ -4,15 +4,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
 use hashbrown::HashMap;
-use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DoubleType};
 use parquet::errors::ParquetError;
-use parquet::file::writer::SerializedRowGroupWriter;
 use tallymesh_protocol::event::parse::{Member, each_member};
 
 use super::columns::{Kind, Known, PropertyColumn, Seen, is_common};
-use crate::write::put;
+use crate::pages::{Dictionary, Group, Levels, Style};
 
 /// Maximum number of property names without a column that are counted per file.
 const NAMES_MAX: usize = 10_000;
@@ -33,7 +30,7 @@ impl Span {
 }
 
 enum Values {
-    Text(Vec<ByteArray>),
+    Text(Dictionary, Vec<u32>),
     Number(Vec<f64>),
     Boolean(Vec<bool>),
 }
@@ -41,7 +38,7 @@ enum Values {
 impl Values {
     fn pop(&mut self) {
         match self {
-            Self::Text(values) => drop(values.pop()),
+            Self::Text(_, codes) => drop(codes.pop()),
             Self::Number(values) => drop(values.pop()),
             Self::Boolean(values) => drop(values.pop()),
         }
@@ -54,7 +51,7 @@ pub(super) struct Cells {
     rows: Vec<u32>,
     values: Values,
     /// For each row, the property's name and value as sent. The span is empty if the row's JSON
-    /// still has the property.
+    /// still has the property. Ends as soon as the property is common: then it keeps its column.
     members: Vec<Span>,
     /// Whether some events have the property in their JSON: the value has another type, or is a
     /// number that the column could not reproduce exactly.
@@ -66,7 +63,7 @@ pub(super) struct Cells {
 impl Cells {
     fn new(kind: Kind) -> Self {
         let values = match kind {
-            Kind::Text => Values::Text(Vec::new()),
+            Kind::Text => Values::Text(Dictionary::default(), Vec::new()),
             Kind::Number => Values::Number(Vec::new()),
             Kind::Boolean => Values::Boolean(Vec::new()),
         };
@@ -74,19 +71,18 @@ impl Cells {
     }
 
     /// Writes a range of rows.
-    pub fn put(
-        &self,
-        group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
-        rows: Range<u32>,
-    ) -> Result<(), ParquetError> {
+    pub fn put(&self, group: &mut Group<'_>, rows: Range<u32>) -> Result<(), ParquetError> {
         let of = self.rows.partition_point(|row| *row < rows.start)
             ..self.rows.partition_point(|row| *row < rows.end);
         let mut levels = vec![0; rows.len()];
         self.rows[of.clone()].iter().for_each(|row| levels[(row - rows.start) as usize] = 1);
+        let levels = Levels::optional(&levels);
         match &self.values {
-            Values::Text(values) => put::<ByteArrayType>(group, &values[of], Some(&levels), None),
-            Values::Number(values) => put::<DoubleType>(group, &values[of], Some(&levels), None),
-            Values::Boolean(values) => put::<BoolType>(group, &values[of], Some(&levels), None),
+            Values::Text(texts, codes) => {
+                group.coded(texts.texts(), &codes[of], levels, Style::USUAL)
+            }
+            Values::Number(values) => group.numbers(&values[of], levels),
+            Values::Boolean(values) => group.booleans(&values[of], levels),
         }
     }
 }
@@ -112,7 +108,8 @@ enum Rest {
 /// Splits properties; see the module documentation.
 pub(super) struct Splitter<'a> {
     texts: &'a str,
-    bytes: Bytes,
+    /// Number of events in the file.
+    rows: usize,
     known: &'a Known,
     places: HashMap<&'a str, usize>,
     /// Position where the next name is expected, because events usually have their properties in
@@ -127,26 +124,38 @@ pub(super) struct Splitter<'a> {
 }
 
 pub(super) struct Split<'a> {
-    /// The JSON column.
-    pub rests: Vec<Option<ByteArray>>,
+    texts: &'a str,
+    rests: Vec<Rest>,
+    parts: String,
     /// The property columns, with their positions among all columns of the tenant.
     pub columns: Vec<(usize, &'a PropertyColumn, Cells)>,
     /// Properties that should get a column.
     pub missing: Vec<(String, Kind)>,
 }
 
+impl Split<'_> {
+    /// The JSON column in a range of rows.
+    pub fn rests(&self, rows: Range<usize>) -> impl Iterator<Item = Option<&[u8]>> {
+        self.rests[rows].iter().map(|rest| match rest {
+            Rest::None => None,
+            Rest::Whole(span) => Some(&self.texts.as_bytes()[span.range()]),
+            Rest::Part(span) => Some(&self.parts.as_bytes()[span.range()]),
+        })
+    }
+}
+
 impl<'a> Splitter<'a> {
-    /// Creates a splitter. `texts` is the content of `bytes` as a string.
-    pub fn new(texts: &'a str, bytes: Bytes, known: &'a Known) -> Self {
+    /// Creates a splitter for `rows` events, whose properties are in `texts`.
+    pub fn new(texts: &'a str, rows: usize, known: &'a Known) -> Self {
         let names = known.columns.iter().map(|of| of.property.as_str());
         Self {
             texts,
-            bytes,
+            rows,
             places: names.zip(0..).collect(),
             next: 0,
             cells: known.columns.iter().map(|of| Cells::new(of.kind)).collect(),
             known,
-            rests: Vec::new(),
+            rests: Vec::with_capacity(rows),
             parts: String::new(),
             unknown: HashMap::new(),
             touched: Vec::new(),
@@ -190,10 +199,9 @@ impl<'a> Splitter<'a> {
         match (&mut cells.values, value) {
             // A missing value in the column means null.
             (_, Member::Null) => return Some(false),
-            (Values::Text(values), Member::Text(text)) => values.push(match text {
-                std::borrow::Cow::Borrowed(text) => self.bytes.slice_ref(text.as_bytes()).into(),
-                std::borrow::Cow::Owned(text) => text.into_bytes().into(),
-            }),
+            (Values::Text(texts, codes), Member::Text(text)) => {
+                codes.push(texts.code_of(text.as_bytes()));
+            }
             (Values::Boolean(values), Member::Boolean(is_true)) => values.push(is_true),
             (Values::Number(values), Member::Number(json, is_whole)) => {
                 leaves = comes_back(json);
@@ -205,9 +213,23 @@ impl<'a> Splitter<'a> {
             }
         }
         cells.is_astray |= !leaves;
+        if !is_common(cells.rows.len(), self.rows) {
+            cells.members.push(if leaves { member } else { Span::default() });
+        }
         cells.rows.push(row);
-        cells.members.push(if leaves { member } else { Span::default() });
         Some(leaves)
+    }
+
+    /// Brings the properties of the next events into the processor's cache. They are scattered, and
+    /// this way it waits for all of them at once.
+    pub fn fetch(&self, properties: impl Iterator<Item = Span>) {
+        let ends = |span: Span| {
+            let text = &self.texts.as_bytes()[span.range()];
+            text.first().unwrap_or(&0)
+                ^ text.get(text.len() / 2).unwrap_or(&0)
+                ^ text.last().unwrap_or(&0)
+        };
+        std::hint::black_box(properties.fold(0, |all, span| all ^ ends(span)));
     }
 
     /// Processes the properties of the next event.
@@ -241,7 +263,7 @@ impl<'a> Splitter<'a> {
                 cells.is_astray = true;
                 if cells.rows.pop_if(|last| *last == row).is_some() {
                     cells.values.pop();
-                    cells.members.pop();
+                    cells.members.truncate(cells.rows.len());
                 }
             }
             has_left = false;
@@ -286,7 +308,7 @@ impl<'a> Splitter<'a> {
     }
 
     pub fn finish(mut self) -> Split<'a> {
-        let rows = self.rests.len();
+        let rows = self.rows;
         let missing = self.known.missing(std::mem::take(&mut self.unknown).into_iter(), rows);
         let (mut columns, mut rare) = (Vec::new(), BTreeMap::<u32, Vec<Span>>::new());
         for ((place, of), cells) in
@@ -304,13 +326,7 @@ impl<'a> Splitter<'a> {
             }
         }
         rare.iter().for_each(|(row, members)| self.give_back(*row, members));
-        let parts = Bytes::from(self.parts.into_bytes());
-        let rest = |rest: &Rest| match rest {
-            Rest::None => None,
-            Rest::Whole(span) => Some(self.bytes.slice(span.range()).into()),
-            Rest::Part(span) => Some(parts.slice(span.range()).into()),
-        };
-        Split { rests: self.rests.iter().map(rest).collect(), columns, missing }
+        Split { texts: self.texts, rests: self.rests, parts: self.parts, columns, missing }
     }
 }
 

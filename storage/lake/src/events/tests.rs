@@ -1,3 +1,5 @@
+mod counting;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -381,6 +383,41 @@ fn properties_are_restored_from_their_columns() {
     for ((question, before), after) in questions.iter().zip(answers).zip(ask(&state)) {
         assert_eq!(before, after, "{question:?}");
     }
+}
+
+#[test]
+fn a_file_is_sorted_and_the_same_from_batches_as_from_decoded_events() {
+    let event = |n: i64| {
+        // `rare` is just too rare for a column in this file, and `few` is just common enough.
+        let rare = if n % 100 == 7 { r#""rare":"r","# } else { "" };
+        let few = if n % 70 == 7 { r#""few":"f","# } else { "" };
+        format!(
+            r#"{{"event":"e{}","event_id":"{n}","timestamp":{},"session_id":"00000000-0000-4000-8000-00000000abc{}","user_id":"ü{n}","schema_version":"2","country_code":"DE","properties":{{{rare}{few}"n":{n}}}}}"#,
+            2 - n % 3,
+            T0 - n % 5,
+            n % 9,
+        )
+    };
+    let mut state = shard_of(&(0..200).map(event).collect::<Vec<_>>());
+    let (open, mut typing) = (OpenEvents::default(), Typing::default());
+    let before = found(&state, &open, None).0;
+    let columns = &mut typing.known.entry("default".to_owned()).or_default().columns;
+    assert!(["rare", "few"].iter().all(|name| columns.add(name, super::columns::Kind::Text)));
+    let leaving = state.leaving_raw(0).expect("some are there");
+    let Written { bytes, file } = leave(&mut state, &mut typing).remove(0);
+    assert_eq!(found(&state, &open, None).0, before);
+    let about =
+        About { shard: ShardId(0), applied_index: leaving.applied_index, packing: Packing::Small };
+    let decoded = write_some(about, &mut typing, |_| true, |each| leaving.read(each));
+    assert_eq!(decoded.expect("writes")[0].file, file);
+    let mut order = Vec::new();
+    let mut each = |raw: &RawEvent<'_>| {
+        order.push((raw.event.name.to_string(), raw.event.timestamp_ms, raw.number));
+        Ok(())
+    };
+    let file = ParquetEvents::open(&file.name, bytes.into()).expect("opens");
+    file.read(i64::MIN..i64::MAX, &|_| true, &mut each).expect("reads");
+    assert!(order.len() == 200 && order.is_sorted(), "{order:?}");
 }
 
 /// Files of every build since version 1 must stay readable. Never edit this one; a new version adds

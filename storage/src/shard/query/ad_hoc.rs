@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::Accumulator;
+use tallymesh_protocol::aggregate::{Accumulator, Wants};
 use tallymesh_protocol::cardinality::OTHER;
+use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
+use tallymesh_protocol::event::batch::NO_VALUE;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{MetricKind, encode_dimension};
 use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
@@ -14,16 +16,18 @@ use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
 use tallymesh_protocol::query::events::{EventMatcher, Place, ShardEventsQuery};
 use tallymesh_protocol::query::prepared::PARTS;
-use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
+use tallymesh_protocol::query::request::{MetricSelector, ShardQuery, Slice};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use super::{Groups, QueryFailed};
-use crate::raw::{OpenRaw, PinnedRaw, RawOpener};
+use crate::raw::{Needs, OpenRaw, PinnedRaw, RawEvent, RawOpener, Row, Tally, Verdict};
 use crate::shard::ShardState;
-use crate::windows::{CellMap, KeptFile, slice_at};
+use crate::windows::{CellMap, KeptFile, ScanStopped, slice_at};
 
 /// Maximum amount of data that one query may read from a shard, in stored bytes.
 const READ_BYTES_MAX: u64 = 1 << 30;
+/// Number of groups whose cells are found in a table instead of by a hash, if there are few steps.
+const DENSE_GROUPS: u32 = 256;
 
 /// The events to aggregate, as they were at one log index.
 pub struct EventsRead {
@@ -78,33 +82,148 @@ struct GroupsSeen {
     numbers: HashMap<Vec<u8>, u32>,
     key: Vec<u8>,
     fields: usize,
-    /// Number of events that got no group of their own because [`EVENTS_GROUPS_MAX`] was reached.
-    beyond: u64,
 }
 
 impl GroupsSeen {
     /// Number of the event's group. `part` is the partition of its user, if users are counted
-    /// exactly.
-    fn number(&mut self, matcher: &EventMatcher<'_>, event: &Event<'_>, part: Option<u64>) -> u32 {
+    /// exactly. Also returns whether the event got no group of its own, because
+    /// [`EVENTS_GROUPS_MAX`] was reached.
+    fn number(
+        &mut self,
+        matcher: &EventMatcher<'_>,
+        event: &Event<'_>,
+        part: Option<u64>,
+    ) -> (u32, bool) {
         self.key.clear();
         (0..self.fields).for_each(|field| {
             encode_dimension(&mut self.key, matcher.text(field, event).as_deref())
         });
         self.key.extend(part.map(|part| part as u8));
         if let Some(number) = self.numbers.get(&self.key) {
-            return *number;
+            return (*number, false);
         }
         if self.numbers.len() >= EVENTS_GROUPS_MAX {
-            self.beyond += 1;
-            return self
-                .groups
-                .number(vec![Some(OTHER.to_owned()); self.fields + usize::from(part.is_some())]);
+            let other = vec![Some(OTHER.to_owned()); self.fields + usize::from(part.is_some())];
+            return (self.groups.number(other), true);
         }
         let texts = (0..self.fields).map(|field| matcher.text(field, event).map(String::from));
         let number =
             self.groups.number(texts.chain(part.map(|part| Some(part.to_string()))).collect());
         self.numbers.insert(self.key.clone(), number);
-        number
+        (number, false)
+    }
+}
+
+/// Aggregates events into the cells of an answer.
+struct Counter<'q> {
+    read: &'q AdHocQuery,
+    wants: Wants,
+    /// Reads the group-by fields, then the value, then the field that `users` counts.
+    matcher: EventMatcher<'q>,
+    identities: Option<IdentityKeys>,
+    needs_values: bool,
+    /// Whether the value is the event's own, and not a property.
+    has_own_value: bool,
+    slices: &'q [Slice],
+    /// The slice of the last event, which is likely to have the next one, too.
+    last: Option<&'q Slice>,
+    groups: GroupsSeen,
+    cells: CellMap,
+    /// Number of events that got no group of their own.
+    beyond: u64,
+    /// Set if events, or properties of some events, are missing.
+    is_cut: bool,
+}
+
+impl Counter<'_> {
+    /// Hash of the user of the event that was matched last; 0 if it has none, or none is needed.
+    fn user_of(&self, event: &Event<'_>) -> u64 {
+        let Some(keys) = self.identities.as_ref().filter(|_| self.wants.users) else { return 0 };
+        let user = match (&self.read.users_of, &event.user_id, &event.anonymous_id) {
+            (Some(_), ..) => {
+                self.matcher.text(self.read.fields.len() + 1, event).map(|text| keys.user(&text))
+            }
+            (None, Some(id), _) => Some(keys.user(id)),
+            (None, None, id) => id.as_ref().map(|id| keys.anonymous(id)),
+        };
+        user.unwrap_or_default()
+    }
+
+    /// What has to be read of events. `None` if each has to be judged by itself.
+    fn needs(&self) -> Option<Needs> {
+        let Self { read, wants, identities, .. } = *self;
+        Some(Needs {
+            // For an exact count, the group depends on the user.
+            deciding: self.matcher.deciding(read.fields.len()).filter(|_| !read.is_exact)?,
+            as_of_ms: read.as_of_ms.unwrap_or(i64::MAX),
+            values: self.needs_values && self.has_own_value,
+            numbers: wants.last,
+            users: identities.filter(|_| wants.users && read.users_of.is_none()),
+            sessions: identities.filter(|_| wants.sessions),
+        })
+    }
+}
+
+impl Tally for Counter<'_> {
+    #[inline]
+    fn bucket(&mut self, time_ms: i64) -> Option<u32> {
+        if !self.last.is_some_and(|slice| (slice.from_ms..slice.to_ms).contains(&time_ms)) {
+            self.last = slice_at(self.slices, time_ms);
+        }
+        self.last.map(|slice| slice.bucket)
+    }
+
+    fn judge(&mut self, event: &Event<'_>) -> Verdict {
+        if !self.matcher.matches(event) {
+            return Verdict::default();
+        }
+        let user = self.user_of(event);
+        let part = self.read.is_exact.then_some(user % PARTS);
+        let (group, is_beyond) = self.groups.number(&self.matcher, event, part);
+        let value = self.matcher.number(self.read.fields.len(), event);
+        Verdict { group: Some(group), is_beyond, value, user }
+    }
+
+    #[inline]
+    fn add(&mut self, verdict: &Verdict, row: &Row) -> Result<(), ScanStopped> {
+        let Some(group) = verdict.group else { return Ok(()) };
+        self.is_cut |= row.is_cut;
+        self.beyond += u64::from(verdict.is_beyond);
+        let user = if self.read.users_of.is_some() { verdict.user } else { row.user };
+        let value = if self.has_own_value { Some(row.value) } else { verdict.value };
+        let value = value.filter(|value| self.needs_values && value.is_finite());
+        let cell = self.cells.cell(group, row.bucket)?;
+        if row.weight == WEIGHT_ONE {
+            cell.add(self.wants, row.time_ms, row.number, user, row.session, value);
+        } else {
+            let mut one = Accumulator::default();
+            one.add(self.wants, row.time_ms, row.number, user, row.session, value);
+            one.weigh(row.weight);
+            cell.merge(&one);
+        }
+        Ok(())
+    }
+
+    fn add_event(&mut self, raw: &RawEvent<'_>) -> Result<(), ScanStopped> {
+        if self.read.as_of_ms.is_some_and(|as_of_ms| raw.received_ms > as_of_ms) {
+            return Ok(());
+        }
+        let event = &raw.event;
+        let time_ms = event.timestamp_ms.unwrap_or(raw.received_ms);
+        let Some(bucket) = self.bucket(time_ms) else { return Ok(()) };
+        let verdict = self.judge(event);
+        let keys = self.identities.filter(|_| self.wants.sessions && verdict.group.is_some());
+        let row = Row {
+            bucket,
+            time_ms,
+            number: raw.number,
+            user: verdict.user,
+            session: keys.zip(event.session_id.as_ref()).map_or(0, |(keys, id)| keys.session(id)),
+            value: event.value.unwrap_or(NO_VALUE),
+            weight: event.weight.millionths(),
+            is_cut: raw.is_cut,
+        };
+        self.add(&verdict, &row)
     }
 }
 
@@ -141,8 +260,6 @@ impl EventsRead {
         if bytes > READ_BYTES_MAX {
             return Err(QueryFailed::TooMuch { bytes, bytes_max: READ_BYTES_MAX });
         }
-        // The value and user fields come after the group-by fields.
-        let (value, users) = (read.fields.len(), read.fields.len() + 1);
         let fields: Vec<&str> = read
             .fields
             .iter()
@@ -150,79 +267,43 @@ impl EventsRead {
             .chain(&read.users_of)
             .map(String::as_str)
             .collect();
-        let mut matcher = EventMatcher::reading(&asked, &fields);
+        let matcher = EventMatcher::reading(&asked, &fields);
         let mut texts = matcher.texts_read();
         texts.people |= query.wants.users && read.users_of.is_none();
         texts.sessions |= query.wants.sessions;
         let pinned = pinned.with_texts(texts).with_properties(matcher.properties_read());
-        let as_of_ms = read.as_of_ms.unwrap_or(i64::MAX);
-        let groups = Groups::of(&query, Vec::new());
-        let mut groups = GroupsSeen {
-            groups,
-            numbers: HashMap::new(),
-            key: Vec::new(),
-            fields: read.fields.len(),
-            beyond: 0,
-        };
-        let mut cells =
-            CellMap::new(groups.groups.all.len() as u32, query.plan.buckets, query.cells_max);
-        let (wants, slices) = (query.wants, &query.plan.slices);
-        // Set if events, or properties of some events, are missing.
-        let mut is_cut = pinned.kept_since_ms() > Some(asked.from_ms);
-        pinned.read(
-            &asked,
-            &|kept| open.get(&kept.file.name).cloned(),
-            should_stop,
-            &mut |raw| {
-                if raw.received_ms > as_of_ms {
-                    return Ok(());
-                }
-                let event = &raw.event;
-                let time_ms = event.timestamp_ms.unwrap_or(raw.received_ms);
-                let Some(slice) = slice_at(slices, time_ms).filter(|_| matcher.matches(event))
-                else {
-                    return Ok(());
-                };
-                is_cut |= raw.is_cut;
-                let hashed = |is_wanted: bool, hash: &dyn Fn(&IdentityKeys) -> Option<u64>| {
-                    if is_wanted {
-                        identities.as_ref().and_then(hash).unwrap_or_default()
-                    } else {
-                        0
-                    }
-                };
-                let user = hashed(wants.users, &|keys| match (
-                    &read.users_of,
-                    &event.user_id,
-                    &event.anonymous_id,
-                ) {
-                    (Some(_), ..) => matcher.text(users, event).map(|text| keys.user(&text)),
-                    (None, Some(id), _) => Some(keys.user(id)),
-                    (None, None, id) => id.as_ref().map(|id| keys.anonymous(id)),
-                });
-                let session = hashed(wants.sessions, &|keys| {
-                    event.session_id.as_ref().map(|id| keys.session(id))
-                });
-                let part = read.is_exact.then_some(user % PARTS);
-                let cell = cells.cell(groups.number(&matcher, event, part), slice.bucket)?;
-                let value = matcher.number(value, event).filter(|value| value.is_finite());
-                let weight = event.weight.millionths();
-                if weight == WEIGHT_ONE {
-                    cell.add(wants, time_ms, raw.number, user, session, value);
-                } else {
-                    let mut one = Accumulator::default();
-                    one.add(wants, time_ms, raw.number, user, session, value);
-                    one.weigh(weight);
-                    cell.merge(&one);
-                }
-                Ok(())
+        let (groups, wants) = (Groups::of(&query, Vec::new()), query.wants);
+        let dense = if query.apart.is_some() { groups.all.len() as u32 } else { DENSE_GROUPS };
+        let mut counter = Counter {
+            read: &read,
+            wants,
+            matcher,
+            identities,
+            needs_values: wants.values || wants.last || wants.quantiles,
+            has_own_value: matches!(FieldRef::parse(&read.value), FieldRef::Value),
+            slices: &query.plan.slices,
+            last: None,
+            groups: GroupsSeen {
+                groups,
+                numbers: HashMap::new(),
+                key: Vec::new(),
+                fields: read.fields.len(),
             },
-        )?;
+            cells: CellMap::new(dense, query.plan.buckets, query.cells_max),
+            beyond: 0,
+            is_cut: pinned.kept_since_ms() > Some(asked.from_ms),
+        };
+        let open = |kept: &KeptFile| open.get(&kept.file.name).cloned();
+        match counter.needs() {
+            Some(needs) => pinned.count(&asked, &needs, &open, should_stop, &mut counter)?,
+            None => pinned.read(&asked, &open, should_stop, &mut |raw| counter.add_event(raw))?,
+        }
+        let Counter { groups, cells, beyond, is_cut, .. } = counter;
         Ok(PartialAnswer {
             groups: groups.groups.all,
             cells: cells.into_cells(),
             metric_known,
-            other: OtherEvents { counted: groups.beyond, ..OtherEvents::default() },
+            other: OtherEvents { counted: beyond, ..OtherEvents::default() },
             is_cut,
             ..PartialAnswer::default()
         })

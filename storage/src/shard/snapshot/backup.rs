@@ -71,6 +71,9 @@ pub struct Destination<'a> {
 pub fn rewrite_manifest(manifest: &[u8], to: &Destination<'_>) -> Result<Vec<u8>, StorageError> {
     let (mut manifest, _) = Manifest::decode(Path::new(NAME), manifest)?;
     manifest.settings.dedup_horizon_ms = to.dedup_horizon_ms;
+    if let Some(journeys) = &mut manifest.journeys {
+        journeys.release();
+    }
     for kept in manifest.windows.history.files.iter_mut().filter(|kept| kept.here.is_none()) {
         // The storage class belongs to the old store.
         kept.class = None;

@@ -15,6 +15,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 use crate::StorageError;
 use crate::dedup::DedupManifest;
 use crate::files::FileRef;
+use crate::journeys::JourneysManifest;
 use crate::profiles::ProfilesManifest;
 use crate::raw::RawManifest;
 use crate::shard::Counters;
@@ -41,7 +42,9 @@ const VERSION_REPLAYS: u32 = 7;
 /// 8: superseded windows in history files; written if there are any.
 const VERSION_SUPERSEDED: u32 = 8;
 /// 9: deleted raw events; written if there are any.
-const VERSION: u32 = 9;
+const VERSION_TAKEN: u32 = 9;
+/// 10: journey rows; written if they are stored.
+const VERSION: u32 = 10;
 const VERSION_MIN: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Offset from which the CRC covers the manifest.
@@ -70,6 +73,8 @@ pub struct Manifest {
     pub windows: WindowsManifest,
     #[serde(default, skip_serializing_if = "RawManifest::is_none")]
     pub raw: RawManifest,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journeys: Option<JourneysManifest>,
     #[serde(default, skip_serializing_if = "ProfilesManifest::is_none")]
     pub profiles: ProfilesManifest,
     #[serde(default, skip_serializing_if = "ReplaysManifest::is_none")]
@@ -92,7 +97,11 @@ impl Manifest {
             .chain(self.dedup.files())
             .chain(self.changes.files())
             .chain(self.windows.files());
-        of_windows.chain(self.raw.files()).chain(self.profiles.files()).chain(self.replays.files())
+        of_windows
+            .chain(self.raw.files())
+            .chain(self.profiles.files())
+            .chain(self.replays.files())
+            .chain(self.journeys.iter().flat_map(JourneysManifest::files))
     }
 
     /// The lowest format version that can express the content.
@@ -100,8 +109,9 @@ impl Manifest {
         let has_moved =
             !self.windows.history.is_none() || self.keys.changes > 0 || self.used_keys.is_some();
         match (has_moved, self.answers.is_empty()) {
+            _ if self.journeys.is_some() => VERSION,
             _ if self.raw.has_taken() || self.dedup.forgotten.is_some() || self.replays.takes() => {
-                VERSION
+                VERSION_TAKEN
             }
             _ if !self.windows.history.superseded.is_empty() => VERSION_SUPERSEDED,
             _ if !self.replays.is_none() => VERSION_REPLAYS,

@@ -146,7 +146,13 @@ impl Store {
     fn ask(&self, state: &ShardState, query: &ShardQuery) -> PartialAnswer {
         let mut prepared = state.prepare(query);
         assert!(prepared.open_history(&|kept| self.open(kept)).is_empty());
-        PartialAnswer::with_cells_only(prepared.run(&|| false).expect("answers"))
+        let answer = PartialAnswer::with_cells_only(prepared.run(&|| false).expect("answers"));
+        let (mut warm, mut cold) = (false, false);
+        state.prepare(query).open_history(&|_| None).iter().for_each(|kept| {
+            *(if kept.is_stored() { &mut cold } else { &mut warm }) = true;
+        });
+        assert_eq!((answer.tiers.warm, answer.tiers.cold), (warm, cold));
+        answer
     }
 }
 

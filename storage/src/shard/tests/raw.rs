@@ -273,9 +273,9 @@ fn a_query_that_would_read_too_much_is_refused_before_it_opens_a_file() {
             allows_gaps: false,
         })
     };
-    state.windows.add_files(&[large("a")], b"");
+    state.windows.add_files(&[large("a")], &bytes::Bytes::new());
     assert_eq!(ask(&state, BASE_MS).open_events(None, &|_| None).len(), 1, "one is fetched");
-    state.windows.add_files(&[large("b")], b"");
+    state.windows.add_files(&[large("b")], &bytes::Bytes::new());
     let mut query = ask(&state, BASE_MS);
     assert!(query.open_events(None, &|_| panic!("a file is opened")).is_empty());
     assert_eq!(
@@ -420,4 +420,69 @@ fn repeated_events_of_a_batch_are_kept_once() {
         model.step(&mut state, &files, &step);
     }
     assert_eq!(ids(&state), [1, 2, 3]);
+}
+
+/// A shard whose history files have one event each. They are named by their positions.
+fn with_small_files(kept_ms: Option<u64>, small: &[HistoryFile]) -> ShardState {
+    let mut state = configured(kept_ms);
+    state.apply(2, &batch(BASE_MS, 0..small.len() as u64)).expect("applies");
+    save(&mut state, &simulated().1);
+    let named =
+        |(file, at): (&HistoryFile, u8)| HistoryFile { name: at.to_string(), ..file.clone() };
+    let files = small.iter().zip(0..).map(named).collect();
+    let entry = state.leaving_raw(0).expect("some are there").entry(files);
+    state.apply(3, &encode_history(BASE_MS, &entry, &vec![b"x"; small.len()])).expect("applies");
+    state
+}
+
+fn to_merge(state: &ShardState, now_ms: i64, passed_over: &str) -> String {
+    let found = state.mergeable_raw(now_ms, |name| name != passed_over);
+    found.iter().flat_map(|(_, files)| files).map(|kept| kept.file.name.as_str()).collect()
+}
+
+#[test]
+fn small_files_are_merged_within_a_tenant_a_month_and_a_period_of_arrival() {
+    let (day_ms, one) = (Grain::Day.ceil(BASE_MS), parquet("", 1));
+    let at = |ms: i64| HistoryFile { arrived_ms: Some(day_ms + ms), ..one.clone() };
+    let files = [
+        at(0),
+        at(HOUR_MS - 1),
+        at(DAY_MS - 1),
+        at(DAY_MS),
+        HistoryFile { tenant: "other".to_owned(), ..at(0) },
+        HistoryFile { from_ms: BASE_MS - 31 * DAY_MS, ..at(0) },
+        HistoryFile { events: 20_000, ..at(0) },
+    ];
+    let (state, later_ms) = (with_small_files(None, &files), day_ms + 2 * DAY_MS);
+    assert_eq!(to_merge(&state, day_ms + DAY_MS - 1, ""), "", "more may come");
+    assert_eq!(to_merge(&state, later_ms, ""), "012");
+    assert_eq!(to_merge(&state, later_ms, "1"), "02");
+    let state = with_small_files(Some(7 * DAY_MS as u64), &files);
+    assert_eq!(to_merge(&state, later_ms, ""), "01", "a day is too much for a short retention");
+    let state = with_small_files(None, &vec![at(0); 8]);
+    assert_eq!(to_merge(&state, day_ms, ""), "01234567", "many files do not wait");
+}
+
+#[test]
+fn a_merge_of_raw_files_only_applies_if_it_keeps_exactly_their_events() {
+    let merge = |state: &mut ShardState, names: [&str; 2], events: u64| {
+        let what =
+            Move::Merge { names: names.map(str::to_owned).into(), file: parquet("m", events) };
+        assert_eq!(what.format(), 19, "older builds would keep the small files");
+        let entry = encode_history(BASE_MS, &HistoryEntry { number: state.moves(), what }, &[b"x"]);
+        state.apply(state.applied_index() + 1, &entry).expect("applies");
+        state.kept_files().map(|kept| kept.file.name.clone()).collect::<String>()
+    };
+    let mut state = with_small_files(Some(DAY_MS as u64), &vec![parquet("", 1); 3]);
+    assert_eq!(merge(&mut state, ["0", "expired"], 1), "012");
+    assert_eq!(merge(&mut state, ["0", "1"], 3), "012");
+    assert_eq!(merge(&mut state, ["0", "1"], 2), "2m");
+    assert_eq!(to_merge(&state, BASE_MS + HOUR_MS, ""), "2m");
+
+    let days = tallymesh_protocol::replay::Days { from_ms: BASE_MS, to_ms: BASE_MS + DAY_MS };
+    state.windows.supersede_raw("default", &[days]);
+    assert_eq!(to_merge(&state, BASE_MS + HOUR_MS, ""), "", "they have to be rewritten first");
+    assert_eq!(merge(&mut state, ["2", "m"], 3), "2m");
+    state.apply(state.applied_index() + 1, &encode_tick(BASE_MS + 2 * DAY_MS)).expect("applies");
+    assert_eq!((state.kept_files().count(), state.stats().raw.expired), (0, 3));
 }

@@ -1,19 +1,22 @@
 //! Selects the blocks to move into history files, and sorts their windows as files need them.
 
 use std::collections::BTreeMap;
+use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::{Accumulator, IdentitySet};
+use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Wants, coupon_of};
 use tallymesh_protocol::history::{LEAVING_PARTITIONS_MAX, LeavingBlocks, Move};
 use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 
 use super::FileKeys;
 use crate::windows::WindowStore;
-use crate::windows::block::Block;
 use crate::windows::block::add::add_window;
+use crate::windows::block::columns::Identities;
+use crate::windows::block::{Block, WindowRef};
 use crate::windows::partition::Partition;
 use crate::windows::scan::{ALL, WindowRow};
 
@@ -26,6 +29,8 @@ const LEAVING_SHARE: u64 = 16;
 /// A partition of daily windows covers a month. To free its keys earlier, it can be moved once
 /// nothing has been written to it for this long.
 const QUIET_MS: i64 = HOUR_MS;
+/// Number of windows that are fetched into the processor's cache together.
+const FETCHED_WINDOWS: usize = 64;
 
 /// Blocks that can be moved, at one log index.
 pub struct Leaving {
@@ -321,4 +326,73 @@ impl LeavingFiles<'_> {
             Some(WindowRow { key, start_ms, values })
         })
     }
+
+    fn window(&self, place: &Place) -> WindowRef<'_> {
+        self.blocks[place.block as usize].columns().window(place.window as usize, place.start_ms)
+    }
+
+    /// Brings windows into the processor's cache, and returns their number. Those of one metric are
+    /// scattered, and this way it waits for all of them at once.
+    fn fetch(&self, places: &[Place]) -> usize {
+        let first = |identities| match identities {
+            Identities::List(hashes) => hashes.first().map(|hash| hash.to_native()),
+            Identities::Sketch(_) => None,
+        };
+        for window in places.iter().map(|place| self.window(place)) {
+            black_box((window.values(), first(window.users()), first(window.sessions())));
+        }
+        places.len()
+    }
+
+    /// Passes the windows of [`Self::rows`] to `each`. If a window has few users, or few sessions,
+    /// they are not in its row but come beside it, as sorted coupons without duplicates. That saves
+    /// building a set for each.
+    ///
+    /// # Errors
+    /// Errors of `each`.
+    pub fn each_row<E>(
+        &self,
+        file: &LeavingFile,
+        mut each: impl FnMut(&WindowRow, [Option<&[u32]>; 2]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let places = self.places.get(file.windows.clone()).unwrap_or_default();
+        let (mut users, mut sessions) = (Vec::new(), Vec::new());
+        let (mut ahead, mut fetched) = (places.chunks(FETCHED_WINDOWS), 0);
+        for parts in places.chunk_by(|a, b| (a.key, a.start_ms) == (b.key, b.start_ms)) {
+            let Place { key, start_ms, .. } = parts[0];
+            if fetched < parts.len() {
+                fetched += ahead.next().map_or(0, |places| self.fetch(places));
+            }
+            fetched = fetched.saturating_sub(parts.len());
+            let windows = parts.iter().map(|place| self.window(place));
+            let users = coupons(windows.clone().map(|window| window.users()), &mut users);
+            let sessions = coupons(windows.clone().map(|window| window.sessions()), &mut sessions);
+            let wants = Wants { users: users.is_none(), sessions: sessions.is_none(), ..ALL };
+            let mut row = WindowRow { key, start_ms, values: Accumulator::default() };
+            windows.for_each(|window| add_window(&mut row.values, window, wants));
+            each(&row, [users, sessions])?;
+        }
+        Ok(())
+    }
+}
+
+/// The coupons of the parts of a window. `None` if they may be too many for a list.
+fn coupons<'b, 'c>(
+    parts: impl Iterator<Item = Identities<'b>>,
+    coupons: &'c mut Vec<u32>,
+) -> Option<&'c [u32]> {
+    coupons.clear();
+    for part in parts {
+        match part {
+            Identities::List(hashes)
+                if coupons.len() + hashes.len() <= WINDOW_EXACT_ENTRIES_MAX =>
+            {
+                coupons.extend(hashes.iter().map(|hash| coupon_of(hash.to_native())));
+            }
+            _ => return None,
+        }
+    }
+    coupons.sort_unstable();
+    coupons.dedup();
+    Some(coupons)
 }

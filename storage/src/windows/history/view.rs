@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::query::answer::Tiers;
 use tallymesh_protocol::query::request::Slice;
 
 use super::{FileKeys, KeptFile};
@@ -79,6 +80,13 @@ impl WindowStore {
 impl HistoryView {
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
+    }
+
+    /// The tiers that the files are in.
+    pub fn tiers(&self) -> Tiers {
+        let has =
+            |is_stored: bool| self.parts.iter().any(|part| part.kept.is_stored() == is_stored);
+        Tiers { hot: false, warm: has(false), cold: has(true) }
     }
 
     /// Opens the files that are not open yet, and returns those that are not on this machine.

@@ -127,6 +127,11 @@ impl CellMap {
         Ok(&mut self.cells[self.last.2].values)
     }
 
+    /// Whether there are cells. Plain counts are none.
+    pub(crate) fn has_cells(&self) -> bool {
+        !self.cells.is_empty()
+    }
+
     /// The cells in order of their first use.
     pub fn into_cells(self) -> Vec<Cell> {
         let (mut cells, counts) = self.finish(|sets| Arc::new(IdentitySet::union(sets)));

@@ -501,7 +501,7 @@ fn a_month_with_few_events_does_not_keep_later_ones_in_memory() {
     (0..8).for_each(|turn| store.tick(now + turn * 2 * LATENESS_MS));
     let bytes_max = store.stats().bytes / 4;
     while let Some(leaving) = store.leaving(bytes_max, None) {
-        assert!(store.apply_move(&leaving.into_move(Vec::new()), &[]));
+        assert!(store.apply_move(&leaving.into_move(Vec::new()), &bytes::Bytes::new()));
     }
     // Each grain may keep a remainder in memory that is too small for a file.
     assert!(

@@ -1,7 +1,9 @@
-//! Rows for funnels, sessions, retention and paths: one per event, ordered by person. They are
-//! built from the raw events of the shards that this node leads.
+//! Rows for funnels, sessions, retention and paths: one per event, ordered by person. This
+//! module makes them of the raw events of the shards that this node leads; `stored` reads those
+//! that shards store.
 
 pub mod row_cache;
+mod stored;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -225,6 +227,11 @@ impl LocalShards {
         for question in self.inner.rows.recent(self.options().clock.wall_ms()) {
             if self.inner.rows.is_crowded() {
                 break;
+            }
+            let stores_rows =
+                || self.shard(shard).is_some_and(|own| own.stats().journeys.is_some());
+            if question.asked.fits_stored_rows() && stores_rows() {
+                continue;
             }
             let asked = Arc::new(question.asked);
             // Use only files on this node: otherwise rows that do not stay in memory would be

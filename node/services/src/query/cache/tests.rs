@@ -56,6 +56,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         rounded: false,
         compared: None,
         late_open: None,
+        lacks_only_gaps: false,
         watermark: None,
         freshness_ms: 3,
         error: Default::default(),

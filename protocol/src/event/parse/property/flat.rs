@@ -1,13 +1,15 @@
 //! Reads a few properties from each of many events. Most objects are flat and have no escapes, so
 //! searching for a name is much faster than scanning all members.
 
+use std::ops::Range;
+
 use memchr::memchr2;
 use memchr::memmem::Finder;
 
-use super::{Found, PropertyReader};
+use super::{Found, PropertyReader, find};
 use crate::event::Event;
 use crate::event::parse::scan::Scanner;
-use crate::event::parse::token::Token;
+use crate::event::parse::token::{Kind, Token};
 use crate::limits::JSON_DEPTH_MAX;
 
 /// Maximum number of names to search for. With more, one pass over all members is faster.
@@ -56,8 +58,84 @@ impl PropertyReader {
     }
 }
 
+/// Makes signatures of some properties, for the events of one batch. If two events have the same
+/// signature, [`PropertyReader::text`] and [`PropertyReader::number`] return the same for both.
+pub struct PropertySigner<'a> {
+    names: &'a PropertyNames,
+    /// The properties of all events, one object after the other.
+    texts: &'a str,
+    are_flat: bool,
+    /// For each name, where the last search found it. The search that shows that an event does not
+    /// have a name twice also finds it in the next event.
+    found: [usize; LOOKED_FOR_MAX],
+    tokens: Vec<Token>,
+}
+
+impl<'a> PropertySigner<'a> {
+    pub fn new(names: &'a PropertyNames, texts: &'a str) -> Self {
+        // A nested object never follows a closing brace. The loop has no exit, so that it is
+        // vectorised.
+        let pairs = texts.as_bytes().iter().zip(texts.as_bytes().get(1..).unwrap_or_default());
+        let odd = pairs.fold(0, |odd, (before, byte)| {
+            odd | u8::from(*byte == b'\\') | (u8::from(*byte == b'{') & u8::from(*before != b'}'))
+        });
+        Self { names, texts, are_flat: odd == 0, found: [0; LOOKED_FOR_MAX], tokens: Vec::new() }
+    }
+
+    /// Appends the signature of the object at `range`, which is empty if the event has none. Events
+    /// must be signed in the order of their texts. `None` if the range is invalid.
+    #[inline]
+    pub fn sign(&mut self, range: Range<usize>, out: &mut Vec<u8>) -> Option<()> {
+        let text = self.texts.get(range.clone())?;
+        if self.names.quoted.is_empty() || !(self.are_flat || is_flat(text)) {
+            self.sign_any(text, out);
+            return Some(());
+        }
+        for (name, found) in self.names.quoted.iter().zip(&mut self.found) {
+            // Positions are counted from the beginning of the object, and its brace is passed over.
+            let (mut last, mut at) = (Token::default(), 1);
+            while at < text.len() {
+                let from = range.start + at;
+                if *found < from {
+                    let rest = &self.texts.as_bytes()[from..];
+                    *found = from + name.find(rest).unwrap_or(rest.len());
+                }
+                at = *found - range.start + name.needle().len();
+                if at >= text.len() {
+                    break;
+                }
+                let mut scanner = Scanner::new(text, at)?;
+                if scanner.take_solid(b':').is_some() {
+                    last = scanner.value(JSON_DEPTH_MAX).unwrap_or_default();
+                    at = scanner.at;
+                }
+            }
+            sign(last, text, out);
+        }
+        Some(())
+    }
+
+    fn sign_any(&mut self, text: &str, out: &mut Vec<u8>) {
+        self.tokens.clear();
+        self.tokens.resize(self.names.all.len(), Token::default());
+        find(text, Token::default(), &self.names.all, &mut self.tokens);
+        self.tokens.iter().for_each(|token| sign(*token, text, out));
+    }
+}
+
+/// Appends the kind of a value, its length and its text.
+#[inline(always)]
+fn sign(token: Token, text: &str, out: &mut Vec<u8>) {
+    // Arrays and objects are neither texts nor numbers, whatever is in them.
+    let token =
+        if matches!(token.kind(), Kind::Array | Kind::Object) { Token::default() } else { token };
+    out.extend_from_slice(&((token.len() as u64) << 8 | token.kind() as u64).to_le_bytes());
+    out.extend_from_slice(token.of(text).as_bytes());
+}
+
 /// Whether the text is an object without nested objects or escapes. Then a string followed by a
 /// colon is the name of a member.
+#[inline]
 fn is_flat(text: &str) -> bool {
     text.as_bytes()
         .split_first()
@@ -77,4 +155,42 @@ fn member(text: &str, name: &Finder<'_>) -> Token {
         }
     }
     last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signature_is_that_of_the_members_whatever_the_other_events_are() {
+        let flat = [
+            r#"{"page":"/a","n":1}"#,
+            "",
+            r#"{"n":"page","list":["page","n"]}"#,
+            r#"{"page":"/a", "page" : "/b"}"#,
+            "{}",
+            r#"{"x":"}{","}{":2,"n":"1"}"#,
+            r#"{"n":1.0,"page":null}"#,
+            r#"{"page":true}"#,
+        ];
+        let names = PropertyNames::new(["page", "n", "}{", "none"].map(str::to_owned).into());
+        for odd in ["", r#"{"in":{"page":"/inner"}}"#, r#"{"p\u0061ge":"/a"}"#] {
+            let objects = [&flat[..], &[odd], &flat[..]].concat();
+            let texts = objects.concat();
+            // Events of other names are passed over.
+            for step in 1..4 {
+                let (mut signer, mut end) = (PropertySigner::new(&names, &texts), 0);
+                assert_eq!(signer.are_flat, odd.is_empty());
+                for (at, object) in objects.iter().enumerate() {
+                    end += object.len();
+                    if at % step == 0 {
+                        let (mut signed, mut right) = (Vec::new(), Vec::new());
+                        signer.sign(end - object.len()..end, &mut signed).expect("in range");
+                        signer.sign_any(object, &mut right);
+                        assert_eq!(signed, right, "{object}");
+                    }
+                }
+            }
+        }
+    }
 }

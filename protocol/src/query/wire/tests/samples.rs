@@ -107,6 +107,7 @@ pub(super) fn sample_answers() -> Vec<(ShardId, ShardResult)> {
         other,
         is_cut: true,
         gaps: Vec::new(),
+        tiers: crate::query::answer::Tiers::default(),
     };
     let problem =
         Problem::new(ErrorCode::ShardUnavailable, "no leader is known").retry_after_ms(250);
@@ -258,6 +259,7 @@ pub(super) fn answers() -> impl Strategy<Value = Vec<(ShardId, ShardResult)>> {
                         other,
                         is_cut: !other.names_beyond,
                         gaps: Vec::new(),
+                        tiers: crate::query::answer::Tiers::default(),
                         ..answer_of(events, wants, dimensions)
                     })
                 };

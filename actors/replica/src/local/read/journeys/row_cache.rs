@@ -8,7 +8,7 @@ use std::time::Duration;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::query::journeys::{Pattern, ShardRowsQuery, TheirRuns};
+use tallymesh_protocol::query::journeys::{Pattern, ShardRowsQuery, StoredRuns, TheirRuns};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::journeys::KnownRows;
@@ -22,6 +22,9 @@ const RECENT_MAX: usize = 8;
 /// current day.
 const EXPECTED_MS: i64 = 8 * DAY_MS;
 
+/// Takes the place of the properties in the key for stored rows. No property has an empty name.
+pub static STORED: [String; 1] = [String::new()];
+
 /// The cache key: shard, tenant, and the properties that distinguish events.
 type Key = (u16, String, Vec<String>);
 
@@ -30,6 +33,8 @@ pub struct CachedRows {
     pub rows: Arc<Mutex<KnownRows>>,
     /// Rows received from another node while it leads the shard.
     pub remote_runs: Arc<Mutex<TheirRuns>>,
+    /// Stored rows that another node has sent. Only the entry for [`STORED`] has any.
+    pub stored_runs: Mutex<StoredRuns>,
     kib: AtomicU32,
 }
 
@@ -77,7 +82,8 @@ impl RowCache {
         Self { rows, recent: Default::default() }
     }
 
-    fn bytes_max(&self) -> u64 {
+    /// Returns the capacity of the cache, in bytes.
+    pub fn bytes_max(&self) -> u64 {
         self.rows.policy().max_capacity().unwrap_or_default() << 10
     }
 
@@ -139,7 +145,12 @@ impl RowCache {
     pub fn get(&self, shard: ShardId, tenant: &str, properties: &[String]) -> Arc<CachedRows> {
         let new = || {
             let rows = Arc::new(Mutex::new(KnownRows::new(tenant, properties)));
-            Arc::new(CachedRows { rows, remote_runs: Arc::default(), kib: AtomicU32::new(1) })
+            Arc::new(CachedRows {
+                rows,
+                remote_runs: Arc::default(),
+                stored_runs: Mutex::default(),
+                kib: AtomicU32::new(1),
+            })
         };
         self.rows.get_with((shard.0, tenant.to_owned(), properties.to_vec()), new)
     }

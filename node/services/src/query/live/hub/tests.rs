@@ -63,6 +63,7 @@ impl Source for Fake {
                 rounded: false,
                 compared: None,
                 late_open: None,
+                lacks_only_gaps: false,
                 watermark: None,
                 freshness_ms: 0,
                 error: BTreeMap::new(),

@@ -1,0 +1,222 @@
+//! Brings journey rows from the shards that this node leads to the shards of their people
+//! ([`tallymesh_protocol::parcel`]), and makes those that are missing from raw events.
+//!
+//! All state is in the shards, and every message may be sent twice. So a new leader simply does
+//! what it finds due.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::limits::PART_BYTES_MAX;
+use tallymesh_protocol::parcel::{Envelope, Message};
+use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
+use tallymesh_storage::journeys::{FileNumbers, JourneyStats, SealedParcel};
+use tokio::time::Instant;
+
+use super::{Inner, ShardRouter};
+
+/// Name of the actor in the supervision tree.
+const PARCELS: &str = "journey-rows";
+/// Pause between two rounds: usually, while there is more to do, and after a failure.
+const PAUSE: Duration = Duration::from_millis(250);
+const PAUSE_BUSY: Duration = Duration::from_millis(10);
+const PAUSE_FAILED: Duration = Duration::from_secs(2);
+/// Time limit for a message, and for reading the raw events of one.
+const SEND_TIME_MAX: Duration = Duration::from_secs(10);
+const READ_TIME_MAX: Duration = Duration::from_secs(30);
+/// Number of shards whose parcels are sent at the same time, and of parcels for each in a round.
+const SHARDS_AT_ONCE: usize = 8;
+const PARCELS_AT_ONCE: usize = 8;
+/// A shard merges its small blocks when it has received this many rows, and then none for this many
+/// milliseconds. While rows keep coming, its snapshots do that in their own time.
+const COMPACT_ROWS_MIN: u64 = 1 << 15;
+const COMPACT_QUIET_MS: i64 = 3_000;
+/// A parcel is an entry in the log of every shard. With more shards than this, parcels stay open
+/// longer, so that a quiet cluster writes no more entries than one of this size.
+const SHARDS_USUAL: i64 = 16;
+
+/// What the leader of a shard does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Duty {
+    Deliver,
+    Backfill,
+    Tell(Message),
+}
+
+/// A parcel stays open as long as a window does, but between a second and a minute.
+fn duty(stats: &JourneyStats, lateness_ms: u64, shards: u16, now_ms: i64) -> Option<Duty> {
+    let slower = (i64::from(shards) / SHARDS_USUAL).max(1).pow(2);
+    let open_ms = (lateness_ms.clamp(1_000, MINUTE_MS as u64) as i64 * slower).min(HOUR_MS);
+    let age_ms = |since_ms: i64| now_ms.saturating_sub(since_ms);
+    if stats.sealed_parcels > 0 {
+        Some(Duty::Deliver)
+    } else if stats.opened_ms.is_some_and(|opened_ms| age_ms(opened_ms) >= open_ms) {
+        Some(Duty::Tell(Message::Seal))
+    } else if stats.unfilled > 0 {
+        Some(Duty::Backfill)
+    } else {
+        let is_quiet = age_ms(stats.received_ms) >= COMPACT_QUIET_MS;
+        (is_quiet && stats.uncompacted_rows >= COMPACT_ROWS_MIN)
+            .then_some(Duty::Tell(Message::Compact))
+    }
+}
+
+pub(super) fn start(inner: &Arc<Inner>) {
+    let router = Arc::downgrade(inner);
+    inner.services.supervisor.spawn(PARCELS, move |mut context| {
+        let router = router.clone();
+        async move {
+            let (mut pause, mut known) = (PAUSE, BTreeMap::new());
+            while context.pause(pause).await {
+                let Some(inner) = router.upgrade() else { return };
+                let router = ShardRouter { inner };
+                let Some(next) = context.wait(router.tend_rows(&mut known)).await else { return };
+                pause = next;
+            }
+        }
+    });
+}
+
+impl ShardRouter {
+    /// Does what is due in each shard that this node leads. Returns the pause until the next round.
+    async fn tend_rows(&self, known: &mut BTreeMap<ShardId, FileNumbers>) -> Duration {
+        let (lateness_ms, now_ms) = (self.agreed().settings().lateness_ms, self.clock().wall_ms());
+        let due = |(shard, leads): (ShardId, bool)| {
+            let stats = self.local().shard(shard).filter(|_| leads)?.stats().journeys?;
+            Some((shard, stats, duty(&stats, lateness_ms, self.shards(), now_ms)?))
+        };
+        let due: Vec<_> = self.local().copies().into_iter().filter_map(due).collect();
+        if due.is_empty() {
+            known.clear();
+            return PAUSE;
+        }
+        if !self.local().has_room_for(PART_BYTES_MAX as u64) {
+            return PAUSE_FAILED;
+        }
+        let perform = |(shard, stats, duty): (ShardId, JourneyStats, Duty)| {
+            let mut known = if duty == Duty::Backfill { known.remove(&shard) } else { None };
+            async move {
+                let done = match duty {
+                    Duty::Deliver => self.deliver(shard).await,
+                    Duty::Backfill => self.backfill(shard, known.get_or_insert_default()).await,
+                    Duty::Tell(message) => self.tell(shard, stats.generation, message).await,
+                };
+                (
+                    shard,
+                    known,
+                    done,
+                    duty != Duty::Deliver || stats.sealed_parcels > 1 || stats.unfilled > 0,
+                )
+            }
+        };
+        let work: Vec<_> = due.into_iter().map(perform).collect();
+        let all: Vec<_> =
+            futures::stream::iter(work).buffer_unordered(SHARDS_AT_ONCE).collect().await;
+        let mut pause = PAUSE_FAILED;
+        for (shard, numbers, done, has_more) in all {
+            known.extend(numbers.map(|numbers| (shard, numbers)));
+            match done {
+                Ok(()) => pause = pause.min(if has_more { PAUSE_BUSY } else { PAUSE }),
+                // Queries read the rows where they are meanwhile, and `/metrics` has their number.
+                Err(why) => tracing::debug!(%shard, why, "journey rows have to wait"),
+            }
+        }
+        pause
+    }
+
+    /// Sends the oldest parcels of a shard. Each must have reached all shards before the next one
+    /// is sent, because a shard takes anything older than its last piece for a repetition.
+    async fn deliver(&self, shard: ShardId) -> Result<(), String> {
+        let until = Instant::now() + SEND_TIME_MAX;
+        let sealed = self.look(shard, until, |state| state.sealed_parcels(PARCELS_AT_ONCE)).await;
+        let Some((generation, parcels)) = sealed.map_err(|problem| problem.detail)? else {
+            return Ok(());
+        };
+        let (mut delivered, mut sent) = (None, Ok(()));
+        for sealed in parcels {
+            let (id, shards) = (sealed.id, self.shards());
+            let split = move || pieces_of(&sealed, generation, shard, shards);
+            let pieces = self.local().options().blocking.run(split).await?;
+            sent = self.send_messages((0..).map(ShardId).zip(pieces).collect()).await;
+            if sent.is_err() {
+                break;
+            }
+            delivered = Some(id);
+        }
+        if let Some(id) = delivered {
+            self.tell(shard, generation, Message::Delivered { id }).await?;
+        }
+        sent
+    }
+
+    async fn backfill(&self, shard: ShardId, known: &mut FileNumbers) -> Result<(), String> {
+        let (agreed, until) = (self.agreed(), Instant::now() + READ_TIME_MAX);
+        let identities = move |tenant: &str| agreed.identities(&Tenant::new(tenant));
+        let message = self.local().backfill_message(self, shard, known, identities, until).await;
+        let message = message.map_err(|problem| problem.detail)?.ok_or("a replay is running")?;
+        self.send_messages(vec![(shard, message)]).await
+    }
+
+    async fn tell(&self, shard: ShardId, generation: u64, message: Message) -> Result<(), String> {
+        self.send_messages(vec![(shard, Envelope { generation, message }.encode())]).await
+    }
+
+    /// Sends a message about journey rows to all shards. Does nothing if they store none.
+    ///
+    /// # Errors
+    /// Some shard did not take it. The error is text for operators.
+    pub async fn tell_about_rows(&self, message: Message) -> Result<(), String> {
+        let Some(settings) = self.agreed().settings().journeys else { return Ok(()) };
+        let bytes = Envelope { generation: settings.generation, message }.encode();
+        self.send_messages((0..self.shards()).map(|at| (ShardId(at), bytes.clone())).collect())
+            .await
+    }
+
+    async fn send_messages(&self, messages: Vec<(ShardId, Vec<u8>)>) -> Result<(), String> {
+        let shards: Vec<ShardId> = messages.iter().map(|(shard, _)| *shard).collect();
+        let parts = messages.into_iter().map(|(shard, bytes)| (shard, bytes.into())).collect();
+        for (shard, outcome) in shards.into_iter().zip(self.append(parts, SEND_TIME_MAX).await) {
+            let outcome = outcome.map_err(|error| error.to_string())?;
+            if outcome.counted + outcome.duplicates == 0 {
+                return Err(format!("shard {shard} does not take it at the moment"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The messages that deliver a parcel, one for each shard.
+fn pieces_of(sealed: &SealedParcel, generation: u64, source: ShardId, shards: u16) -> Vec<Vec<u8>> {
+    let (SealedParcel { id, previous, .. }, parcel) = (sealed, sealed.parcel());
+    let message = Message::Piece {
+        source: source.0,
+        id: *id,
+        previous: *previous,
+        is_removal: parcel.is_removal,
+    };
+    let mut pieces = vec![Envelope { generation, message }.encode(); shards.into()];
+    parcel.split(&mut pieces);
+    pieces
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sealed_parcels_go_first_and_large_clusters_seal_less_often() {
+        let open = JourneyStats { opened_ms: Some(0), ..JourneyStats::default() };
+        let seal = Some(Duty::Tell(Message::Seal));
+        assert_eq!([59_999, 60_000].map(|now_ms| duty(&open, 120_000, 16, now_ms)), [None, seal]);
+        assert_eq!([239_999, 240_000].map(|now_ms| duty(&open, 120_000, 32, now_ms)), [None, seal]);
+        let behind = JourneyStats { sealed_parcels: 1, unfilled: 9, ..open };
+        assert_eq!(duty(&behind, 0, 16, HOUR_MS), Some(Duty::Deliver));
+        let filled = JourneyStats { uncompacted_rows: COMPACT_ROWS_MIN, ..JourneyStats::default() };
+        let compact = Some(Duty::Tell(Message::Compact));
+        assert_eq!([2_999, 3_000].map(|now_ms| duty(&filled, 0, 16, now_ms)), [None, compact]);
+    }
+}

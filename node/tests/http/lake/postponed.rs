@@ -1,0 +1,115 @@
+//! A file that cannot be moved to its storage class is postponed, and other files do not wait.
+
+use std::path::PathBuf;
+
+use axum::body::Bytes;
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::response::IntoResponse;
+use tokio::sync::mpsc;
+
+use super::archived::serve;
+use super::small_files::add_file;
+use super::{NEW_YEAR_MS, roomy};
+use crate::http::harness::{TestNode, answer, client, in_time};
+use crate::http::process::Running;
+
+const CLASSES: &str = r#"lake.storage_class={ 1d = "GLACIER_IR" }"#;
+/// The folders of the two files in each test.
+const DECEMBER: &str = "month=2025-12";
+const JANUARY: &str = "month=2026-01";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    DecemberIsArchived,
+    RefusesClasses,
+}
+
+/// The folder of a file that a node tried to upload, and whether it asked for a storage class.
+type Upload = (&'static str, bool);
+
+/// Serves a directory as a bucket. Returns its URL, and the uploads of files as they come.
+async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receiver<Upload>) {
+    let (uploaded, uploads) = mpsc::channel(16);
+    let respond = move |method: Method, uri: Uri, asked: HeaderMap, body: Bytes| {
+        let key = uri.path().trim_start_matches("/bucket/").replace("%3D", "=");
+        let (path, has_class) = (dir.join(&key), asked.contains_key("x-amz-storage-class"));
+        let month = [DECEMBER, JANUARY].into_iter().find(|month| key.contains(month));
+        if let Some(month) = month.filter(|_| method == Method::PUT) {
+            // The test may be over.
+            let _ = uploaded.try_send((month, has_class));
+        }
+        let refusal = |status: StatusCode, code: &str| {
+            (status, format!("<Error><Code>{code}</Code></Error>")).into_response()
+        };
+        let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
+        std::future::ready(if has_class && fault == Fault::RefusesClasses {
+            refusal(StatusCode::BAD_REQUEST, "InvalidStorageClass")
+        } else if method == Method::PUT {
+            std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+            std::fs::write(&path, body).expect("writes");
+            (headers, "").into_response()
+        } else if month == Some(DECEMBER) && fault == Fault::DecemberIsArchived {
+            refusal(StatusCode::FORBIDDEN, "InvalidObjectState")
+        } else if let Ok(content) = std::fs::read(&path) {
+            (headers, content).into_response()
+        } else {
+            StatusCode::NOT_FOUND.into_response()
+        })
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(respond)).await });
+    (format!("s3://bucket?endpoint=http://{address}&region=none"), uploads)
+}
+
+async fn expect_uploads(uploads: &mut mpsc::Receiver<Upload>, expected: &[Upload]) {
+    for expected in expected {
+        assert_eq!(in_time("an upload", uploads.recv()).await, Some(*expected));
+    }
+}
+
+/// The warnings of a node, which has to be healthy and to consider its store usable.
+async fn warnings(running: &Running) -> String {
+    let health = answer(client().get(format!("{}/health", running.url))).await.body;
+    let told = health["warnings"].to_string();
+    assert!(health["status"] == "ok" && !told.contains("cannot be written"), "{health}");
+    told
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_object_that_cannot_be_read_keeps_no_other_file_waiting() {
+    // December goes to a directory, so that it is not in the node's cache. January stays here.
+    let lake = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(|config| {
+        roomy(config);
+        config.lake.url = lake.path().display().to_string();
+    })
+    .await;
+    add_file(&mut node, 1, NEW_YEAR_MS - 1).await;
+    node.config.lake.url.clear();
+    add_file(&mut node, 2, NEW_YEAR_MS).await;
+    node.stop().await;
+
+    let (url, mut uploads) = bucket(lake.path().to_owned(), Fault::DecemberIsArchived).await;
+    let running = serve(&node, &url, &[CLASSES]);
+    expect_uploads(&mut uploads, &[(JANUARY, false), (JANUARY, true)]).await;
+    let told = warnings(&running).await;
+    assert!(told.contains("1 history files cannot") && told.contains("restore-object"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_storage_class_is_postponed_and_shown_in_health() {
+    let lake = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(roomy).await;
+    add_file(&mut node, 1, NEW_YEAR_MS - 1).await;
+    add_file(&mut node, 2, NEW_YEAR_MS).await;
+    node.stop().await;
+
+    let (url, mut uploads) = bucket(lake.path().to_owned(), Fault::RefusesClasses).await;
+    let running = serve(&node, &url, &[CLASSES]);
+    // Both reach the bucket first, and December is not tried again before January's turn.
+    let expected = [(DECEMBER, false), (JANUARY, false), (DECEMBER, true), (JANUARY, true)];
+    expect_uploads(&mut uploads, &expected).await;
+    let told = warnings(&running).await;
+    assert!(told.contains("cannot be moved to GLACIER_IR (lake.storage_class)"), "{told}");
+}

@@ -1,0 +1,183 @@
+//! Journeys from the rows that shards store: without raw events, after they have expired, and when
+//! rows are switched on later, are deleted, or find no room.
+
+use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
+use tallymesh_node::config::Config;
+use tallymesh_node::config::units::{Keep, Period, Share};
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
+use tallymesh_storage::clock::Clock;
+
+use super::{people, send};
+use crate::http::harness::{ForwardClock, TestNode, in_time};
+
+const ROWS: &str = "tallymesh_shard_journey_rows";
+const WAITING: &str = "tallymesh_shard_journey_rows_waiting";
+const FUNNEL: &str = "/v1/funnel?steps=view,signup,buy&window=1h&range=";
+/// What [`visit`] makes of a funnel, and how many events it sends.
+const VISIT: [u64; 3] = [30, 20, 10];
+const VISIT_EVENTS: f64 = 60.0;
+
+/// Parcels are sealed after a second.
+fn prompt(config: &mut Config) {
+    config.windows.lateness = Period::ms(1_000);
+}
+
+/// Thirty visitors look around, twenty of them sign up, and ten of these buy. Everything is sent
+/// twice.
+async fn visit(node: &TestNode, group: &str, at_ms: i64) {
+    let mut events = Vec::new();
+    for person in 0..30 {
+        let (device, user) = (format!("{group}-device-{person}"), format!("{group}-{person}"));
+        let steps = [
+            json!({"event": "view", "anonymous_id": device}),
+            json!({"event": "signup", "anonymous_id": device, "user_id": user}),
+            json!({"event": "buy", "user_id": user}),
+        ];
+        for (at, mut event) in (0..=person % 3).zip(steps) {
+            event["event_id"] = json!(format!("{user}-{at}"));
+            event["timestamp"] = json!(at_ms + at * MINUTE_MS);
+            event["source"] = json!(format!("s{}", (person + at) % 7));
+            events.push(event);
+        }
+    }
+    for _ in 0..2 {
+        send(node, &events).await;
+    }
+}
+
+async fn funnel(node: &TestNode, range: &str) -> (Vec<u64>, Value) {
+    let answer = node.get(&format!("{FUNNEL}{range}")).await.body;
+    (people(&answer), answer["receipt"].clone())
+}
+
+/// Waits until the shards of the people have this many rows, and no others are on their way.
+async fn delivered(node: &TestNode, rows: f64) {
+    node.until(ROWS, |stored| stored == rows).await;
+    node.until(WAITING, |waiting| waiting == 0.0).await;
+}
+
+async fn on_forward_clock(change: fn(&mut Config)) -> (TestNode, std::sync::Arc<ForwardClock>) {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let configure = |config: &mut Config| {
+        prompt(config);
+        change(config);
+    };
+    (TestNode::start_on(machine, configure).await, clock)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn people_are_followed_explained_and_forgotten_without_any_raw_event() {
+    let (mut node, clock) =
+        on_forward_clock(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    visit(&node, "a", clock.wall_ms() - DAY_MS).await;
+    // The rows are in the outboxes, then in the shards of their people, then in blocks.
+    for stage in 0..3 {
+        let (by_step, receipt) = funnel(&node, "7d").await;
+        assert_eq!(by_step, VISIT, "stage {stage}: {receipt}");
+        assert_eq!(
+            [&receipt["complete"], &receipt["sources"], &receipt["events"], &receipt["linked"]],
+            [&json!(true), &json!(["rows"]), &json!(60), &json!(20)]
+        );
+        delivered(&node, VISIT_EVENTS).await;
+        if stage == 1 {
+            node.restart_with(|_| {}).await;
+        }
+    }
+    assert!(node.metric("tallymesh_shard_journey_bytes").await > 0.0);
+    for id in ["a-2", "a-device-2"] {
+        let path = format!("/v1/funnel/explain?steps=view,signup,buy&window=1h&range=7d&user={id}");
+        let told = node.get(&path).await.body;
+        let events = told["data"][0]["events"].as_array().map(Vec::len);
+        assert_eq!((&told["data"][0]["state"], events), (&json!("converted"), Some(3)), "{told}");
+    }
+    let forgotten = node.take_back("/v1/events/forget", json!({"users": ["a-2"]})).await;
+    assert_eq!(forgotten["state"], "done", "{forgotten}");
+    // The visit before the sign-up stays, and is nobody's any more.
+    assert_eq!(funnel(&node, "7d").await.0, [30, 19, 9]);
+    node.until(ROWS, |rows| rows == VISIT_EVENTS - 2.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_outlast_raw_events_and_older_imports_are_read_from_raw_events() {
+    let (mut node, clock) = on_forward_clock(|config| {
+        config.retention.raw = Keep::For(Period::days(1));
+        config.retention.journeys = Keep::For(Period::days(100));
+    })
+    .await;
+    visit(&node, "recent", clock.wall_ms() - 50 * DAY_MS).await;
+    visit(&node, "ancient", clock.wall_ms() - 200 * DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
+    let (by_step, receipt) = funnel(&node, "300d").await;
+    assert_eq!(by_step, VISIT.map(|people| 2 * people), "{receipt}");
+    assert_eq!(
+        [&receipt["complete"], &receipt["sources"]],
+        [&json!(true), &json!(["rows", "raw"])]
+    );
+
+    // A shard learns the time from an entry, and this setting is one for each of them.
+    let mut later = async |days: i64| {
+        node.stop().await;
+        clock.advance(days * DAY_MS);
+        node.restart_with(|_| {}).await;
+        node.set(json!({"dedup.horizon": format!("{}h", 24 + days)})).await;
+        let is_over =
+            |(by_step, _): &(Vec<u64>, Value)| by_step[0] == if days < 50 { 30 } else { 0 };
+        let long = in_time("expiry", async {
+            loop {
+                if let Some(answer) = Some(funnel(&node, "300d").await).filter(is_over) {
+                    return answer;
+                }
+            }
+        });
+        (long.await, funnel(&node, "90d").await)
+    };
+    let ((by_step, receipt), short) = later(3).await;
+    assert_eq!((by_step, &receipt["complete"]), (VISIT.to_vec(), &json!(false)), "{receipt}");
+    assert_eq!((short.0, &short.1["complete"]), (VISIT.to_vec(), &json!(true)), "{}", short.1);
+    later(60).await;
+    node.until(ROWS, |rows| rows == 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_are_made_of_earlier_events_and_go_with_events_that_are_taken_back() {
+    let (node, clock) =
+        on_forward_clock(|config| config.retention.journeys = Keep::For(Period::ZERO)).await;
+    visit(&node, "before", clock.wall_ms() - 3 * DAY_MS).await;
+    let (by_step, receipt) = funnel(&node, "7d").await;
+    assert_eq!((by_step, &receipt["sources"]), (VISIT.to_vec(), &json!(["raw"])));
+    // Switching rows off and on again starts them afresh.
+    for kept in ["400d", "0s", "30d"] {
+        node.set(json!({"retention.journeys": kept})).await;
+        assert_eq!(funnel(&node, "7d").await.0, VISIT, "{kept}");
+        delivered(&node, if kept == "0s" { 0.0 } else { VISIT_EVENTS }).await;
+    }
+    visit(&node, "after", clock.wall_ms() - DAY_MS).await;
+    let (by_step, receipt) = funnel(&node, "7d").await;
+    assert_eq!((by_step, &receipt["sources"]), (vec![60, 40, 20], &json!(["rows"])));
+
+    let [from, to] = [2 * DAY_MS, 0].map(|ago_ms| rfc3339(clock.wall_ms() - ago_ms));
+    let which = json!({"event": "signup", "from": from, "to": to});
+    let deleted = node.take_back("/v1/events/delete", which).await;
+    assert_eq!(deleted["state"], "done", "{deleted}");
+    let (by_step, receipt) = funnel(&node, "7d").await;
+    assert_eq!((by_step, &receipt["linked"]), (vec![60, 20, 10], &json!(20)), "{receipt}");
+    // The deleted events count again when they are sent again, and the others do not.
+    visit(&node, "after", clock.wall_ms() - DAY_MS).await;
+    assert_eq!(funnel(&node, "7d").await.1["events"], 120);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_oldest_rows_go_when_there_is_no_room_and_raw_events_stand_in() {
+    let (mut node, clock) = on_forward_clock(|_| {}).await;
+    visit(&node, "old", clock.wall_ms() - 20 * DAY_MS).await;
+    visit(&node, "new", clock.wall_ms() - 10 * MINUTE_MS).await;
+    delivered(&node, 2.0 * VISIT_EVENTS).await;
+    node.restart_with(|config| config.lake.journeys_max = Share(0.0)).await;
+    node.until(ROWS, |rows| rows == VISIT_EVENTS).await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("journey rows before"), "{warnings}");
+    let (by_step, receipt) = funnel(&node, "30d").await;
+    assert_eq!((by_step, &receipt["sources"]), (vec![60, 40, 20], &json!(["rows", "raw"])));
+}

@@ -1,0 +1,541 @@
+//! Encodes columns as Parquet pages, with their statistics and page indexes. The `parquet` crate
+//! writes the page headers and the footer.
+//!
+//! That crate's column writer takes a reference-counted buffer for every text, and hashes and
+//! compares it again in every row. Here a repeated text is a number in a [`Dictionary`] from the
+//! start, and one compressor serves all columns, which makes writing several times as fast.
+
+mod bounds;
+mod dictionary;
+mod encodings;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use parquet::basic::{Encoding, PageType};
+use parquet::column::page::{CompressedPage, Page, PageWriteSpec, PageWriter};
+use parquet::column::writer::ColumnCloseResult;
+use parquet::errors::ParquetError;
+use parquet::file::metadata::{
+    ColumnChunkMetaData, KeyValue, OffsetIndexBuilder, PageEncodingStats, SortingColumn,
+};
+use parquet::file::properties::WriterProperties;
+use parquet::file::writer::{
+    SerializedFileWriter, SerializedPageWriter, SerializedRowGroupWriter, TrackedWrite,
+};
+use parquet::schema::types::{ColumnDescPtr, Type};
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
+
+use crate::Packing;
+use bounds::{Bounds, Number, PageFacts, of_numbers, of_texts};
+pub(crate) use dictionary::{Dictionary, TextList};
+use encodings::{put_bits, put_deltas, put_levels, put_runs, put_text};
+
+/// A page ends at this many rows, so that readers can skip parts of a row group.
+const PAGE_ROWS: usize = 20_000;
+/// A page ends when its values have this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+/// The same for [`Content::Hashes`], in bytes. Only repetitions within a page are found.
+const HASHES_PAGE_BYTES: usize = 512 << 10;
+/// Number of levels after which the size of a page is checked.
+const STEP_LEVELS: usize = 160;
+/// Maximum size of a column's dictionary, in bytes. A column with a larger one has none.
+const DICTIONARY_BYTES_MAX: usize = 4 << 20;
+/// Stands for a text that is not in the dictionary of a column yet.
+const UNUSED: u32 = u32::MAX;
+
+type Outcome = Result<(), ParquetError>;
+
+/// What a page holds, which decides how hard the compressor looks for repetitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Any,
+    /// Positions in a dictionary. Some are more frequent than others, but sequences hardly repeat.
+    Codes,
+    /// Mostly random texts over a small alphabet. Short repetitions in them are accidents, which
+    /// cost both time and space.
+    Ids,
+    /// A dictionary of such texts, where the length before each of them is worth finding.
+    ListedIds,
+    /// Random numbers of four bytes, some of which come again.
+    Hashes,
+}
+
+/// How a column is stored, apart from its encoding.
+#[derive(Clone, Copy)]
+pub(crate) struct Style {
+    content: Content,
+    has_statistics: bool,
+}
+
+impl Style {
+    pub const USUAL: Self = Self { content: Content::Any, has_statistics: true };
+    pub const IDS: Self = Self { content: Content::Ids, has_statistics: true };
+    pub const HASHES: Self = Self { content: Content::Hashes, has_statistics: false };
+
+    /// Leaves out the minimum and maximum, for values without a meaningful order.
+    pub const fn unordered(self) -> Self {
+        Self { has_statistics: false, ..self }
+    }
+}
+
+/// Parquet's definition and repetition levels. Each is empty if the column has none.
+#[derive(Clone, Copy)]
+pub(crate) struct Levels<'a> {
+    pub defined: &'a [u8],
+    pub repeats: &'a [u8],
+}
+
+impl<'a> Levels<'a> {
+    pub const REQUIRED: Self = Self { defined: &[], repeats: &[] };
+
+    pub const fn optional(defined: &'a [u8]) -> Self {
+        Self { defined, repeats: &[] }
+    }
+}
+
+/// The values of a column that can be null.
+#[derive(Default)]
+pub(crate) struct Optional<T> {
+    pub values: Vec<T>,
+    defined: Vec<u8>,
+}
+
+impl<T> Optional<T> {
+    pub fn with_capacity(rows: usize) -> Self {
+        Self { values: Vec::with_capacity(rows), defined: Vec::with_capacity(rows) }
+    }
+
+    pub fn of(values: impl Iterator<Item = Option<T>>) -> Self {
+        let mut column = Self::with_capacity(values.size_hint().0);
+        values.for_each(|value| column.push(value));
+        column
+    }
+
+    #[inline]
+    pub fn push(&mut self, value: Option<T>) {
+        self.defined.push(u8::from(value.is_some()));
+        if let Some(value) = value {
+            self.values.push(value);
+        }
+    }
+
+    pub fn levels(&self) -> Levels<'_> {
+        Levels::optional(&self.defined)
+    }
+}
+
+/// Writes a file into memory.
+pub(crate) struct FileWriter {
+    out: SerializedFileWriter<Vec<u8>>,
+    packer: Packer,
+}
+
+impl FileWriter {
+    /// Begins a file whose rows are ordered by the columns `sorted_by`. Room for `expected_bytes`
+    /// is reserved, because growing copies everything into new pages of memory.
+    pub fn new(
+        schema: Arc<Type>,
+        packing: Packing,
+        sorted_by: Range<i32>,
+        facts: Vec<(&str, String)>,
+        expected_bytes: usize,
+    ) -> Result<Self, ParquetError> {
+        let facts = facts.into_iter().map(|(name, fact)| KeyValue::new(name.to_owned(), fact));
+        let sorted = sorted_by.map(|column_idx| SortingColumn {
+            column_idx,
+            descending: false,
+            nulls_first: false,
+        });
+        let properties = WriterProperties::builder()
+            .set_created_by(concat!("tallymesh ", env!("CARGO_PKG_VERSION")).to_owned())
+            .set_sorting_columns(Some(sorted.collect()))
+            .set_key_value_metadata(Some(facts.collect()))
+            .build();
+        let bytes = Vec::with_capacity(expected_bytes);
+        let out = SerializedFileWriter::new(bytes, schema, Arc::new(properties))?;
+        let compressor = (packing == Packing::Small).then(|| Compressor::new(1)).transpose()?;
+        Ok(Self {
+            out,
+            packer: Packer { packing, compressor, chunk: Vec::new(), page: Vec::new() },
+        })
+    }
+
+    /// Writes a row group. `write` has to write all columns, in the order of the schema.
+    pub fn group(&mut self, write: impl FnOnce(&mut Group<'_>) -> Outcome) -> Outcome {
+        let columns = Vec::from(self.out.schema_descr().columns()).into_iter();
+        let out = self.out.next_row_group()?;
+        let mut group = Group { out, columns, packer: &mut self.packer };
+        write(&mut group)?;
+        group.out.close().map(drop)
+    }
+
+    /// The file, for what comes after the last row group.
+    pub fn into_end(self) -> SerializedFileWriter<Vec<u8>> {
+        self.out
+    }
+}
+
+/// The compressor and the buffers that all columns of a file use.
+struct Packer {
+    packing: Packing,
+    compressor: Option<Compressor<'static>>,
+    chunk: Vec<u8>,
+    page: Vec<u8>,
+}
+
+impl Packer {
+    /// Compresses and writes the current page. `page` gives it its header.
+    fn write(
+        &mut self,
+        out: &mut TrackedWrite<Vec<u8>>,
+        content: Content,
+        page: impl FnOnce(Bytes) -> Page,
+    ) -> Result<PageWriteSpec, ParquetError> {
+        let packed = match &mut self.compressor {
+            None => self.page.clone(),
+            Some(compressor) => {
+                // 0 is the default of the level.
+                let (level, match_bytes_min, hash_bits, chain_bits) = match content {
+                    Content::Any => (3, 0, 0, 0),
+                    Content::Codes => (1, 0, 0, 0),
+                    Content::Ids => (1, 7, 8, 0),
+                    Content::ListedIds => (1, 5, 8, 0),
+                    Content::Hashes => (3, 4, 0, 17),
+                };
+                compressor.set_parameter(CParameter::CompressionLevel(level))?;
+                compressor.set_parameter(CParameter::MinMatch(match_bytes_min))?;
+                compressor.set_parameter(CParameter::HashLog(hash_bits))?;
+                compressor.set_parameter(CParameter::ChainLog(chain_bits))?;
+                compressor.compress(&self.page)?
+            }
+        };
+        let page = CompressedPage::new(page(packed.into()), self.page.len());
+        self.page.clear();
+        SerializedPageWriter::new(out).write_page(page)
+    }
+}
+
+/// A column as [`Group::chunk`] needs it. The functions take a range of its values.
+struct Encoded<'a, 'v> {
+    values: usize,
+    encoding: Encoding,
+    /// Number of entries in the dictionary, which is the packer's current page.
+    entries: Option<usize>,
+    bytes: &'a dyn Fn(Range<usize>) -> usize,
+    encode: &'a dyn Fn(Range<usize>, &mut Vec<u8>),
+    bounds: &'a mut dyn FnMut(Range<usize>) -> Bounds<'v>,
+}
+
+/// The part of a column that is in one page.
+#[derive(Default)]
+struct Cut {
+    levels: Range<usize>,
+    values: Range<usize>,
+    rows: usize,
+}
+
+impl Cut {
+    /// The page after this one. It ends between two rows.
+    fn next(
+        &self,
+        column: &Encoded<'_, '_>,
+        levels: Levels<'_>,
+        top: u8,
+        style: Style,
+    ) -> Option<Self> {
+        let (rows_max, bytes_max) = match style.content {
+            Content::Hashes => (usize::MAX, HASHES_PAGE_BYTES),
+            _ => (PAGE_ROWS, PAGE_BYTES),
+        };
+        let count =
+            |of: &[u8], level: u8| of.iter().map(|one| u32::from(*one == level)).sum::<u32>();
+        let all = if top == 0 { column.values } else { levels.defined.len() };
+        let (mut at, mut value, mut rows, mut bytes) = (self.levels.end, self.values.end, 0, 0);
+        while at < all && rows < rows_max && bytes < bytes_max {
+            let mut end = all.min(at + STEP_LEVELS);
+            while levels.repeats.get(end).is_some_and(|level| *level > 0) {
+                end += 1;
+            }
+            let count = |of: &[u8], level| of.get(at..end).map(|of| count(of, level) as usize);
+            let values = count(levels.defined, top).unwrap_or(end - at);
+            rows += count(levels.repeats, 0).unwrap_or(end - at);
+            bytes += (column.bytes)(value..value + values);
+            (at, value) = (end, value + values);
+        }
+        (rows > 0).then_some(Self {
+            levels: self.levels.end..at,
+            values: self.values.end..value,
+            rows,
+        })
+    }
+}
+
+/// Writes the columns of a row group, one with each call.
+pub(crate) struct Group<'a> {
+    out: SerializedRowGroupWriter<'a, Vec<u8>>,
+    columns: std::vec::IntoIter<ColumnDescPtr>,
+    packer: &'a mut Packer,
+}
+
+impl Group<'_> {
+    /// Writes numbers with a dictionary.
+    pub fn numbers<T: Number>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
+        let (mut known, mut last) = (HashMap::<i64, u32>::new(), None);
+        let mut codes = Vec::with_capacity(values.len());
+        for value in values {
+            let code = match last {
+                Some((rank, code)) if rank == value.rank() => code,
+                _ => {
+                    let next = known.len() as u32;
+                    *known.entry(value.rank()).or_insert_with(|| {
+                        value.put(&mut self.packer.page);
+                        next
+                    })
+                }
+            };
+            last = Some((value.rank(), code));
+            codes.push(code);
+        }
+        if self.packer.page.len() > DICTIONARY_BYTES_MAX {
+            self.packer.page.clear();
+            return self.plain_numbers(values, levels, Style::USUAL);
+        }
+        self.codes(&codes, known.len(), levels, Style::USUAL, &mut |of| of_numbers(&values[of]))
+    }
+
+    pub fn plain_numbers<T: Number>(
+        &mut self,
+        values: &[T],
+        levels: Levels<'_>,
+        style: Style,
+    ) -> Outcome {
+        let column = Encoded {
+            values: values.len(),
+            encoding: Encoding::PLAIN,
+            entries: None,
+            bytes: &|of| size_of_val(&values[of]),
+            encode: &|of, out| values[of].iter().for_each(|value| value.put(out)),
+            bounds: &mut |of| of_numbers(&values[of]),
+        };
+        self.chunk(column, levels, style)
+    }
+
+    /// Writes integers as the differences between neighbours.
+    pub fn deltas<T: Number + Into<i64>>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
+        let column = Encoded {
+            values: values.len(),
+            encoding: Encoding::DELTA_BINARY_PACKED,
+            entries: None,
+            bytes: &|of| size_of_val(&values[of]),
+            encode: &|of, out| put_deltas(out, &values[of]),
+            bounds: &mut |of| of_numbers(&values[of]),
+        };
+        self.chunk(column, levels, Style::USUAL)
+    }
+
+    pub fn booleans(&mut self, values: &[bool], levels: Levels<'_>) -> Outcome {
+        let column = Encoded {
+            values: values.len(),
+            encoding: Encoding::PLAIN,
+            entries: None,
+            bytes: &|of| of.len() / 8,
+            encode: &|of, out| put_bits(out, values[of].iter().map(|is| u64::from(*is)), 1),
+            bounds: &mut |of| of_numbers(&values[of]),
+        };
+        self.chunk(column, levels, Style::USUAL)
+    }
+
+    /// Writes the texts with these codes. The column's own dictionary has only those that it uses.
+    pub fn coded(
+        &mut self,
+        texts: &TextList,
+        codes: &[u32],
+        levels: Levels<'_>,
+        style: Style,
+    ) -> Outcome {
+        let (mut own_of, mut entries) = (vec![UNUSED; texts.len()], 0);
+        let mut own = Vec::with_capacity(codes.len());
+        for code in codes {
+            let slot = &mut own_of[*code as usize];
+            if *slot == UNUSED {
+                (*slot, entries) = (entries, entries + 1);
+                put_text(&mut self.packer.page, texts.get(*code));
+                if self.packer.page.len() > DICTIONARY_BYTES_MAX {
+                    self.packer.page.clear();
+                    let texts: Vec<&[u8]> = codes.iter().map(|code| texts.get(*code)).collect();
+                    return self.plain_texts(&texts, levels, style);
+                }
+            }
+            own.push(*slot);
+        }
+        // Each text is compared once in a page, however often it occurs there.
+        let (mut seen_in, mut page) = (own_of, 0);
+        seen_in.fill(0);
+        self.codes(&own, entries as usize, levels, style, &mut |of| {
+            page += 1;
+            let is_new =
+                |code: &&u32| std::mem::replace(&mut seen_in[**code as usize], page) != page;
+            of_texts(codes[of].iter().filter(is_new).map(|code| texts.get(*code)))
+        })
+    }
+
+    /// Writes texts with a dictionary, unless that would be too large.
+    pub fn texts(&mut self, texts: &[&[u8]], levels: Levels<'_>, style: Style) -> Outcome {
+        let (mut dictionary, mut codes) = (Dictionary::default(), Vec::with_capacity(texts.len()));
+        for text in texts {
+            codes.push(dictionary.code_of(text));
+            if dictionary.texts().bytes() > DICTIONARY_BYTES_MAX {
+                return self.plain_texts(texts, levels, style);
+            }
+        }
+        self.coded(dictionary.texts(), &codes, levels, style)
+    }
+
+    fn plain_texts(&mut self, texts: &[&[u8]], levels: Levels<'_>, style: Style) -> Outcome {
+        let column = Encoded {
+            values: texts.len(),
+            encoding: Encoding::PLAIN,
+            entries: None,
+            bytes: &|of| texts[of].iter().map(|text| text.len()).sum(),
+            encode: &|of, out| texts[of].iter().for_each(|text| put_text(out, text)),
+            bounds: &mut |of| of_texts(texts[of].iter().copied()),
+        };
+        self.chunk(column, levels, style)
+    }
+
+    /// Writes texts that hardly repeat. Their lengths are stored apart, which compresses better.
+    pub fn distinct_texts(&mut self, texts: &[&[u8]], levels: Levels<'_>, style: Style) -> Outcome {
+        let lengths: Vec<i32> = texts.iter().map(|text| text.len() as i32).collect();
+        let column = Encoded {
+            values: texts.len(),
+            encoding: Encoding::DELTA_LENGTH_BYTE_ARRAY,
+            entries: None,
+            bytes: &|of| lengths[of].iter().map(|length| *length as usize).sum(),
+            encode: &|of, out| {
+                put_deltas(out, &lengths[of.clone()]);
+                texts[of].iter().for_each(|text| out.extend_from_slice(text));
+            },
+            bounds: &mut |of| of_texts(texts[of].iter().copied()),
+        };
+        self.chunk(column, levels, style)
+    }
+
+    /// Writes positions in the dictionary that is the packer's current page.
+    fn codes<'v>(
+        &mut self,
+        codes: &[u32],
+        entries: usize,
+        levels: Levels<'_>,
+        style: Style,
+        bounds: &mut dyn FnMut(Range<usize>) -> Bounds<'v>,
+    ) -> Outcome {
+        let width = entries.max(2).next_power_of_two().ilog2();
+        // The compressor counts bytes, so it sees which codes are frequent only if none spans two.
+        let width = if width < u8::BITS { width.next_power_of_two() } else { width };
+        let column = Encoded {
+            values: codes.len(),
+            encoding: Encoding::RLE_DICTIONARY,
+            entries: Some(entries),
+            bytes: &|of| of.len() * width as usize / 8,
+            encode: &|of, out| {
+                out.push(width as u8);
+                put_runs(out, &codes[of], width);
+            },
+            bounds,
+        };
+        self.chunk(column, levels, style)
+    }
+
+    /// Writes the pages of the next column, and describes them for the footer.
+    fn chunk(&mut self, column: Encoded<'_, '_>, levels: Levels<'_>, style: Style) -> Outcome {
+        let invalid = |what: &str| ParquetError::General(what.to_owned());
+        let about = self.columns.next().ok_or_else(|| invalid("the schema has fewer columns"))?;
+        let (top, top_repeat) = (about.max_def_level() as u8, about.max_rep_level() as u8);
+        let encoding = column.encoding;
+        let mut out = TrackedWrite::new(std::mem::take(&mut self.packer.chunk));
+        let (mut encodings, mut kinds, mut unpacked) = (vec![encoding], Vec::new(), 0);
+        if top > 0 {
+            encodings.push(Encoding::RLE);
+        }
+        let mut content = style.content;
+        if let Some(entries) = column.entries {
+            if content == Content::Ids {
+                content = Content::ListedIds;
+            }
+            let (num_values, encoding) = (entries as u32, Encoding::PLAIN);
+            let page = |buf| Page::DictionaryPage { buf, num_values, encoding, is_sorted: false };
+            unpacked += self.packer.write(&mut out, content, page)?.uncompressed_size;
+            encodings.push(encoding);
+            kinds.push(PageEncodingStats {
+                page_type: PageType::DICTIONARY_PAGE,
+                encoding,
+                count: 1,
+            });
+            content = Content::Codes;
+        }
+        let first_page = out.bytes_written();
+        let (mut cut, mut rows, mut pages) = (Cut::default(), 0, Vec::new());
+        let mut offsets = OffsetIndexBuilder::new();
+        while let Some(next) = cut.next(&column, levels, top, style) {
+            cut = next;
+            for (levels, top) in [(levels.repeats, top_repeat), (levels.defined, top)] {
+                if top > 0 {
+                    put_levels(&mut self.packer.page, &levels[cut.levels.clone()], top);
+                }
+            }
+            (column.encode)(cut.values.clone(), &mut self.packer.page);
+            let written = self.packer.write(&mut out, content, |buf| Page::DataPage {
+                buf,
+                num_values: cut.levels.len() as u32,
+                encoding,
+                def_level_encoding: Encoding::RLE,
+                rep_level_encoding: Encoding::RLE,
+                statistics: None,
+            })?;
+            offsets.append_row_count(cut.rows as i64);
+            offsets.append_offset_and_size(written.offset as i64, written.compressed_size as i32);
+            let bounds = style.has_statistics.then(|| (column.bounds)(cut.values.clone()));
+            let nulls = (cut.levels.len() - cut.values.len()) as u64;
+            pages.push(PageFacts { bounds: bounds.flatten(), nulls });
+            (rows, unpacked) = (rows + cut.rows, unpacked + written.uncompressed_size);
+        }
+        if cut.values.end != column.values {
+            return Err(invalid("the levels of a column do not fit its values"));
+        }
+        let count = pages.len() as i32;
+        kinds.push(PageEncodingStats { page_type: PageType::DATA_PAGE, encoding, count });
+        let bytes = Bytes::from(out.into_inner()?);
+        let mut metadata = ColumnChunkMetaData::builder(about.clone())
+            .set_compression(self.packer.packing.compression())
+            .set_encodings(encodings)
+            .set_page_encoding_stats(kinds)
+            .set_total_compressed_size(bytes.len() as i64)
+            .set_total_uncompressed_size(unpacked as i64)
+            .set_num_values(cut.levels.end as i64)
+            .set_data_page_offset(first_page as i64)
+            .set_dictionary_page_offset(column.entries.map(|_| 0));
+        let mut column_index = None;
+        if style.has_statistics {
+            metadata = metadata.set_statistics(bounds::statistics(&about, &pages));
+            column_index = bounds::index(about.physical_type(), &pages)?;
+        }
+        let close = ColumnCloseResult {
+            bytes_written: bytes.len() as u64,
+            rows_written: rows as u64,
+            metadata: metadata.build()?,
+            bloom_filter: None,
+            column_index,
+            offset_index: Some(offsets.build()),
+        };
+        self.out.append_column(&bytes, close)?;
+        self.packer.chunk = bytes.into();
+        self.packer.chunk.clear();
+        Ok(())
+    }
+}

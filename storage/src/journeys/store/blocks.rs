@@ -1,0 +1,151 @@
+//! Blocks are sealed rows: those of one tenant and period, sorted by person and time. Snapshots
+//! write them to files, from which queries read them in place.
+//!
+//! A file has the magic `TMJB`, the version `u8`, the CRC-32 of the directory (`u32`,
+//! little-endian), the directory as JSON with its length before it (LEB128), and the blocks
+//! ([`Run::to_stored`]).
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tallymesh_journeys::Run;
+use tallymesh_protocol::parcel::{put_bytes, take_bytes};
+
+use super::Times;
+use super::rows::NumberedRun;
+use crate::StorageError;
+use crate::files::{FileRef, ImmutableFiles};
+
+const BEGINNING: &[u8] = b"TMJB\x01";
+
+/// The days that a block may have rows of. Only blocks of the same period are merged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Period {
+    /// One day, counted from 1970.
+    Day(i64),
+    /// Days with few rows, out of the 32 that begin with 32 times this number.
+    Days(i64),
+}
+
+/// A block in the directory of its file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct BlockEntry {
+    pub tenant: String,
+    pub period: Period,
+    pub times: Times,
+    pub rows: u64,
+    pub links: u64,
+    pub bytes: u64,
+    crc32: u32,
+}
+
+pub(super) struct Block {
+    pub entry: BlockEntry,
+    content: Bytes,
+    run: OnceLock<Option<NumberedRun>>,
+}
+
+impl Block {
+    pub fn new(tenant: &str, period: Period, run: Run) -> Self {
+        let content = Bytes::from(run.to_stored());
+        let entry = BlockEntry {
+            tenant: tenant.to_owned(),
+            period,
+            times: run.times(),
+            rows: run.rows() as u64,
+            links: run.all_links().len() as u64,
+            bytes: content.len() as u64,
+            crc32: crc32fast::hash(&content),
+        };
+        Self { entry, content, run: OnceLock::new() }
+    }
+
+    /// Rows and links together.
+    pub fn size(&self) -> u64 {
+        self.entry.rows + self.entry.links
+    }
+
+    /// The rows, or `None` if they are damaged. They are checked when they are first read.
+    pub fn run(&self) -> Option<&NumberedRun> {
+        let open = || {
+            let is_whole = crc32fast::hash(&self.content) == self.entry.crc32;
+            is_whole.then(|| Run::from_stored(&self.content))?.map(NumberedRun::new)
+        };
+        self.run.get_or_init(open).as_ref()
+    }
+}
+
+/// A file of blocks in the manifest of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct BlockFileRef {
+    pub file: FileRef,
+    /// Earliest and latest event time, UTC milliseconds.
+    pub from_ms: i64,
+    pub to_ms: i64,
+    pub rows: u64,
+    /// Whether rows were deleted while the file could not be read. It is never read again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
+}
+
+pub(super) struct BlockFile {
+    pub entry: BlockFileRef,
+    /// `None` if the file cannot be read. Queries for its time then fail, but counting continues.
+    pub blocks: Option<Vec<Arc<Block>>>,
+}
+
+impl BlockFile {
+    pub fn open(entry: BlockFileRef, files: &dyn ImmutableFiles) -> Self {
+        let content = files.map(&entry.file, &[(0, entry.file.bytes)]);
+        let content = content.ok().filter(|_| !entry.is_outdated);
+        let blocks = content.and_then(|mut parts| blocks_in(&parts.pop()?));
+        if blocks.is_none() {
+            tracing::error!(
+                file = entry.file.name,
+                "a file of journey rows cannot be read: this node cannot answer for its time range"
+            );
+        }
+        Self { entry, blocks }
+    }
+
+    /// # Errors
+    /// I/O errors.
+    pub fn write(
+        blocks: &[Arc<Block>],
+        files: &mut dyn ImmutableFiles,
+    ) -> Result<Self, StorageError> {
+        let entries: Vec<&BlockEntry> = blocks.iter().map(|block| &block.entry).collect();
+        let directory = serde_json::to_vec(&entries).unwrap_or_default();
+        let mut head = [BEGINNING, &crc32fast::hash(&directory).to_le_bytes()].concat();
+        put_bytes(&mut head, &directory);
+        let contents = blocks.iter().map(|block| &block.content[..]);
+        let entry = BlockFileRef {
+            file: files.write_cold("journeys", &mut std::iter::once(&head[..]).chain(contents))?,
+            from_ms: entries.iter().map(|entry| entry.times.0).min().unwrap_or(i64::MAX),
+            to_ms: entries.iter().map(|entry| entry.times.1).max().unwrap_or(i64::MIN),
+            rows: entries.iter().map(|entry| entry.rows).sum(),
+            is_outdated: false,
+        };
+        // The snapshot must not replace rows that can be read by a file that cannot.
+        let written = Self::open(entry, files);
+        if written.blocks.is_none() {
+            return Err(StorageError::damaged(&written.entry.file.name, 0, "it cannot be read"));
+        }
+        Ok(written)
+    }
+}
+
+fn blocks_in(file: &Bytes) -> Option<Vec<Arc<Block>>> {
+    let (crc32, mut rest) = file.strip_prefix(BEGINNING)?.split_first_chunk()?;
+    let directory = take_bytes(&mut rest)?;
+    if crc32fast::hash(directory) != u32::from_le_bytes(*crc32) {
+        return None;
+    }
+    let block = |entry: BlockEntry| {
+        let content = file.slice_ref(rest.split_off(..usize::try_from(entry.bytes).ok()?)?);
+        Some(Arc::new(Block { entry, content, run: OnceLock::new() }))
+    };
+    serde_json::from_slice::<Vec<BlockEntry>>(directory).ok()?.into_iter().map(block).collect()
+}

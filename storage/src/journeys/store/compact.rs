@@ -1,0 +1,294 @@
+//! Turns received rows into blocks, merges small blocks, and rewrites those with rows that were
+//! deleted or have expired. This is part of writing a snapshot, so it never delays an entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hashbrown::HashSet;
+use tallymesh_journeys::{CountedLink, RunBuilder};
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
+
+use super::blocks::{Block, BlockFile, BlockFileRef, Period};
+use super::kinds::{Table, Tables};
+use super::removals::{Removals, Sieve};
+use super::rows::{Received, Sink, pour};
+use crate::StorageError;
+use crate::disk::MAPPED_BYTES_ABOVE;
+use crate::files::ImmutableFiles;
+
+/// A day with this many rows gets blocks of its own. Others share them, so that a small site does
+/// not have a block for each day. The sizes below count links as rows.
+const DAY_ROWS_MIN: usize = if cfg!(test) { 16 } else { 1 << 12 };
+/// Number of days that share a block. They span less than the 49 days within which the times of
+/// links are exact.
+const SHARED_DAYS: i64 = 32;
+/// This many blocks of about the same size are merged, so a row is rewritten only a few times.
+const MERGED_AT_ONCE: usize = 8;
+/// A block with this many rows is not merged any further.
+const FULL_ROWS: u64 = 1 << 19;
+/// Maximum number of rows in a merge. Each takes 24 bytes of memory meanwhile.
+const MERGE_ROWS_MAX: u64 = 1 << 20;
+/// No further merge begins once a snapshot has merged this many rows. The log grows meanwhile.
+const SNAPSHOT_ROWS_MAX: u64 = 1 << 23;
+/// When no more rows are expected for a period, its blocks become one, unless the largest is more
+/// than this many times as large as the others together.
+const SETTLED_RATIO_MAX: u64 = 4;
+/// A file is written once its blocks have this many bytes.
+const FILE_BYTES: u64 = 4 << 20;
+/// Small files may be held in memory. They are joined when there are more than this many, or when
+/// together they are large enough to be mapped twice over.
+const SMALL_FILES_MAX: usize = 8;
+
+/// Sorts rows by day.
+#[derive(Default)]
+struct Days {
+    all: BTreeMap<i64, RunBuilder>,
+    /// The day of the last row, which is not in `all` meanwhile.
+    current: Option<(i64, RunBuilder)>,
+}
+
+impl Days {
+    #[inline]
+    fn of(&mut self, time_ms: i64) -> &mut RunBuilder {
+        let day = time_ms.div_euclid(DAY_MS);
+        self.all.extend(self.current.take_if(|(current, _)| *current != day));
+        &mut self.current.get_or_insert_with(|| (day, self.all.remove(&day).unwrap_or_default())).1
+    }
+
+    fn into_blocks(mut self, tenant: &str) -> Vec<Arc<Block>> {
+        self.all.extend(self.current);
+        let mut periods = BTreeMap::<Period, RunBuilder>::new();
+        for (day, rows) in self.all {
+            if rows.len() >= DAY_ROWS_MIN {
+                periods.insert(Period::Day(day), rows);
+            } else {
+                periods.entry(Period::Days(day.div_euclid(SHARED_DAYS))).or_default().append(rows);
+            }
+        }
+        let block = |(period, rows): (_, RunBuilder)| Block::new(tenant, period, rows.build());
+        periods.into_iter().map(block).map(Arc::new).collect()
+    }
+}
+
+impl Sink for Days {
+    #[inline]
+    fn row(&mut self, person: u64, is_unnamed: bool, time_ms: i64, kind: u32) {
+        self.of(time_ms).push(person, is_unnamed, time_ms, kind);
+    }
+
+    #[inline]
+    fn link(&mut self, link: CountedLink) {
+        self.of(link.first_ms).count_link(link);
+    }
+}
+
+/// What a snapshot starts from.
+pub(super) struct Compaction<'a> {
+    pub files: &'a [Arc<BlockFile>],
+    pub received: &'a [Arc<Received>],
+    pub tables: &'a Tables,
+    /// The tables of the last snapshot, whose retention the blocks reflect.
+    pub saved_tables: Option<&'a Tables>,
+    pub gone_ms: i64,
+    pub now_ms: i64,
+    /// Whether no more rows are expected soon, for any period.
+    pub is_quiet: bool,
+}
+
+/// Collects blocks and writes them in files.
+struct Packer<'a> {
+    files: &'a mut dyn ImmutableFiles,
+    waiting: Vec<Arc<Block>>,
+    written: Vec<Arc<BlockFile>>,
+    /// The blocks of old files that are no longer needed.
+    dropped: HashSet<*const Block>,
+}
+
+impl Packer<'_> {
+    fn add(&mut self, blocks: impl IntoIterator<Item = Arc<Block>>) -> Result<(), StorageError> {
+        for block in blocks {
+            self.waiting.push(block);
+            if self.waiting.iter().map(|block| block.entry.bytes).sum::<u64>() >= FILE_BYTES {
+                self.flush()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        if !self.waiting.is_empty() {
+            let blocks = std::mem::take(&mut self.waiting);
+            self.written.push(Arc::new(BlockFile::write(&blocks, self.files)?));
+        }
+        Ok(())
+    }
+}
+
+impl Compaction<'_> {
+    /// Returns the files of the new snapshot.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn run(&self, files: &mut dyn ImmutableFiles) -> Result<Vec<Arc<BlockFile>>, StorageError> {
+        let mut packer =
+            Packer { files, waiting: Vec::new(), written: Vec::new(), dropped: HashSet::new() };
+        let mut by_tenant = BTreeMap::<&str, Vec<&Arc<Block>>>::new();
+        for block in self.files.iter().flat_map(|file| file.blocks.iter().flatten()) {
+            by_tenant.entry(&block.entry.tenant).or_default().push(block);
+        }
+        let mut merged_rows = 0;
+        for (tenant, table) in self.tables {
+            let old = by_tenant.remove(tenant.as_str()).unwrap_or_default();
+            self.of_tenant(tenant, table, old, &mut merged_rows, &mut packer)?;
+        }
+        let is_small = |file: &BlockFile| file.entry.file.bytes <= MAPPED_BYTES_ABOVE;
+        let small = || self.files.iter().filter(|file| is_small(file));
+        let joins_small = small().count() > SMALL_FILES_MAX
+            || small().map(|file| file.entry.file.bytes).sum::<u64>() > 2 * MAPPED_BYTES_ABOVE;
+        let (mut kept, dropped) = (Vec::new(), std::mem::take(&mut packer.dropped));
+        let is_dropped = |block: &Arc<Block>| dropped.contains(&Arc::as_ptr(block));
+        for file in self.files {
+            match &file.blocks {
+                Some(blocks)
+                    if blocks.iter().any(is_dropped) || (joins_small && is_small(file)) =>
+                {
+                    packer.add(blocks.iter().filter(|block| !is_dropped(block)).cloned())?;
+                }
+                None if file.entry.to_ms < self.gone_ms => {}
+                // It may be readable after a restart, and would then bring deleted rows back.
+                None if self.received.iter().any(|one| one.is_removal) => {
+                    let entry = BlockFileRef { is_outdated: true, ..file.entry.clone() };
+                    kept.push(Arc::new(BlockFile { entry, blocks: None }));
+                }
+                _ => kept.push(file.clone()),
+            }
+        }
+        packer.flush()?;
+        kept.append(&mut packer.written);
+        Ok(kept)
+    }
+
+    fn of_tenant(
+        &self,
+        tenant: &str,
+        table: &Table,
+        old: Vec<&Arc<Block>>,
+        merged_rows: &mut u64,
+        packer: &mut Packer<'_>,
+    ) -> Result<(), StorageError> {
+        let mut pending = Removals::of(tenant, self.received);
+        let (gone_ms, removals) = (self.gone_ms.max(table.gone_ms), &mut pending);
+        let lapsed = lapsed(self.saved_tables.and_then(|saved| saved.get(tenant)), table);
+        // For each period, its blocks, and whether each is new.
+        let mut periods = BTreeMap::<Period, Vec<(Arc<Block>, bool)>>::new();
+        for block in old {
+            let (from_ms, to_ms) = block.entry.times;
+            let has_expired =
+                from_ms < gone_ms || lapsed.iter().any(|own| from_ms < own.1 && to_ms >= own.0);
+            let may_change = has_expired || removals.may_touch(block.entry.times);
+            if to_ms < gone_ms {
+                packer.dropped.insert(Arc::as_ptr(block));
+            } else if let Some(run) = may_change.then(|| block.run()).flatten()
+                && (has_expired || removals.touches(&run.1))
+            {
+                let mut days = Days::default();
+                pour(&run.1, &mut Sieve { to: &mut days, removals, table, gone_ms, order: 0 });
+                packer.dropped.insert(Arc::as_ptr(block));
+                packer.add(days.into_blocks(tenant))?;
+            } else {
+                periods.entry(block.entry.period).or_default().push((block.clone(), false));
+            }
+        }
+        let mut days = Days::default();
+        for one in self.received.iter().filter(|one| !one.is_removal && one.tenant == tenant) {
+            one.pour(&mut Sieve { to: &mut days, removals, table, gone_ms, order: one.order });
+        }
+        pending.finish(gone_ms, &mut days);
+        for block in days.into_blocks(tenant) {
+            periods.entry(block.entry.period).or_default().push((block, true));
+        }
+        for (period, mut blocks) in periods {
+            let is_over = match period {
+                Period::Day(day) => (day + 1) * DAY_MS + HOUR_MS < self.now_ms,
+                Period::Days(days) => (days + 1) * SHARED_DAYS * DAY_MS + HOUR_MS < self.now_ms,
+            };
+            let is_settled =
+                self.is_quiet || (is_over && !blocks.iter().any(|(_, is_new)| *is_new));
+            blocks.sort_by_key(|(block, _)| block.size());
+            let sizes: Vec<u64> = blocks.iter().map(|(block, _)| block.size()).collect();
+            let chosen =
+                if *merged_rows < SNAPSHOT_ROWS_MAX { choose(&sizes, is_settled) } else { 0..0 };
+            // A damaged block stays as it is.
+            if blocks[chosen.clone()].iter().all(|(block, _)| block.run().is_some()) {
+                let mut days = Days::default();
+                for (block, is_new) in blocks.drain(chosen) {
+                    block.run().into_iter().for_each(|run| pour(&run.1, &mut days));
+                    *merged_rows += block.size();
+                    packer.dropped.extend((!is_new).then(|| Arc::as_ptr(&block)));
+                }
+                packer.add(days.into_blocks(tenant))?;
+            }
+            packer.add(blocks.into_iter().filter(|(_, is_new)| *is_new).map(|(block, _)| block))?;
+        }
+        Ok(())
+    }
+}
+
+/// The ranges of time in which rows of some names have expired since the last snapshot.
+fn lapsed(saved: Option<&Table>, table: &Table) -> BTreeSet<(i64, i64)> {
+    let both = saved.into_iter().flat_map(|saved| saved.all.iter().zip(table.all.iter()));
+    both.map(|(then, now)| (then.gone_ms, now.gone_ms)).filter(|(then, now)| then < now).collect()
+}
+
+/// Chooses the blocks of a period to merge, given their sizes in ascending order.
+fn choose(sizes: &[u64], is_settled: bool) -> std::ops::Range<usize> {
+    let sizes = &sizes[..sizes.partition_point(|size| *size < FULL_ROWS)];
+    let fitting = |begin: usize, end: usize| {
+        let sums = sizes[begin..end].iter().scan(0, |sum, size| {
+            *sum += size;
+            Some(*sum)
+        });
+        begin..begin + sums.take_while(|sum| *sum <= MERGE_ROWS_MAX).count()
+    };
+    if is_settled {
+        let is_worthwhile = |end: &usize| {
+            sizes[end - 1] <= SETTLED_RATIO_MAX * sizes[..end - 1].iter().sum::<u64>()
+        };
+        if let Some(end) = (2..=fitting(0, sizes.len()).end).rev().find(is_worthwhile) {
+            return 0..end;
+        }
+    }
+    let level = |size: &u64| size.max(&1).ilog(MERGED_AT_ONCE as u64);
+    let mut begin = 0;
+    for same in sizes.chunk_by(|one, next| level(one) == level(next)) {
+        if same.len() >= MERGED_AT_ONCE {
+            return fitting(begin, begin + same.len());
+        }
+        begin += same.len();
+    }
+    0..0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_is_rewritten_a_few_times_and_a_period_has_few_blocks() {
+        let (mut sizes, mut rewritten, mut most) = (Vec::new(), 0, 0);
+        let merge = |sizes: &mut Vec<u64>, is_settled| {
+            sizes.sort_unstable();
+            let merged: u64 = sizes.drain(choose(sizes, is_settled)).sum();
+            sizes.extend((merged > 0).then_some(merged));
+            merged
+        };
+        for _ in 0..1_000 {
+            sizes.push(5_000);
+            rewritten += merge(&mut sizes, false);
+            most = most.max(sizes.len());
+        }
+        assert!(rewritten <= 3 * 5_000_000 && most < 30, "{rewritten} rows, {most} blocks");
+        let mut late = vec![100_000, 3, 2];
+        assert_eq!((merge(&mut late, true), merge(&mut late, true)), (5, 0), "not the large one");
+    }
+}

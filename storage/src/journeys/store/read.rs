@@ -1,0 +1,151 @@
+//! Answers a query from stored rows. They are pinned under the shard's lock and read without it.
+
+use std::sync::Arc;
+
+use tallymesh_journeys::RunBuilder;
+use tallymesh_protocol::query::journeys::{
+    KindSaid, Meant, RowsState, RowsTable, ShardRowsQuery, StoredRows,
+};
+use tallymesh_protocol::retention::OwnRetention;
+use tallymesh_protocol::time::DAY_MS;
+
+use super::blocks::BlockFile;
+use super::kinds::{Table, own_gone_ms};
+use super::removals::{Removals, Sieve};
+use super::rows::{NumberedRun, Received, pour};
+use super::{Head, JourneyStore, SealedParcel, Times};
+
+/// Rows that the query needs are damaged on this disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RowsDamaged;
+
+/// The rows of one tenant as they were at one log index.
+pub struct PinnedJourneys {
+    head: Head,
+    delivered: u64,
+    outbox: Vec<Arc<SealedParcel>>,
+    table: Table,
+    received: Vec<Arc<Received>>,
+    files: Vec<Arc<BlockFile>>,
+    own: Option<Arc<OwnRetention>>,
+    log_time_ms: i64,
+}
+
+impl JourneyStore {
+    /// Pins the rows of a tenant. `None` while some rows are still to be made from raw events.
+    pub fn pin(
+        &self,
+        tenant: &str,
+        own: Option<Arc<OwnRetention>>,
+        log_time_ms: i64,
+    ) -> Option<PinnedJourneys> {
+        let is_added = |one: &&Arc<SealedParcel>| !one.parcel().is_removal;
+        self.head.unfilled.is_empty().then(|| PinnedJourneys {
+            head: self.head.clone(),
+            delivered: self.outbox.delivered_id(),
+            outbox: self.outbox.all().filter(is_added).cloned().collect(),
+            table: self.kinds.tables.get(tenant).cloned().unwrap_or_default(),
+            received: self.received.iter().filter(|one| one.tenant == tenant).cloned().collect(),
+            files: self.files.clone(),
+            own,
+            log_time_ms,
+        })
+    }
+}
+
+fn is_asked(asked: &ShardRowsQuery, (from_ms, to_ms): Times) -> bool {
+    from_ms <= asked.to_ms && to_ms >= asked.from_ms
+}
+
+impl PinnedJourneys {
+    /// Returns the runs that overlap the time range of a query.
+    ///
+    /// # Errors
+    /// See [`RowsDamaged`].
+    pub fn find(&self, asked: &ShardRowsQuery) -> Result<StoredRows, RowsDamaged> {
+        let mut gone_ms = self.head.gone_ms.max(self.table.gone_ms);
+        let mut table_of = |parcel, kinds: &[KindSaid], runs: Vec<NumberedRun>| {
+            let Meant { meanings, groups, .. } = asked.meant(kinds, &[]);
+            if let Some(own) = &self.own {
+                let needed = kinds.iter().zip(&meanings).filter(|(_, meaning)| meaning.is_some());
+                // A name whose events have all expired may have no kind.
+                let named = asked.patterns.iter().flat_map(|one| one.names.iter().flatten());
+                let names = needed.map(|(kind, _)| &kind.name).chain(named);
+                for name in names.map(String::as_str).chain([""]) {
+                    gone_ms = gone_ms.max(own_gone_ms(own, &asked.tenant, name, self.log_time_ms));
+                }
+            }
+            let runs = runs.into_iter().map(|NumberedRun(number, run)| (number, run)).collect();
+            RowsTable { parcel, meanings: meanings.into(), groups, runs }
+        };
+        let mut tables = vec![table_of(None, self.table.said(), self.received_runs(asked)?)];
+        for one in &self.outbox {
+            let own = one.run_of(&asked.tenant).filter(|(_, run)| is_asked(asked, run.1.times()));
+            tables.extend(own.map(|(kinds, run)| table_of(Some(one.id), kinds, vec![run.clone()])));
+        }
+        // An exception that has been lifted does not bring rows back.
+        let kinds = self.table.all.iter().zip(tables[0].meanings.iter());
+        let needed = kinds.filter(|(_, meaning)| meaning.is_some());
+        let gone_ms = needed.map(|(kind, _)| kind.gone_ms).fold(gone_ms, i64::max);
+        let needs_dimensions = !asked.filters.is_empty()
+            || !asked.groups.is_empty()
+            || asked.patterns.iter().any(|pattern| !pattern.filters.is_empty());
+        let doubts = [self.head.doubtful, self.head.blurred.filter(|_| needs_dimensions)];
+        let state = RowsState {
+            generation: Some(self.head.generation),
+            gone_ms,
+            since_ms: self.head.since_ms,
+            is_doubtful: doubts.into_iter().flatten().any(|times| is_asked(asked, times)),
+            received: self.head.cursors.clone(),
+            delivered: self.delivered,
+        };
+        Ok(StoredRows { state, tables })
+    }
+
+    /// The rows of this shard's people. Runs with deleted rows are copied without them, until the
+    /// next snapshot has done that for good.
+    fn received_runs(&self, asked: &ShardRowsQuery) -> Result<Vec<NumberedRun>, RowsDamaged> {
+        let mut pending = Removals::of(&asked.tenant, &self.received);
+        let (removals, table) = (&mut pending, &self.table);
+        let (mut runs, gone_ms) = (Vec::new(), self.head.gone_ms);
+        // What remains of a link depends on all its reports of that day.
+        let beyond_ms = if removals.is_empty() { 0 } else { DAY_MS };
+        let is_needed = |(from_ms, to_ms): Times| {
+            let times = (from_ms.saturating_sub(beyond_ms), to_ms.saturating_add(beyond_ms));
+            is_asked(asked, times) && to_ms >= gone_ms
+        };
+        for file in
+            self.files.iter().filter(|file| is_needed((file.entry.from_ms, file.entry.to_ms)))
+        {
+            let blocks = file.blocks.as_ref().ok_or(RowsDamaged)?.iter();
+            for block in
+                blocks.filter(|one| one.entry.tenant == asked.tenant && is_needed(one.entry.times))
+            {
+                let run = block.run().ok_or(RowsDamaged)?;
+                if removals.may_touch(block.entry.times) && removals.touches(&run.1) {
+                    let mut rest = RunBuilder::default();
+                    pour(&run.1, &mut Sieve { to: &mut rest, removals, table, gone_ms, order: 0 });
+                    runs.push(NumberedRun::by_content(rest.build()));
+                } else {
+                    runs.push(run.clone());
+                }
+            }
+        }
+        for one in self.received.iter().filter(|one| !one.is_removal) {
+            match one.times.filter(|times| is_needed(*times)) {
+                Some(times) if removals.may_touch(times) => {
+                    let (mut rest, order) = (RunBuilder::default(), one.order);
+                    one.pour(&mut Sieve { to: &mut rest, removals, table, gone_ms, order });
+                    runs.push(NumberedRun::by_content(rest.build()));
+                }
+                Some(_) => runs.push(one.run().clone()),
+                None => {}
+            }
+        }
+        let mut links = RunBuilder::default();
+        pending.finish(gone_ms, &mut links);
+        runs.push(NumberedRun::by_content(links.build()));
+        runs.retain(|run| run.1.is_of(asked.from_ms, asked.to_ms));
+        Ok(runs)
+    }
+}
