@@ -87,7 +87,8 @@ def rows(program, directory, events=3_000_000, times=5):
     with node.start("windows.lateness=1s"):
         sent(program, node, events)
         until("all rows are delivered", lambda: node.gauge("tallymesh_shard_journey_rows_waiting") == 0)
-    with node.start():
+        # Shards write what they have received to files after some quiet seconds.
+        time.sleep(10)
         stored, size = (node.gauge(f"tallymesh_shard_journey_{name}") for name in ("rows", "bytes"))
     print(f"{stored:.0f} rows of {events} events take {size / events:.1f} bytes an event on disk")
 

@@ -264,8 +264,10 @@ impl QueryService {
                 formula.operands.iter().map(|operand| (&caller.tenant, operand.metric.as_str())),
             ),
         };
-        let retention =
-            Retention { events: agreed.settings().keeps_raw() && may_read_events, ..kept };
+        // People are counted from journey rows, which need no raw events.
+        let has_rows = query.counts_people() && agreed.settings().journeys.is_some();
+        let has_events = agreed.settings().keeps_raw() || has_rows;
+        let retention = Retention { events: has_events && may_read_events, ..kept };
         let is_being_replayed =
             |metric: &str| replay::order::is_incomplete(agreed.state(), &caller.tenant, metric);
         let prepared = PreparedQuery::with_replays(

@@ -13,6 +13,7 @@ use serde_json::Value;
 use tallymesh_node::boot::{BootError, Machine, RunningNode};
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::ByteSize;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::clock::{Clock, SystemClock};
 use tallymesh_storage::disk::{Disk, DiskFile, ReadAt, RealDisk, Space};
 use tempfile::TempDir;
@@ -174,6 +175,14 @@ impl TestNode {
             }
         })
         .await
+    }
+
+    /// Has every shard write a snapshot.
+    pub async fn save(&self) {
+        let router = &self.node().app().router;
+        for shard in (0..router.shards()).map(ShardId) {
+            router.capture_shard(shard, PATIENCE).await.expect("saves");
+        }
     }
 
     /// Waits until a metric fulfils a condition.

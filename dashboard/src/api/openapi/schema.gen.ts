@@ -1285,8 +1285,8 @@ export interface paths {
          * @description Returns how many people completed a sequence of events within `window` of the first event. Each
          *     person counts once, based on the attempt that got furthest. Anonymous activity is attributed to
          *     a user as soon as one event has both ids. People who still have time to convert are counted as
-         *     `open`, not as dropped. Funnels are computed from raw events, within their retention period
-         *     (`retention.raw`), so nothing has to be defined in advance.
+         *     `open`, not as dropped. Nothing has to be defined in advance. Funnels reach back as far as
+         *     `retention.journeys`, or `retention.raw` if they filter or group by properties.
          */
         get: operations["get_funnel"];
         put?: never;
@@ -4212,8 +4212,8 @@ export interface components {
             from: string;
             /**
              * Format: date-time
-             * @description Events that arrived before this time may be missing, because raw events are retained only
-             *     for `retention.raw`. Null if none are missing.
+             * @description Events from before this time may be missing, because journey rows are retained only for
+             *     `retention.journeys`, and raw events for `retention.raw`. Null if none are missing.
              */
             kept_since: string | null;
             /**
@@ -4246,7 +4246,10 @@ export interface components {
              */
             scanned_bytes: number;
             shards: components["schemas"]["ShardsAnswered"];
-            /** @description Where the events were read from: `raw` for the shards, `files` for history files. */
+            /**
+             * @description Where the events were read from: `rows` for the journey rows that shards store, `raw` for
+             *     their raw events, `files` for raw events in history files.
+             */
             sources: string[];
             /**
              * Format: date-time
@@ -5285,7 +5288,10 @@ export interface components {
              */
             sampled: number;
             shards: components["schemas"]["ShardsAnswered"];
-            /** @description Where the data was read from: `hot` for aggregated windows, `raw` for raw events. */
+            /**
+             * @description Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
+             *     beside the shards) or `cold` (in files of the store). `raw` stands for raw events.
+             */
             sources: string[];
             /**
              * Format: date-time

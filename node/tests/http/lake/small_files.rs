@@ -44,6 +44,7 @@ pub(super) async fn add_file(node: &mut TestNode, nth: usize, time_ms: i64) {
         json!({"event_id": format!("{nth}"), "event": "buy", "timestamp": time_ms, "n": nth});
     assert_eq!(node.post_ndjson(event.to_string()).await.counts().1, 1);
     // Events move once a snapshot has them.
+    node.save().await;
     node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
     until_files(node, &vec![1; nth]).await;
 }

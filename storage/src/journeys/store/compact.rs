@@ -224,7 +224,7 @@ impl Compaction<'_> {
                 for (block, is_new) in blocks.drain(chosen) {
                     block.run().into_iter().for_each(|run| pour(&run.1, &mut days));
                     *merged_rows += block.size();
-                    packer.dropped.extend((!is_new).then(|| Arc::as_ptr(&block)));
+                    packer.dropped.extend((!is_new).then_some(Arc::as_ptr(&block)));
                 }
                 packer.add(days.into_blocks(tenant))?;
             }

@@ -82,6 +82,7 @@ async fn people_are_followed_explained_and_forgotten_without_any_raw_event() {
         );
         delivered(&node, VISIT_EVENTS).await;
         if stage == 1 {
+            node.save().await;
             node.restart_with(|_| {}).await;
         }
     }
@@ -109,6 +110,7 @@ async fn rows_outlast_raw_events_and_older_imports_are_read_from_raw_events() {
     visit(&node, "recent", clock.wall_ms() - 50 * DAY_MS).await;
     visit(&node, "ancient", clock.wall_ms() - 200 * DAY_MS).await;
     delivered(&node, VISIT_EVENTS).await;
+    node.save().await;
     let (by_step, receipt) = funnel(&node, "300d").await;
     assert_eq!(by_step, VISIT.map(|people| 2 * people), "{receipt}");
     assert_eq!(
@@ -137,6 +139,7 @@ async fn rows_outlast_raw_events_and_older_imports_are_read_from_raw_events() {
     assert_eq!((by_step, &receipt["complete"]), (VISIT.to_vec(), &json!(false)), "{receipt}");
     assert_eq!((short.0, &short.1["complete"]), (VISIT.to_vec(), &json!(true)), "{}", short.1);
     later(60).await;
+    node.save().await;
     node.until(ROWS, |rows| rows == 0.0).await;
 }
 
@@ -174,6 +177,7 @@ async fn the_oldest_rows_go_when_there_is_no_room_and_raw_events_stand_in() {
     visit(&node, "old", clock.wall_ms() - 20 * DAY_MS).await;
     visit(&node, "new", clock.wall_ms() - 10 * MINUTE_MS).await;
     delivered(&node, 2.0 * VISIT_EVENTS).await;
+    node.save().await;
     node.restart_with(|config| config.lake.journeys_max = Share(0.0)).await;
     node.until(ROWS, |rows| rows == VISIT_EVENTS).await;
     let warnings = node.get("/health").await.body["warnings"].to_string();
