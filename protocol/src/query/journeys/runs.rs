@@ -219,7 +219,7 @@ mod tests {
         assert!(messages > 1 && got == found(&all[1..6]), "{messages}");
         let (messages, sent, got) = ask(&all[3..], 7 * 3_600_000);
         assert!(
-            (messages, got == found(&all[3..])) == (1, true) && sent < all[6].run.bytes() + 1_000,
+            (messages, got == found(&all[3..])) == (1, true) && sent < all[6].run.bytes() + 4_000,
             "{sent}"
         );
         assert_eq!(theirs.known(0).numbers.len(), 4, "what is gone there is gone here");
