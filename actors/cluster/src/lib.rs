@@ -98,6 +98,7 @@ struct Inner {
     settings: ShardSettings,
     intake: IntakeSettings,
     files: PeerFiles,
+    loans: Arc<replicas::loans::Loans>,
     leaders: Leaders,
     clocks: Clocks,
     /// For each group that this node leads: the term, and the time at which it became leader.

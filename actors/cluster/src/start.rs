@@ -29,6 +29,7 @@ use super::meta::group::machine::MetaMachine;
 use super::meta::group::{META, MetaGroup, MetaStorage};
 use super::placement::{rebalancer, reconciler};
 use super::replicas::files::{LocalFiles, PeerFiles};
+use super::replicas::loans::Loans;
 use super::replicas::repair;
 use super::services::NodeServices;
 use super::{
@@ -204,7 +205,16 @@ pub async fn start(
         cluster_name: cluster.cluster_name.clone(),
         cluster_id: cluster_id.clone(),
     };
-    let source = LocalFiles { disk: disk.clone(), dir: dir.join("shards") };
+    let loans = Arc::new(Loans::new({
+        let local = local.clone();
+        move |shard| Some(local.shard(shard)?.parts.snapshots.files().clone())
+    }));
+    let source = LocalFiles {
+        disk: disk.clone(),
+        dir: dir.join("shards"),
+        loans: Arc::downgrade(&loans),
+        clock: clock.clone(),
+    };
     let bulk = Some(Arc::new(BulkServer::new(Arc::new(source), cluster.bulk_bytes_per_second)));
     let peers = PeerOptions {
         hello,
@@ -273,6 +283,7 @@ pub async fn start(
         meta_server: Default::default(),
         meta_networks: PeerNetworks::new(Arc::new(peers.clone()), META),
         files: PeerFiles::new(peers.clone(), local.clone()),
+        loans,
         peers,
         view: gossip.view(),
         gossip,

@@ -22,7 +22,7 @@ pub use replica::{Group, Leadership, OpenReplica, RaftReplica, config, lead_alon
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{
-    OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots, StateMachine,
+    Deferral, OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots, StateMachine,
 };
 pub use stop::StopReason;
 

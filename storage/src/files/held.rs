@@ -44,6 +44,11 @@ impl HeldFiles {
         &self.manifest
     }
 
+    /// Whether the manifest names a file.
+    pub fn has(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
     /// Reads a part of a file without checking it. A caller that reads the whole file verifies the
     /// checksum itself.
     ///

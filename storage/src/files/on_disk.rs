@@ -440,6 +440,10 @@ impl ImmutableFiles for ShardWriter {
     fn map(&self, file: &FileRef, parts: &[(u64, u64)]) -> Result<Vec<Bytes>, StorageError> {
         self.files.map(file, parts)
     }
+
+    fn release_mapped(&self) {
+        self.files.disk.release_parts(&self.files.dir);
+    }
 }
 
 impl Drop for ShardWriter {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,11 +17,13 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::raft::peers::{NotFetched, SnapshotFetch};
 use tallymesh_storage::StorageError;
+use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tokio::sync::OwnedMutexGuard;
 
+use super::loans::Loans;
 use crate::meta::group::META;
 
 /// Retry delay and retry limit for requests to a peer that is busy or broke off the transfer.
@@ -29,26 +31,33 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const TRIES_MAX: u32 = 50;
 
 /// The files that this node serves to peers.
-pub struct LocalFiles {
+pub(crate) struct LocalFiles {
     pub disk: Arc<dyn Disk>,
     /// The directory that contains one subdirectory for each shard.
     pub dir: PathBuf,
+    /// Weak, because loans refer to the replicas, and these to the peers that own this.
+    pub loans: Weak<Loans>,
+    pub clock: Arc<dyn Clock>,
 }
 
 impl LocalFiles {
-    fn path(&self, shard: ShardId, name: &str) -> PathBuf {
+    /// Returns the path of a file, and keeps the snapshot that it belongs to.
+    fn lent_path(&self, shard: ShardId, name: &str) -> PathBuf {
+        if let Some(loans) = self.loans.upgrade() {
+            loans.read(shard, name, self.clock.monotonic());
+        }
         self.dir.join(shard.to_string()).join(name)
     }
 }
 
 impl BulkSource for LocalFiles {
     fn length(&self, shard: ShardId, name: &str) -> io::Result<Option<u64>> {
-        let path = self.path(shard, name);
+        let path = self.lent_path(shard, name);
         if self.disk.exists(&path) { self.disk.len(&path).map(Some) } else { Ok(None) }
     }
 
     fn read_at(&self, shard: ShardId, name: &str, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.disk.read_at(&self.path(shard, name), offset, len)
+        self.disk.read_at(&self.lent_path(shard, name), offset, len)
     }
 }
 

@@ -29,6 +29,9 @@ pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after the first failed repair of a replica, and how many times it doubles.
 const REPAIR_BACKOFF: Duration = Duration::from_secs(10);
 const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 8;
+/// Maximum number of snapshots that one repair fetches. If the log here has been truncated beyond
+/// one of them, the next is quick, because only its new files are missing.
+const FETCHES_MAX: usize = 3;
 /// After this long without a repair, the backoff is reset to its minimum.
 const HEALTHY_AFTER: Duration = Duration::from_secs(6 * 3_600);
 
@@ -108,6 +111,7 @@ async fn repair_replica(
         from = node_names([from]),
         "this node's replica of a shard is wrong: rebuilding it from another one"
     );
+    let _deferred = cluster.local().shard(shard).map(|running| running.parts.snapshots.defer());
     // Fetch while the replica is still open: the group may need its vote.
     let Some(fetched) = context.wait(cluster.fetch_snapshot(shard, from)).await else { return };
     let repaired = match fetched {
@@ -190,6 +194,8 @@ impl Cluster {
         let replicas = self.replicas();
         let snapshots: Vec<_> = replicas.iter().map(|(_, replica)| replica.snapshots()).collect();
         while checksums.try_join_next().is_some() {}
+        let (loans, now) = (self.inner.loans.clone(), self.now());
+        checksums.spawn_blocking(move || loans.expire(now));
         // This may take a long time, and nothing waits for the result.
         checksums.spawn(async move {
             for of_shard in snapshots {
@@ -261,7 +267,7 @@ impl Cluster {
     }
 
     /// Writes a snapshot of the local replica that contains everything applied before this call,
-    /// and returns its manifest.
+    /// and returns its manifest. Its files are kept while the peer fetches them.
     pub(crate) async fn snapshot_for_others(
         &self,
         shard: ShardId,
@@ -275,12 +281,13 @@ impl Cluster {
         tokio::time::timeout(wait, save_now(&*replica))
             .await
             .map_err(|_| failed("the snapshot was not written in time"))?;
-        replica.snapshots().manifest().ok_or_else(|| failed("there is no snapshot"))
+        let (loans, now) = (self.inner.loans.clone(), self.now());
+        let lent = tokio::task::spawn_blocking(move || loans.lend(shard, now)).await;
+        lent.ok().flatten().ok_or_else(|| failed("there is no snapshot"))
     }
 
     /// Makes a member write a snapshot, fetches its files and returns the manifest.
     async fn fetch_snapshot(&self, shard: ShardId, from: u64) -> Result<Bytes, String> {
-        let manifest = self.ask(from, Ask::Snapshot { shard: shard.0 }, SNAPSHOT_TIMEOUT).await?;
         let node = self
             .state()
             .members
@@ -288,8 +295,18 @@ impl Cluster {
             .map(|member| member.node)
             .ok_or("the node is no longer a member")?;
         self.inner.files.verify_local_files(shard);
-        self.inner.files.fetch(node, shard, manifest.clone()).await.map_err(|e| e.to_string())?;
-        Ok(manifest)
+        let mut why = String::new();
+        for _ in 0..FETCHES_MAX {
+            let ask = Ask::Snapshot { shard: shard.0 };
+            let manifest = self.ask(from, ask, SNAPSHOT_TIMEOUT).await?;
+            let fetched = self.inner.files.fetch(node, shard, manifest.clone());
+            fetched.await.map_err(|e| e.to_string())?;
+            match self.local().can_follow(shard, &manifest) {
+                Ok(()) => return Ok(manifest),
+                Err(error) => why = error,
+            }
+        }
+        Err(why)
     }
 }
 

@@ -127,6 +127,15 @@ impl LocalShards {
         }
     }
 
+    /// Checks that the log of the local replica can continue after another replica's snapshot.
+    ///
+    /// # Errors
+    /// Why it cannot.
+    pub fn can_follow(&self, shard: ShardId, manifest: &[u8]) -> Result<(), String> {
+        let running = self.shard(shard).ok_or("this node has no replica of the shard")?;
+        running.parts.snapshots.check_follows(manifest, &LogEnd::new(&self.inner.log, shard))
+    }
+
     /// Replaces the state of the local replica with another replica's snapshot, whose files are
     /// already in its directory. The log and the vote are kept, and log entries after the snapshot
     /// are applied again.

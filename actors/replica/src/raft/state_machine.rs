@@ -89,6 +89,13 @@ pub struct Snapshots {
     /// while a snapshot is built or installed, so that an older one never replaces a newer one.
     is_open: tokio::sync::Mutex<bool>,
     daily_checksum: DailyChecksum,
+    /// Shared with each [`Deferral`].
+    deferrals: Arc<()>,
+}
+
+/// See [`Snapshots::defer`].
+pub struct Deferral {
+    _shared: Arc<()>,
 }
 
 /// A snapshot did not fit on the disk. The replica continues, and its log is kept.
@@ -143,6 +150,16 @@ impl Snapshots {
             .lock()
             .clone()
             .unwrap_or_else(|| describe(&SnapshotPosition::default(), ShardSnapshot::default()))
+    }
+
+    /// Until the result is dropped, snapshots are only scheduled when the log is over its limit.
+    /// The log then still fits another replica's snapshot when that has arrived.
+    pub fn defer(&self) -> Deferral {
+        Deferral { _shared: self.deferrals.clone() }
+    }
+
+    pub fn is_deferred(&self) -> bool {
+        Arc::strong_count(&self.deferrals) > 1
     }
 
     pub fn gauges(&self) -> SnapshotGauges {
@@ -284,6 +301,7 @@ impl StateMachine {
             out_of_space: Mutex::default(),
             is_open,
             daily_checksum: DailyChecksum::default(),
+            deferrals: Arc::default(),
         };
         Ok(Self { shared: Arc::new(RwLock::new(applied)), snapshots: Arc::new(snapshots) })
     }

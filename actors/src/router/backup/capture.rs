@@ -25,7 +25,7 @@ pub struct CapturedShard {
 enum Source {
     /// The snapshot is on this node. Its files are kept until this is dropped.
     Here(Arc<HeldFiles>),
-    /// The files are on another member, which may delete some of them before they are read. The
+    /// The files are on another member, which deletes them if they are not read for a while. The
     /// shard then has to be captured again.
     There(u64),
 }

@@ -22,6 +22,41 @@ const ALL_SHARDS_EIGHTHS: u64 = 3;
 /// the log have to be replayed at the next start.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
+/// Shortest and longest time between two checks of the log.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(25);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(200);
+/// The log is checked more often if it grows by more than this between two checks, in bytes.
+const CHECK_GROWTH_BYTES_MAX: u64 = 8 << 20;
+
+/// Decides how often the log is checked. A check starts only a few snapshots, so at a fixed pace
+/// they would fall behind a fast log: their events would pile up in memory, and in the end appends
+/// would be refused.
+pub struct CheckPace {
+    interval: Duration,
+    written_bytes: u64,
+}
+
+impl Default for CheckPace {
+    fn default() -> Self {
+        Self { interval: CHECK_INTERVAL_MAX, written_bytes: 0 }
+    }
+}
+
+impl CheckPace {
+    /// Time until the next check.
+    pub fn interval(&self) -> Duration {
+        self.interval
+    }
+
+    /// Records a check. `written_bytes` is all that was written to the log so far.
+    pub fn note(&mut self, written_bytes: u64) {
+        let is_fast = written_bytes.saturating_sub(self.written_bytes) > CHECK_GROWTH_BYTES_MAX;
+        let interval = if is_fast { self.interval / 2 } else { self.interval * 2 };
+        self.interval = interval.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        self.written_bytes = written_bytes;
+    }
+}
+
 /// How much of the log a shard still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogUsage {
@@ -35,6 +70,8 @@ pub struct LogUsage {
     /// Whether a new snapshot would free disk space, because the last one refers to files that are
     /// no longer needed.
     pub frees_space: bool,
+    /// Whether the shard should only write a snapshot if the log is over its limit.
+    pub is_deferred: bool,
     pub snapshot_index: u64,
     /// Whether the shard keeps the oldest log file from being deleted.
     pub pins_oldest: bool,
@@ -80,6 +117,7 @@ impl SnapshotScheduler {
         let mut wanted: Vec<&LogUsage> = usages
             .iter()
             .filter(|h| h.is_behind && !self.requested.contains_key(&h.shard))
+            .filter(|h| over || !h.is_deferred)
             .collect();
         // Excludes shards that are already writing a snapshot.
         let mut unsaved: u64 = wanted.iter().map(|h| h.live_bytes).sum();
@@ -116,6 +154,7 @@ mod tests {
             is_behind: live_bytes > 0,
             has_unsaved_events: false,
             frees_space: false,
+            is_deferred: false,
             snapshot_index: 0,
             pins_oldest,
         }
@@ -132,6 +171,25 @@ mod tests {
                 .plan(at(0), MAX, &[usage(0, 175, true), usage(1, 200, true)])
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn the_log_is_checked_more_often_only_while_it_grows_fast() {
+        let (mut pace, mut written_bytes) = (CheckPace::default(), 0);
+        let mut checks_in_ten_seconds = |bytes_per_ms: u64| {
+            let (mut time, mut checks) = (Duration::ZERO, 0);
+            while time < at(10) {
+                time += pace.interval();
+                written_bytes += bytes_per_ms * pace.interval().as_millis() as u64;
+                pace.note(written_bytes);
+                checks += 1;
+            }
+            checks
+        };
+        assert_eq!(checks_in_ten_seconds(30_000), 50);
+        assert!((120..=140).contains(&checks_in_ten_seconds(130_000)));
+        assert!((380..=400).contains(&checks_in_ten_seconds(10_000_000)));
+        assert!(checks_in_ten_seconds(0) <= 53);
     }
 
     #[test]
@@ -160,6 +218,14 @@ mod tests {
             SnapshotScheduler::new(MAX).plan(at(0), 2, &[usage(0, 1, true), evicted]),
             [ShardId(1)]
         );
+    }
+
+    #[test]
+    fn a_replica_that_is_being_rebuilt_keeps_its_log_until_that_is_too_large() {
+        let rebuilt = [LogUsage { frees_space: true, is_deferred: true, ..usage(0, MAX, true) }];
+        let mut scheduler = SnapshotScheduler::new(MAX);
+        assert!(scheduler.plan(at(0), MAX, &rebuilt).is_empty());
+        assert_eq!(scheduler.plan(at(1), MAX + 1, &rebuilt), [ShardId(0)]);
     }
 
     #[test]
