@@ -58,6 +58,7 @@ struct Inner {
     settings_lock: tokio::sync::Mutex<()>,
     requests: RequestNumbers,
     remote_late_changes: RemoteLateChanges,
+    parcel_setbacks: parcels::Setbacks,
     options: NodeOptions,
     /// Resources that the first call of [`ShardRouter::shutdown`] releases last, in the order of
     /// their fields.

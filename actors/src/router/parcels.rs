@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use tallymesh_protocol::hash::ShardId;
+use parking_lot::Mutex;
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::limits::PART_BYTES_MAX;
 use tallymesh_protocol::parcel::{Envelope, Message};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
+use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, rfc3339};
 use tallymesh_storage::journeys::{FileNumbers, JourneyStats, SealedParcel};
 use tokio::time::Instant;
 
@@ -38,6 +39,57 @@ const COMPACT_QUIET_MS: i64 = 3_000;
 /// A parcel is an entry in the log of every shard. With more shards than this, parcels stay open
 /// longer, so that a quiet cluster writes no more entries than one of this size.
 const SHARDS_USUAL: i64 = 16;
+/// Operators are told of work that has failed for this long, in milliseconds. An election or a
+/// short backup is over sooner.
+const STUCK_MS: i64 = MINUTE_MS;
+
+/// The shards whose last attempt failed.
+#[derive(Default)]
+pub(super) struct Setbacks(Mutex<BTreeMap<ShardId, Setback>>);
+
+struct Setback {
+    /// When the first of the attempts failed, UTC milliseconds.
+    since_ms: i64,
+    duty: Duty,
+    why: String,
+}
+
+impl Setbacks {
+    /// Replaces the failures of the last round by those of this one.
+    fn record(&self, failures: Vec<(ShardId, Duty, String)>, now_ms: i64) {
+        let mut known = self.0.lock();
+        let setback = |(shard, duty, why)| {
+            let since_ms = known.get(&shard).map_or(now_ms, |known| known.since_ms);
+            (shard, Setback { since_ms, duty, why })
+        };
+        *known = failures.into_iter().map(setback).collect();
+    }
+
+    /// One message about rows that cannot be made, and one about rows that cannot be sent.
+    fn warnings(&self, now_ms: i64) -> Vec<String> {
+        let known = self.0.lock();
+        let warning = |(is_backfill, what, meanwhile): (bool, &str, &str)| {
+            let stuck = known.iter().filter(|(_, one)| {
+                now_ms - one.since_ms >= STUCK_MS && (one.duty == Duty::Backfill) == is_backfill
+            });
+            let shards: Vec<u16> = stuck.clone().map(|(shard, _)| shard.0).collect();
+            let (_, Setback { since_ms, why, .. }) = stuck.min_by_key(|(_, one)| one.since_ms)?;
+            let (shards, since) = (named_shards(&shards), rfc3339(*since_ms));
+            Some(format!(
+                "journey rows of {shards} cannot be {what} since {since}: {why}; {meanwhile}"
+            ))
+        };
+        let kinds = [
+            (true, "made from raw events", "journeys read raw events meanwhile"),
+            (
+                false,
+                "sent to the shards of their people",
+                "queries count them where they are, but a deletion is not done until they arrive",
+            ),
+        ];
+        kinds.into_iter().filter_map(warning).collect()
+    }
+}
 
 /// What the leader of a shard does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +134,11 @@ pub(super) fn start(inner: &Arc<Inner>) {
 }
 
 impl ShardRouter {
+    /// Messages for operators about journey rows that are stuck in the shards that this node leads.
+    pub fn journey_warnings(&self) -> Vec<String> {
+        self.inner.parcel_setbacks.warnings(self.clock().wall_ms())
+    }
+
     /// Does what is due in each shard that this node leads. Returns the pause until the next round.
     async fn tend_rows(&self, known: &mut BTreeMap<ShardId, FileNumbers>) -> Duration {
         let (lateness_ms, now_ms) = (self.agreed().settings().lateness_ms, self.clock().wall_ms());
@@ -90,11 +147,15 @@ impl ShardRouter {
             Some((shard, stats, duty(&stats, lateness_ms, self.shards(), now_ms)?))
         };
         let due: Vec<_> = self.local().copies().into_iter().filter_map(due).collect();
+        let setbacks = &self.inner.parcel_setbacks;
         if due.is_empty() {
             known.clear();
+            setbacks.record(Vec::new(), now_ms);
             return PAUSE;
         }
         if !self.local().has_room_for(PART_BYTES_MAX as u64) {
+            let failure = |(shard, _, duty)| (shard, duty, "the disk is nearly full".to_owned());
+            setbacks.record(due.into_iter().map(failure).collect(), now_ms);
             return PAUSE_FAILED;
         }
         let perform = |(shard, stats, duty): (ShardId, JourneyStats, Duty)| {
@@ -105,26 +166,23 @@ impl ShardRouter {
                     Duty::Backfill => self.backfill(shard, known.get_or_insert_default()).await,
                     Duty::Tell(message) => self.tell(shard, stats.generation, message).await,
                 };
-                (
-                    shard,
-                    known,
-                    done,
-                    duty != Duty::Deliver || stats.sealed_parcels > 1 || stats.unfilled > 0,
-                )
+                let has_more =
+                    duty != Duty::Deliver || stats.sealed_parcels > 1 || stats.unfilled > 0;
+                (shard, known, done.map(|()| has_more).map_err(|why| (shard, duty, why)))
             }
         };
         let work: Vec<_> = due.into_iter().map(perform).collect();
         let all: Vec<_> =
             futures::stream::iter(work).buffer_unordered(SHARDS_AT_ONCE).collect().await;
-        let mut pause = PAUSE_FAILED;
-        for (shard, numbers, done, has_more) in all {
+        let (mut pause, mut failures) = (PAUSE_FAILED, Vec::new());
+        for (shard, numbers, done) in all {
             known.extend(numbers.map(|numbers| (shard, numbers)));
             match done {
-                Ok(()) => pause = pause.min(if has_more { PAUSE_BUSY } else { PAUSE }),
-                // Queries read the rows where they are meanwhile, and `/metrics` has their number.
-                Err(why) => tracing::debug!(%shard, why, "journey rows have to wait"),
+                Ok(has_more) => pause = pause.min(if has_more { PAUSE_BUSY } else { PAUSE }),
+                Err(failure) => failures.push(failure),
             }
         }
+        setbacks.record(failures, now_ms);
         pause
     }
 
@@ -182,7 +240,7 @@ impl ShardRouter {
         for (shard, outcome) in shards.into_iter().zip(self.append(parts, SEND_TIME_MAX).await) {
             let outcome = outcome.map_err(|error| error.to_string())?;
             if outcome.counted + outcome.duplicates == 0 {
-                return Err(format!("shard {shard} does not take it at the moment"));
+                return Err(format!("shard {shard} refuses them, as it does during a backup"));
             }
         }
         Ok(())
@@ -218,5 +276,20 @@ mod tests {
         let filled = JourneyStats { uncompacted_rows: COMPACT_ROWS_MIN, ..JourneyStats::default() };
         let compact = Some(Duty::Tell(Message::Compact));
         assert_eq!([2_999, 3_000].map(|now_ms| duty(&filled, 0, 16, now_ms)), [None, compact]);
+    }
+
+    #[test]
+    fn only_failures_that_last_are_told() {
+        let (setbacks, failure) =
+            (Setbacks::default(), |shard, duty, why: &str| (ShardId(shard), duty, why.to_owned()));
+        setbacks.record(vec![failure(1, Duty::Deliver, "a"), failure(2, Duty::Deliver, "a")], 0);
+        let later = vec![failure(2, Duty::Deliver, "b"), failure(3, Duty::Backfill, "c")];
+        setbacks.record(later, 1_000);
+        assert_eq!(setbacks.warnings(STUCK_MS - 1), Vec::<String>::new());
+        let [sent] = &setbacks.warnings(STUCK_MS)[..] else { panic!("one warning") };
+        assert!(sent.contains("of shard 2 cannot be sent") && sent.contains(": b;"), "{sent}");
+        assert!(setbacks.warnings(STUCK_MS + 1_000)[0].contains("of shard 3 cannot be made"));
+        setbacks.record(Vec::new(), 2 * STUCK_MS);
+        assert_eq!(setbacks.warnings(9 * STUCK_MS), Vec::<String>::new());
     }
 }

@@ -484,12 +484,21 @@ pub struct Query {
     /// Memory for events ordered by person, from which funnels, sessions, retention and paths are
     /// computed.
     pub people_memory: ByteSize,
+    /// How long before and after the range of a journey query a login still says whose device it
+    /// is.
+    pub login_reach: Period,
 }
 
 impl Default for Query {
     fn default() -> Self {
-        let (timeout, people_memory) = (Period::seconds(30), ByteSize::mib(512));
-        Self { timeout, concurrency: 16, waiters_max: 256, named_dir: String::new(), people_memory }
+        Self {
+            timeout: Period::seconds(30),
+            concurrency: 16,
+            waiters_max: 256,
+            named_dir: String::new(),
+            people_memory: ByteSize::mib(512),
+            login_reach: Period::days(90),
+        }
     }
 }
 

@@ -92,7 +92,7 @@ impl QueryService {
             gate: Gate::new(config.query.concurrency, config.query.waiters_max),
             cache: AnswerCache::new(&config.cache, clock.clone(), ids),
             coverage: CoverageCache::default(),
-            journeys: journeys::JourneyState::default(),
+            journeys: journeys::JourneyState::new(config.query.login_reach.duration()),
             timeout: config.query.timeout.duration(),
             url: config.local_url(),
             router,

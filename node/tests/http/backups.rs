@@ -15,7 +15,7 @@ use tallymesh_node::config::units::{ByteSize, Keep};
 use super::harness::{TestNode, in_time};
 use super::lake::{crowded, numbers, send};
 
-async fn back_up(node: &TestNode, order: Value) -> Value {
+pub async fn back_up(node: &TestNode, order: Value) -> Value {
     let begun = node.post_json("/v1/backups", &order).await;
     assert!(begun.is_ok(), "{begun:?}");
     in_time("a backup", async {
@@ -31,7 +31,7 @@ async fn back_up(node: &TestNode, order: Value) -> Value {
 }
 
 /// Restores the newest backup into the directory of a configuration.
-async fn bring(node: &TestNode, from: &Path, config: &Config) -> Result<Restored, String> {
+pub async fn bring(node: &TestNode, from: &Path, config: &Config) -> Result<Restored, String> {
     let place = Place::open(&from.display().to_string())?;
     let newest = list(&place).await?.pop().expect("there is a backup");
     let vault = Vault::new(&place, &newest.cluster);
@@ -46,7 +46,7 @@ async fn bring(node: &TestNode, from: &Path, config: &Config) -> Result<Restored
     .await
 }
 
-fn at(node: &TestNode, dir: &Path) -> Config {
+pub fn at(node: &TestNode, dir: &Path) -> Config {
     let mut config = node.config.clone();
     config.node.data_dir = dir.display().to_string();
     config.lake.url = String::new();

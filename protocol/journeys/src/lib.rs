@@ -20,7 +20,8 @@ pub mod varint;
 pub use blocks::{Blocks, ToJoin};
 pub use people::{Meaning, PERSON_ROWS_MAX, Packed, People, Scope, Source, Tally, users_of};
 pub use run::{
-    CountedLink, Link, PARTS, RUN_KINDS_MAX, Run, RunBuilder, nameless_at, part_of, person_of,
+    CountedLink, Link, PARTS, PERSON_BITS, RUN_KINDS_MAX, Run, RunBuilder, nameless_at, part_of,
+    person_of,
 };
 
 /// Returns whether the query was cancelled. Called on all cores.

@@ -203,6 +203,8 @@ pub struct People {
     /// The first and last relevant time, in milliseconds since the year 1.
     from: u64,
     to: u64,
+    /// Links that count whenever they were reported, sorted by id.
+    timeless_links: Vec<Link>,
     joined: Joined,
     /// The parts that are read: all of them, or some for an estimate.
     parts: Range<usize>,
@@ -216,12 +218,23 @@ impl People {
     /// on a device without a login belong to its first user. Events of other users who logged in
     /// there belong to those users.
     pub fn new(sources: Vec<Source>, from_ms: i64, to_ms: i64) -> Self {
-        Self::reading(sources, from_ms, to_ms, LARGE_ROWS)
+        Self::with_links(sources, Vec::new(), from_ms, to_ms)
+    }
+
+    /// Like [`Self::new`], with further links, which count even if they are outside the range.
+    pub fn with_links(sources: Vec<Source>, links: Vec<Link>, from_ms: i64, to_ms: i64) -> Self {
+        Self::reading(sources, links, (from_ms, to_ms), LARGE_ROWS)
     }
 
     /// Prepares to read the runs that overlap a time range. Runs with fewer than `large_rows` rows
     /// count as small.
-    fn reading(sources: Vec<Source>, from_ms: i64, to_ms: i64, large_rows: usize) -> Self {
+    fn reading(
+        sources: Vec<Source>,
+        mut timeless_links: Vec<Link>,
+        (from_ms, to_ms): (i64, i64),
+        large_rows: usize,
+    ) -> Self {
+        timeless_links.sort_unstable_by_key(|link| link.id);
         let is_read = |Source { run, scope, .. }: &Source| {
             let (from_ms, to_ms) = (from_ms.max(scope.from_ms), to_ms.min(scope.to_ms));
             from_ms <= to_ms && run.is_of(from_ms, to_ms)
@@ -247,6 +260,7 @@ impl People {
         let from = from.max(to.saturating_sub(SPAN_MAX));
         let mut people =
             Self { sources, by_part, kinds, from, to, parts: 0..PARTS, ..Self::default() };
+        people.timeless_links = timeless_links;
         people.joined = people.join();
         people
     }

@@ -40,7 +40,9 @@ impl Tally for ByCohort<'_> {
         let Self { retention, all, came } = self;
         let mut last = None;
         let starts_max = if retention.is_ever { 1 } else { usize::MAX };
-        for start in rows.iter().filter(|row| row.has(START)).take(starts_max) {
+        for (at, start) in
+            rows.iter().enumerate().filter(|(_, row)| row.has(START)).take(starts_max)
+        {
             let Some(cohort) = retention
                 .period_of(start.time_ms)
                 .filter(|cohort| *cohort < retention.cohorts && Some(*cohort) != last)
@@ -50,7 +52,8 @@ impl Tally for ByCohort<'_> {
             last = Some(cohort);
             came.fill(false);
             came[0] = true;
-            for row in rows.iter().filter(|row| row.has(RETURN) && row.time_ms > start.time_ms) {
+            // Other events of the same millisecond come after the start, and count as a return.
+            for row in rows[at + 1..].iter().filter(|row| row.has(RETURN)) {
                 let period = match retention.own_clock_ms {
                     Some(length_ms) => ((row.time_ms - start.time_ms) / length_ms) as usize,
                     // An event after the last border is later than all periods.
@@ -164,6 +167,11 @@ mod tests {
             (retention.borders, retention.is_ever) = (vec![10, 20, 30, 40, 50], true)
         };
         assert_eq!(tally(&people, later), [[1, 0, 0, 0], [1, 0, 0, 1]]);
+    }
+
+    #[test]
+    fn another_event_at_the_time_of_the_start_is_a_return() {
+        assert_eq!(tally(&["r1 s1", "s1", "r0 s1"], |_| {})[0], [3, 0, 0, 1]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(crate) use cursor::{Cursor, DecodedPart, NOBODY};
 
 /// Bits of a hash that identify a person. Among ten million people, no two are expected to share
 /// them.
-const PERSON_BITS: u32 = 48;
+pub const PERSON_BITS: u32 = 48;
 const PART_BITS: u32 = 10;
 /// Number of parts into which people are divided.
 pub const PARTS: usize = 1 << PART_BITS;
@@ -148,6 +148,11 @@ impl Run {
         self.ends.last().map_or(0, |[_, rows, _]| *rows as usize)
     }
 
+    /// Number of users, devices and sessions that have rows.
+    pub fn people(&self) -> usize {
+        self.ends.last().map_or(0, |[people, ..]| *people as usize)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.rows() == 0 && self.links.is_empty()
     }
@@ -177,11 +182,12 @@ impl Run {
         from <= self.base && self.last <= to
     }
 
-    pub(crate) fn has_unnamed(&self) -> bool {
+    /// Whether some rows have ids that a link may resolve to a user.
+    pub fn has_unnamed(&self) -> bool {
         self.has_unnamed
     }
 
-    pub(crate) fn has_links(&self) -> bool {
+    pub fn has_links(&self) -> bool {
         !self.links.is_empty()
     }
 
@@ -224,6 +230,7 @@ impl Run {
     }
 
     /// All links. Their times are exact if the run spans less than 49 days.
+    #[inline]
     pub fn all_links(&self) -> impl ExactSizeIterator<Item = CountedLink> + use<'_> {
         let shift = self.link_shift();
         let time_ms = move |steps: u32| from_begin(self.base + (u64::from(steps) << shift));
@@ -256,6 +263,11 @@ impl Run {
                 (word & kind_mask) as u32,
             );
         }
+    }
+
+    /// All ids that a link may resolve to a user, in order.
+    pub fn all_unnamed(&self) -> impl Iterator<Item = u64> + use<'_> {
+        self.parts().flat_map(|part| self.unnamed(part))
     }
 
     /// Ids of a part that a link may resolve to a user.

@@ -108,7 +108,7 @@ pub struct Tiers {
 }
 
 /// The names of sources, in the order in which a receipt lists them.
-const SOURCES: [&str; 4] = ["hot", "warm", "cold", "raw"];
+const SOURCES: [&str; 5] = ["hot", "warm", "cold", "rows", "raw"];
 
 impl Tiers {
     pub fn has_files(self) -> bool {
@@ -279,7 +279,8 @@ pub struct Receipt {
     /// the two ranges.
     pub other_share: f64,
     /// Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
-    /// beside the shards) or `cold` (in files of the store). `raw` stands for raw events.
+    /// beside the shards) or `cold` (in files of the store). `raw` stands for raw events, and
+    /// `rows` for the journey rows from which people are counted.
     pub sources: Vec<String>,
     /// Width of the widest windows that were read.
     #[schema(value_type = crate::time::Grain)]

@@ -65,6 +65,8 @@ pub struct Gathered {
     is_cut: bool,
     gaps: Vec<Gap>,
     tiers: Tiers,
+    /// Where the rows came from, if people were counted.
+    row_sources: Vec<&'static str>,
 }
 
 impl QueryRange {
@@ -134,6 +136,12 @@ impl QueryRange {
 }
 
 impl Gathered {
+    /// Has the receipt say where the rows for a count of people came from.
+    #[must_use]
+    pub fn with_row_sources(self, row_sources: Vec<&'static str>) -> Self {
+        Self { row_sources, ..self }
+    }
+
     /// The cells by group and step of the plan. Every shard has answered, unless the query allows
     /// otherwise.
     pub fn merged(&self) -> &Merged {
@@ -457,7 +465,8 @@ impl PreparedQuery {
         if named_by_event && !merged.metric_known && answered == asked {
             return Err(unknown_metric(&self.query.metric, [], merged.other.names_beyond));
         }
-        Ok(Gathered { merged, shards: ShardsAnswered { asked, answered }, is_cut, gaps, tiers })
+        let shards = ShardsAnswered { asked, answered };
+        Ok(Gathered { merged, shards, is_cut, gaps, tiers, row_sources: Vec::new() })
     }
 
     /// Returns the `TopCells` optimisation, if only a few cells will be read.
@@ -542,6 +551,13 @@ impl PreparedQuery {
             tiers = tiers.and(gathered.tiers);
             is_whole_but_gaps &= covers_but_gaps(gathered, query_range);
         }
+        let both = || std::iter::once(&current).chain(&earlier);
+        let was_read = |name: &&str| both().any(|one| one.row_sources.contains(name));
+        let mut sources: Vec<String> =
+            ["rows", "raw"].into_iter().filter(was_read).map(str::to_owned).collect();
+        if sources.is_empty() {
+            sources = if self.reads_events() { vec!["raw".to_owned()] } else { tiers.names() };
+        }
         let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
         let covers =
             if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
@@ -605,7 +621,7 @@ impl PreparedQuery {
                     .merged
                     .other_share()
                     .max(earlier.as_ref().map_or(0.0, |e| e.merged.other_share())),
-                sources: if self.reads_events() { vec!["raw".to_owned()] } else { tiers.names() },
+                sources,
                 grain: self.current.plan.grain.as_str().to_owned(),
                 cache_age_ms: None,
                 took_ms,

@@ -88,6 +88,7 @@ impl Opened {
             settings_lock: tokio::sync::Mutex::default(),
             requests: RequestNumbers::new(),
             remote_late_changes: Default::default(),
+            parcel_setbacks: Default::default(),
             options,
             owned: tokio::sync::Mutex::new(Some(Owned { _log: log, _lock: lock })),
         });

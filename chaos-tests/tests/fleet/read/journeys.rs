@@ -140,5 +140,11 @@ async fn rows_of_shards_without_a_copy_here_are_fetched() -> Result<()> {
     test.says(&[0, 1, 2], [90, 60, 30], 90).await?;
     test.delivered(&[0, 1, 2]).await?;
     test.did(2, &[1], "purchase", 60, &["user_id"]).await?;
-    test.says(&[0, 1, 2], [90, 60, 60], 90).await
+    test.says(&[0, 1, 2], [90, 60, 60], 90).await?;
+    // The last third logged in a week before the range.
+    test.did(0, &[2], "login", 8 * 1_440, &["anonymous_id", "user_id"]).await?;
+    test.did(1, &[2], "signup_started", 120, &["user_id"]).await?;
+    test.says(&[0, 1, 2], [90, 90, 60], 90).await?;
+    test.delivered(&[0, 1, 2]).await?;
+    test.says(&[0, 1, 2], [90, 90, 60], 90).await
 }

@@ -131,8 +131,9 @@ async fn get_retention(
 
 /// Get paths
 ///
-/// Returns what people did next, starting from their first `start` event. Repeats of the same step
-/// count as one. Every column includes everyone, so the counts add up.
+/// Returns what people did next, starting from their first `start` event, or what they did before
+/// their first `end` event. Repeats of the same step count as one. Every column includes everyone,
+/// so the counts add up.
 #[utoipa::path(
     get, path = "/v1/paths", operation_id = "get_paths", tag = "query", params(PathParameters),
     responses(

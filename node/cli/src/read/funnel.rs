@@ -51,6 +51,9 @@ pub struct FunnelArgs {
     /// Time zone for dates and --step intervals [default: UTC]
     #[arg(long, value_name = "ZONE")]
     tz: Option<String>,
+    /// First day of the week [default: monday]
+    #[arg(long, value_name = "DAY")]
+    week_start: Option<String>,
     /// Maximum time from the first step to the last: 30m, 1d, or session for steps within one
     /// session [default: 7d]
     #[arg(long, value_name = "TIME")]
@@ -68,9 +71,15 @@ pub struct FunnelArgs {
     /// 3
     #[arg(long, value_name = "EVENT")]
     exclude: Option<String>,
+    /// How much earlier than the step before a step may be, because clocks differ [default: 1s]
+    #[arg(long, value_name = "TIME")]
+    grace: Option<String>,
     /// Fields or properties to group by, comma-separated
     #[arg(long, short = 'g', value_name = "FIELDS")]
     group_by: Option<String>,
+    /// Number of groups to show; the rest are grouped together [default: 20]
+    #[arg(long, value_name = "NUMBER", requires = "group_by")]
+    top: Option<String>,
     /// The event that determines the group: entry, first or last
     #[arg(long, value_name = "EVENT", requires = "group_by")]
     touch: Option<String>,
@@ -89,6 +98,9 @@ pub struct FunnelArgs {
     /// List only people with this outcome: dropped, open, excluded, reached
     #[arg(long, value_name = "STATE", requires = "at")]
     state: Option<String>,
+    /// Number of people to list [default: 20]
+    #[arg(long, value_name = "NUMBER", requires = "at")]
+    limit: Option<String>,
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
@@ -102,16 +114,20 @@ impl FunnelArgs {
             ("from", &self.from),
             ("to", &self.to),
             ("tz", &self.tz),
+            ("week_start", &self.week_start),
             ("window", &self.window),
             ("count", &self.count),
             ("step_window", &self.step_window),
             ("order", &self.order),
             ("exclude", &self.exclude),
+            ("grace", &self.grace),
             ("group_by", &self.group_by),
+            ("top", &self.top),
             ("touch", &self.touch),
             ("step", &self.step),
             ("user", &self.user),
             ("state", &self.state),
+            ("limit", &self.limit),
         ];
         let single = single.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)));
         let others = self
@@ -296,4 +312,24 @@ pub(super) fn footer(receipt: &JourneyReceipt) -> String {
         parts.push(format!("{flagged_people} people had too many events to consider all of them"));
     }
     parts.join(" · ")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn options_become_the_parameters_of_the_same_name() {
+        let line = "funnel a b --grace 0s -g source --top 50 --week-start sunday --at 2 --limit 5";
+        let command = FunnelArgs::augment_args(Command::new("funnel"));
+        let matches = command.try_get_matches_from(line.split(' ')).expect("valid options");
+        let params = FunnelArgs::from_arg_matches(&matches).expect("valid options").params();
+        let text: Vec<_> = params.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(
+            text.join("&"),
+            "steps=a,b&week_start=sunday&grace=0s&group_by=source&top=50&limit=5&at=2"
+        );
+    }
 }

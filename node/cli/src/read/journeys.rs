@@ -4,7 +4,9 @@
 use std::io::IsTerminal;
 
 use serde_json::{Value, json};
-use tallymesh_protocol::query::journeys::{PathsAnswer, RetentionAnswer, SessionsAnswer};
+use tallymesh_protocol::query::journeys::{
+    PathLink, PathNode, PathsAnswer, RetentionAnswer, SessionsAnswer,
+};
 
 use super::funnel::{footer, percent};
 use super::local_time;
@@ -77,6 +79,9 @@ pub struct SessionsArgs {
     /// Fields or properties of the first event to group by, comma-separated
     #[arg(long, short = 'g', value_name = "FIELDS")]
     group_by: Option<String>,
+    /// Number of groups to show; the rest are grouped together [default: 20]
+    #[arg(long, value_name = "NUMBER", requires = "group_by")]
+    top: Option<String>,
     /// Show results over time, by when sessions began: 1h, 1d, 1w
     #[arg(long, value_name = "WIDTH")]
     step: Option<String>,
@@ -125,12 +130,21 @@ pub struct RetentionArgs {
   Pages that people visit after the pricing page:
     tallymesh paths 'page_view{page:/pricing}' --by page
 
+  What people did before they bought:
+    tallymesh paths --end purchase
+
   The first three steps, across all people:
     tallymesh paths --depth 3")]
 pub struct PathsArgs {
     /// The event that paths start from [default: any]
     #[arg(value_name = "EVENT")]
     start: Option<String>,
+    /// The event that paths lead to; without a start, they go back in time from it
+    #[arg(long, value_name = "EVENT")]
+    end: Option<String>,
+    /// A longer pause ends a path [default: 30m]
+    #[arg(long, value_name = "TIME")]
+    gap: Option<String>,
     /// Field or property that distinguishes the steps [default: event]
     #[arg(long, value_name = "FIELD")]
     by: Option<String>,
@@ -162,8 +176,13 @@ fn show(table: &Table, format: Format) -> Result<(), CliError> {
 }
 
 pub async fn run_sessions(args: SessionsArgs) -> Result<(), CliError> {
-    let own =
-        [("gap", &args.gap), ("by", &args.by), ("group_by", &args.group_by), ("step", &args.step)];
+    let own = [
+        ("gap", &args.gap),
+        ("by", &args.by),
+        ("group_by", &args.group_by),
+        ("top", &args.top),
+        ("step", &args.step),
+    ];
     let (client, format) = (Client::new(&args.when.server)?, args.when.output.format);
     let answer: SessionsAnswer = client.get_json("/v1/sessions", &args.when.params(&own)).await?;
     if format == Format::Json {
@@ -253,24 +272,52 @@ pub async fn run_retention(args: RetentionArgs) -> Result<(), CliError> {
 }
 
 pub async fn run_paths(args: PathsArgs) -> Result<(), CliError> {
-    let own =
-        [("start", &args.start), ("by", &args.by), ("depth", &args.depth), ("top", &args.top)];
+    let own = [
+        ("start", &args.start),
+        ("end", &args.end),
+        ("gap", &args.gap),
+        ("by", &args.by),
+        ("depth", &args.depth),
+        ("top", &args.top),
+    ];
     let (client, format) = (Client::new(&args.when.server)?, args.when.output.format);
     let answer: PathsAnswer = client.get_json("/v1/paths", &args.when.params(&own)).await?;
     if format == Format::Json {
         return print_json(&answer);
     }
-    let mut table = Table::new(["step", "from", "to", "people"]);
-    let name = |name: &Option<String>| json!(name.as_deref().unwrap_or("(nothing more)"));
-    for link in &answer.links {
-        table.row(vec![
-            json!(link.column + 1),
-            name(&link.from),
-            name(&link.to),
-            json!(link.people),
-        ]);
-    }
-    show(&table, format)?;
+    show(
+        &ways(&answer.columns, &answer.links, args.start.is_none() && args.end.is_some()),
+        format,
+    )?;
     eprintln!("{}", footer(&answer.receipt));
     Ok(())
+}
+
+/// Lists the ways from each step to the next. The first step has everybody.
+fn ways(columns: &[Vec<PathNode>], links: &[PathLink], is_backward: bool) -> Table {
+    let [from, to] = if is_backward { ["at", "before"] } else { ["from", "to"] };
+    let mut table = Table::new(["step", from, to, "people"]);
+    let name = |name: &Option<String>| json!(name.as_deref().unwrap_or("(nothing more)"));
+    // No link begins at the last column, or where a path has ended.
+    let first = columns.first().into_iter().flatten();
+    for node in first.filter(|node| columns.len() == 1 || node.name.is_none()) {
+        table.row(vec![json!(1), name(&node.name), Value::Null, json!(node.people)]);
+    }
+    for link in links {
+        let PathLink { column, from, to, people } = link;
+        table.row(vec![json!(column + 1), name(from), name(to), json!(people)]);
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_of_one_step_are_shown_although_they_have_no_links() {
+        let column = vec![PathNode { name: Some("a".to_owned()), people: 3 }];
+        let shown = ways(&[column], &[], false).to_json();
+        assert_eq!(shown, json!([{"step": 1, "from": "a", "to": null, "people": 3}]));
+    }
 }

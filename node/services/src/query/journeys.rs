@@ -7,6 +7,7 @@
 //! queries. Clients that accept slightly older answers (`cache=on`) share cached answers.
 
 mod by_person;
+mod links;
 mod merge_on_drop;
 mod people;
 
@@ -23,7 +24,8 @@ use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::journeys::{
     ExplainQuery, Explained, FunnelAnswer, FunnelQuery, GatheredRows, JourneyReceipt,
-    PreparedFunnel, ShardRowsQuery, Step, StoredAnswers, Who, found_of, hashes_of, ids_of,
+    PreparedFunnel, ShardRowsQuery, Step, StoredAnswers, WantedLinks, Who, found_of, hashes_of,
+    ids_of,
 };
 use tallymesh_protocol::query::request::{MetricQuery, Partial};
 use tallymesh_protocol::sampling::WHOLE;
@@ -50,12 +52,15 @@ pub struct JourneyState {
     places: Arc<Semaphore>,
     shared: Cache<(Tenant, String), Shared>,
     blocks: Arc<Blocks>,
+    /// The setting `query.login_reach`.
+    login_reach: Duration,
 }
 
-impl Default for JourneyState {
-    fn default() -> Self {
+impl JourneyState {
+    pub fn new(login_reach: Duration) -> Self {
         let shared = Cache::builder().max_capacity(SHARED_MAX).time_to_live(SHARED_AGE_MAX).build();
-        Self { places: Arc::new(Semaphore::new(CONCURRENCY)), shared, blocks: Arc::default() }
+        let places = Arc::new(Semaphore::new(CONCURRENCY));
+        Self { places, shared, blocks: Arc::default(), login_reach }
     }
 }
 
@@ -213,6 +218,16 @@ impl Run {
     /// Gathers rows from all shards. Keep the returned `MergeOnDrop` until the query is answered,
     /// because dropping it starts a background merge.
     async fn gather(
+        &self,
+        asked: &ShardRowsQuery,
+        partial: Partial,
+    ) -> Result<(GatheredRows, Option<MergeOnDrop>), Problem> {
+        let (gathered, later) = self.gather_range(asked, partial).await?;
+        Ok((self.with_owners(gathered, asked).await?, later))
+    }
+
+    /// Like [`Self::gather`], without the links from beyond the time range.
+    async fn gather_range(
         &self,
         asked: &ShardRowsQuery,
         partial: Partial,
@@ -377,10 +392,12 @@ impl Run {
     ) -> Result<GatheredRows, Problem> {
         let mut rounds = 0;
         let of_raw = loop {
-            let gathered = match self.gather_raw(&prepared.of_people(ids.clone()), partial).await {
-                Ok((gathered, _)) => gathered,
-                Err(problem) => break Err(problem),
-            };
+            let mut gathered =
+                match self.gather_raw(&prepared.of_people(ids.clone()), partial).await {
+                    Ok((gathered, _)) => gathered,
+                    Err(problem) => break Err(problem),
+                };
+            self.add_links(&mut gathered, WantedLinks::around(&ids, &prepared.asked)).await;
             let all = ids_of(&ids, &gathered.all.found.links);
             rounds += 1;
             if all.len() == ids.len() || rounds == ROUNDS_MAX {

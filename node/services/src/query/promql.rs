@@ -56,7 +56,7 @@ struct LeafData {
 enum LeafPresence {
     OfValue,
     SameCells,
-    Cells(Arc<PreparedQuery>, Gathered),
+    Cells(Arc<PreparedQuery>, Box<Gathered>),
 }
 
 /// Runs a PromQL query for a caller, subject to the caller's limits and the timeout.
@@ -295,7 +295,7 @@ async fn ask_of_leaf(
         ask(run, &leaf.aggregate, fetch, windows, now_ms),
         ask(run, &Aggregate::Count, fetch, &looked_at, now_ms),
     )?;
-    Ok((prepared, gathered, LeafPresence::Cells(seen, cells)))
+    Ok((prepared, gathered, LeafPresence::Cells(seen, Box::new(cells))))
 }
 
 fn at_leaf(problem: Problem, leaf: &Leaf) -> Failure {

@@ -61,12 +61,15 @@ impl Chosen {
 }
 
 impl People {
-    /// The links for the ids in a part that were reported within the relevant time.
+    /// The links for the ids in a part: those that runs report within the relevant time, and the
+    /// timeless ones.
     pub(super) fn links(&self, part: usize) -> impl Iterator<Item = Link> {
-        self.sources_of(part).flat_map(move |source| {
+        let of_runs = self.sources_of(part).flat_map(move |source| {
             let (from, to) = self.times_of(source);
             source.links(part, from, to)
-        })
+        });
+        let begin = |part| self.timeless_links.partition_point(|link| part_of(link.id) < part);
+        of_runs.chain(self.timeless_links[begin(part)..begin(part + 1)].iter().copied())
     }
 
     /// Reassigns the rows of linked ids to their users. Most links belong to users who are always
@@ -75,7 +78,7 @@ impl People {
     pub(super) fn join(&self) -> Joined {
         let has =
             |is_there: fn(&Run) -> bool| self.sources.iter().any(|source| is_there(&source.run));
-        if !has(Run::has_links) || !has(Run::has_unnamed) {
+        if (self.timeless_links.is_empty() && !has(Run::has_links)) || !has(Run::has_unnamed) {
             return Joined::default();
         }
         let found = self.on_all_cores(&Found::default, &|found, part| {

@@ -93,7 +93,7 @@ fn only_rows_and_links_within_the_scope_of_their_run_count() {
     let whole = Source::of(&[row(phone, 1), row(tablet, 2)], []);
     let told = |scope: &Scope, large_rows| -> [Vec<i64>; 4] {
         let sources = vec![Source { scope: scope.clone(), ..scoped.clone() }, whole.clone()];
-        let people = People::reading(sources, 0, 100, large_rows);
+        let people = People::reading(sources, Vec::new(), (0, 100), large_rows);
         [ada, phone, bob, tablet].map(|one| people.of(one).iter().map(|row| row.time_ms).collect())
     };
     let by_time = Scope { from_ms: 10, to_ms: 20, parts: None };
@@ -156,7 +156,8 @@ proptest! {
         };
         for large_rows in [0, 5, usize::MAX] {
             prop_assert_eq!(
-                &all(&People::reading(sources(), from_ms, to_ms, large_rows)), &expected
+                &all(&People::reading(sources(), Vec::new(), (from_ms, to_ms), large_rows)),
+                &expected
             );
         }
 

@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin, users_of};
 
+use super::stored::WantedLinks;
 use crate::filter::Filter;
 use crate::query::GroupKey;
 use crate::query::events::{Place, ShardEventsQuery};
@@ -54,6 +55,10 @@ pub struct ShardRowsQuery {
     /// Runs that the requesting node has cached. `None` in requests from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<KnownRuns>,
+    /// Asks for these links instead of rows. Older builds return all that they store of the range,
+    /// which includes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub links: Option<WantedLinks>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,6 +86,7 @@ pub struct FoundRows {
     pub rows: Vec<Row>,
     /// The group keys, numbered from 1 as in [`Row::context`].
     pub groups: Vec<GroupKey>,
+    /// Links beside those in `kept`. They count even if they are outside the time range.
     pub links: Vec<Link>,
     pub names: Vec<Named>,
     /// Events that arrived before this time may be missing, UTC milliseconds.
@@ -199,13 +205,26 @@ impl Gathering {
         to_join
     }
 
-    /// Groups the rows by user. The other results remain in `self`.
+    /// Numbers the groups in the order of their texts. Events of the same millisecond are sorted by
+    /// these numbers, and an answer must not depend on where their rows happened to be.
+    fn sort_groups(&mut self) {
+        if !self.found.groups.is_sorted() {
+            let unsorted = std::mem::take(self).found;
+            let mut groups = unsorted.groups.clone();
+            groups.sort_unstable();
+            self.add(FoundRows { groups, ..FoundRows::default() });
+            self.add(unsorted);
+        }
+    }
+
+    /// Groups the rows by user. The other results remain in `self`, but groups get new numbers.
     pub fn people(&mut self, asked: &ShardRowsQuery) -> People {
+        self.sort_groups();
         let mut sources = std::mem::take(&mut self.found.kept);
         let rows = std::mem::take(&mut self.found.rows);
-        sources.push(Source::of(&rows, self.found.links.iter().copied()));
+        sources.push(Source::of(&rows, []));
         drop(rows);
-        People::new(sources, asked.from_ms, asked.to_ms)
+        People::with_links(sources, self.found.links.clone(), asked.from_ms, asked.to_ms)
     }
 
     /// Keeps only the rows of some ids, and of the users that they belong to.

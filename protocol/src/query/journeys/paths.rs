@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
-use tallymesh_journeys::paths::{START, paths};
+use tallymesh_journeys::paths::{Direction, END, Paths, START};
 use tallymesh_journeys::{People, Stop};
 use utoipa::ToSchema;
 
@@ -22,8 +22,9 @@ use crate::error::Problem;
 use crate::query::request::{MetricQuery, TimeRange};
 use crate::time::{DAY_MS, MINUTE_MS};
 
-pub const PATH_PARAMETERS: [&str; 13] = [
+pub const PATH_PARAMETERS: [&str; 14] = [
     "start",
+    "end",
     "by",
     "depth",
     "gap",
@@ -47,7 +48,11 @@ const GAP_MS_DEFAULT: i64 = 30 * MINUTE_MS;
 #[derive(Clone, Debug, PartialEq)]
 pub struct PathsQuery {
     pub number: MetricQuery,
-    pub start: Step,
+    /// The event of the first column. If paths lead backward, it is the parameter `end`.
+    start: Step,
+    /// Only for [`Direction::ToEnd`].
+    end: Option<Step>,
+    direction: Direction,
     by: String,
     depth: usize,
     top: usize,
@@ -98,7 +103,7 @@ pub struct PathLink {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PathsAnswer {
     /// One list of nodes per step, largest node first. The counts in each column add up to the
-    /// total number of people.
+    /// total number of people. With only `end`, each column is one step further back in time.
     pub columns: Vec<Vec<PathNode>>,
     /// The connections between neighbouring columns.
     pub links: Vec<PathLink>,
@@ -113,8 +118,14 @@ impl PathsQuery {
     pub fn parse(mut pairs: Vec<(String, String)>) -> Result<Self, Problem> {
         known_names(&pairs, &PATH_PARAMETERS)?;
         let text = text_of(&pairs);
-        let start =
-            steps::step("start", &take(&mut pairs, "start")?.unwrap_or_else(|| "*".to_owned()))?;
+        let mut event =
+            |name| take(&mut pairs, name)?.map(|text| steps::step(name, &text)).transpose();
+        let (start, end, direction) = match (event("start")?, event("end")?) {
+            (None, None) => (steps::step("start", "*")?, None, Direction::Forward),
+            (Some(start), None) => (start, None, Direction::Forward),
+            (Some(start), Some(end)) => (start, Some(end), Direction::ToEnd),
+            (None, Some(end)) => (end, None, Direction::Backward),
+        };
         let by = take(&mut pairs, "by")?.unwrap_or_else(|| "event".to_owned());
         check_dimension("by", &by)?;
         let mut whole = |name: &str, max: usize, default: usize| {
@@ -132,7 +143,12 @@ impl PathsQuery {
             .map(|text| duration("gap", &text))
             .transpose()?
             .unwrap_or(GAP_MS_DEFAULT);
-        Ok(Self { number: number(pairs)?, start, by, depth, top, gap_ms, text })
+        Ok(Self { number: number(pairs)?, start, end, direction, by, depth, top, gap_ms, text })
+    }
+
+    /// The events that the query names, in the order of their bits.
+    pub fn steps(&self) -> Vec<Step> {
+        std::iter::once(&self.start).chain(&self.end).cloned().collect()
     }
 
     /// Prepares the query for the current time.
@@ -146,17 +162,18 @@ impl PathsQuery {
         now_ms: i64,
     ) -> Result<PreparedPaths, Problem> {
         let range = self.number.period.at(now_ms, &self.number.zone)?;
+        // Read beyond the range, to allow for the pause before each step.
+        let beyond_ms = DAY_MS.max(self.gap_ms.saturating_mul(self.depth as i64));
+        let before_ms = if self.direction == Direction::Backward { beyond_ms } else { 0 };
+        let end = self.end.iter().flat_map(|end| end.patterns(END, definitions));
         let asked = ShardRowsQuery {
             tenant: tenant.to_owned(),
-            patterns: self.start.patterns(START, definitions).collect(),
+            patterns: self.start.patterns(START, definitions).chain(end).collect(),
             filters: self.number.filters.clone(),
             groups: vec![self.by.clone()],
             others: Others::Saying,
-            from_ms: range.from_ms,
-            // Read past the end of the range, to allow for the pause before each step.
-            to_ms: range
-                .to_ms
-                .saturating_add(DAY_MS.max(self.gap_ms.saturating_mul(self.depth as i64))),
+            from_ms: range.from_ms.saturating_sub(before_ms),
+            to_ms: range.to_ms.saturating_add(beyond_ms),
             ..ShardRowsQuery::default()
         };
         Ok(PreparedPaths { asked, range })
@@ -172,7 +189,8 @@ impl PathsQuery {
         should_stop: Stop<'_>,
     ) -> Option<PathsAnswer> {
         let range = prepared.range.from_ms..prepared.range.to_ms;
-        let found = paths(people, self.depth, self.gap_ms, &range, should_stop)?;
+        let Self { direction, depth, gap_ms, .. } = *self;
+        let found = Paths { direction, depth, gap_ms, range }.tally(people, should_stop)?;
         let text =
             |context: &u32| groups.group(*context).and_then(|group| group.first().cloned()?);
         // For each column, the names that get an entry of their own.

@@ -157,14 +157,16 @@ impl GatheredRows {
         self.shards.answered == self.shards.asked && is_kept && !found.is_cut
     }
 
+    /// Whether stored rows were read, raw events, or both, in the words of a receipt.
+    pub fn sources(&self) -> Vec<&'static str> {
+        let read = [self.has_read_rows.then_some("rows"), self.has_read_raw.then_some("raw")];
+        read.into_iter().flatten().collect()
+    }
+
     /// Returns the receipt, with the fields that are known before people are counted.
     pub fn receipt(&self, range: TimeRange) -> JourneyReceipt {
         let found = &self.all.found;
-        let sources = [
-            (self.has_read_rows, "rows"),
-            (self.has_read_raw, "raw"),
-            (found.has_read_files, "files"),
-        ];
+        let sources = self.sources().into_iter().chain(found.has_read_files.then_some("files"));
         JourneyReceipt {
             complete: self.is_complete(range.from_ms),
             from: rfc3339(range.from_ms),
@@ -178,11 +180,7 @@ impl GatheredRows {
             sampled: 1.0,
             one_person_of: None,
             scanned_bytes: found.scanned_bytes,
-            sources: sources
-                .into_iter()
-                .filter(|(was_read, _)| *was_read)
-                .map(|(_, name)| name.to_owned())
-                .collect(),
+            sources: sources.map(str::to_owned).collect(),
             cache_age_ms: None,
             took_ms: 0,
         }

@@ -226,10 +226,13 @@ impl RetentionQuery {
             to_ms: if self.is_or_later { end_ms.max(now_ms) } else { end_ms },
             ..ShardRowsQuery::default()
         };
-        // The first cohort covers its whole period, so the answer is only complete if all events of
-        // that period are still stored.
-        let range =
-            TimeRange { from_ms: borders.first().copied().unwrap_or(range.from_ms), ..range };
+        // Cohorts cover their whole periods, and the receipt has to say so. The answer is only
+        // complete if all events of the first period are still stored.
+        let last_ms = borders.get(cohorts).map_or(range.to_ms, |end_ms| now_ms.min(*end_ms));
+        let range = TimeRange {
+            from_ms: borders.first().copied().unwrap_or(range.from_ms),
+            to_ms: last_ms.max(range.to_ms),
+        };
         let retention = Retention {
             borders,
             cohorts,

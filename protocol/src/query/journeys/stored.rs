@@ -4,6 +4,7 @@
 //! person. For a moment it is in both, and shards answer at different moments. So each shard says
 //! which parcels it has sent and received, and every row is taken from exactly one place.
 
+mod links;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Meaning, PARTS, Run, Scope, Source};
 
+pub use links::WantedLinks;
 pub use wire::StoredRuns;
 
 use super::gather::FoundRows;

@@ -395,3 +395,53 @@ fn sessions_retention_and_paths_add_up() {
         Some("gap")
     );
 }
+
+#[test]
+fn events_of_one_millisecond_have_the_same_order_wherever_their_rows_are() {
+    let (query, prepared) = prepared("steps=a,b&range=1d&group_by=country");
+    let shard = |country: &str, is_cached: bool| {
+        let rows = vec![Row { person: 1, time_ms: NOW - HOUR_MS, fits: 1, context: 1 }];
+        let found = FoundRows { groups: vec![vec![Some(country.into())]], ..FoundRows::default() };
+        if is_cached {
+            FoundRows { kept: vec![Source::of(&rows, [])], ..found }
+        } else {
+            FoundRows { rows, ..found }
+        }
+    };
+    for countries in [["DE", "FR"], ["FR", "DE"]] {
+        for is_cached in [false, true] {
+            let answers = (0..).map(ShardId).zip(countries.map(|one| Ok(shard(one, is_cached))));
+            let mut all = GatheredRows::new(2, answers.collect(), Partial::Fail).expect("answers");
+            let (people, receipt) = (all.all.people(&prepared.asked), all.receipt(prepared.range));
+            let answer = query.answer(&prepared, &people, &all.all, receipt, &|| false);
+            let answer = serde_json::to_value(answer).expect("JSON");
+            assert_eq!(answer["data"][0]["group"], json!({"country": "DE"}), "{countries:?}");
+        }
+    }
+}
+
+#[test]
+fn the_receipt_of_retention_covers_the_whole_period_of_the_last_cohort() {
+    let to_of = |text: &str| {
+        let query = RetentionQuery::parse(pairs(text)).expect(text);
+        rfc3339(query.prepare("default", &DefinitionSet::default(), NOW).expect(text).range.to_ms)
+    };
+    assert_eq!(to_of("start=a&period=week&from=2025-12-01&to=2025-12-10"), "2025-12-15T00:00:00Z");
+    assert_eq!(to_of("start=a&period=week&from=2025-12-01&to=2025-12-08"), "2025-12-08T00:00:00Z");
+    assert_eq!(to_of("start=a&period=week&range=7d"), rfc3339(NOW));
+}
+
+#[test]
+fn paths_to_an_event_read_what_came_before_it() {
+    let asked = |text: &str| {
+        let query = PathsQuery::parse(pairs(text)).expect(text);
+        let asked = query.prepare("default", &DefinitionSet::default(), NOW).expect(text).asked;
+        assert_eq!(query.steps().len(), asked.patterns.len());
+        let named = |one: Pattern| {
+            format!("{}{}", one.bit, one.names.into_iter().flatten().collect::<String>())
+        };
+        (asked.patterns.into_iter().map(named).collect::<String>(), NOW - asked.from_ms)
+    };
+    assert_eq!(asked("end=b&range=1d"), ("0b".to_owned(), 2 * DAY_MS));
+    assert_eq!(asked("start=a&end=b&range=1d"), ("0a1b".to_owned(), DAY_MS));
+}

@@ -1,6 +1,6 @@
 //! `agg=people`: the number of distinct people, including those without a `user_id`. Events from
 //! before a login belong to the user who logged in on that device. Windows do not record this link,
-//! so people are counted from the raw events ([`tallymesh_journeys`]).
+//! so people are counted from journey rows ([`tallymesh_journeys`]).
 
 use std::ops::Range;
 

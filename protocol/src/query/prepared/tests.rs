@@ -156,6 +156,21 @@ fn a_formula_counts_zero_for_a_part_without_events_outside_gaps() {
 }
 
 #[test]
+fn a_count_of_people_says_where_its_rows_came_from() {
+    let pairs = [("metric", "page_view"), ("range", "24h"), ("agg", "people")];
+    let query = QueryParams::from_pairs(pairs).and_then(|params| MetricQuery::parse(&params));
+    let none = DefinitionSet::default();
+    let kept = Retention { events: true, ..Retention::default() };
+    let prepared = query.and_then(|query| PreparedQuery::new(query, "default", &none, kept, NOW));
+    let prepared = prepared.expect("prepares");
+    for sources in [vec!["rows"], vec!["raw"], vec!["rows", "raw"]] {
+        let gathered = prepared.gather(1, shards([Ok(partial(&[]))])).expect("gathers");
+        let answer = prepared.answer(gathered.with_row_sources(sources.clone()), None, 0, 0);
+        assert_eq!(answer.expect("answers").receipt.sources, sources);
+    }
+}
+
+#[test]
 fn sources_name_the_tiers_that_any_shard_read() {
     let prepared = prepare(&[]).expect("prepares");
     let receipt = |answers: Vec<PartialAnswer>| {

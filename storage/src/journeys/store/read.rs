@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tallymesh_journeys::RunBuilder;
 use tallymesh_protocol::query::journeys::{
-    KindSaid, Meant, RowsState, RowsTable, ShardRowsQuery, StoredRows,
+    KindSaid, Meant, RowsState, RowsTable, ShardRowsQuery, StoredRows, WantedLinks,
 };
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::DAY_MS;
@@ -63,6 +63,9 @@ impl PinnedJourneys {
     /// # Errors
     /// See [`RowsDamaged`].
     pub fn find(&self, asked: &ShardRowsQuery) -> Result<StoredRows, RowsDamaged> {
+        if let Some(wanted) = &asked.links {
+            return self.find_links(asked, wanted);
+        }
         let mut gone_ms = self.head.gone_ms.max(self.table.gone_ms);
         let mut table_of = |parcel, kinds: &[KindSaid], runs: Vec<NumberedRun>| {
             let Meant { meanings, groups, .. } = asked.meant(kinds, &[]);
@@ -91,15 +94,43 @@ impl PinnedJourneys {
             || !asked.groups.is_empty()
             || asked.patterns.iter().any(|pattern| !pattern.filters.is_empty());
         let doubts = [self.head.doubtful, self.head.blurred.filter(|_| needs_dimensions)];
-        let state = RowsState {
+        let is_doubtful = doubts.into_iter().flatten().any(|times| is_asked(asked, times));
+        Ok(StoredRows { state: RowsState { gone_ms, is_doubtful, ..self.state() }, tables })
+    }
+
+    /// Returns one run with the wanted links of this shard's people. Runs in the outbox have links
+    /// of other people, and are returned whole.
+    fn find_links(
+        &self,
+        asked: &ShardRowsQuery,
+        wanted: &WantedLinks,
+    ) -> Result<StoredRows, RowsDamaged> {
+        let (state, runs) = (self.state(), self.received_runs(asked)?);
+        let times = (asked.from_ms.max(state.gone_ms), asked.to_ms);
+        let own = NumberedRun::by_content(wanted.pick(runs.iter().map(|run| &*run.1), times));
+        let waiting = self.outbox.iter().filter_map(|one| {
+            let (_, run) = one.run_of(&asked.tenant)?;
+            let is_needed = is_asked(asked, run.1.times()) && wanted.may_be_in(&run.1);
+            is_needed.then(|| (Some(one.id), run.clone()))
+        });
+        let table = |(parcel, NumberedRun(number, run))| RowsTable {
+            parcel,
+            runs: vec![(number, run)],
+            ..RowsTable::default()
+        };
+        let own = Some((None, own)).filter(|(_, run)| !run.1.is_empty());
+        Ok(StoredRows { state, tables: own.into_iter().chain(waiting).map(table).collect() })
+    }
+
+    fn state(&self) -> RowsState {
+        RowsState {
             generation: Some(self.head.generation),
-            gone_ms,
+            gone_ms: self.head.gone_ms.max(self.table.gone_ms),
             since_ms: self.head.since_ms,
-            is_doubtful: doubts.into_iter().flatten().any(|times| is_asked(asked, times)),
+            is_doubtful: false,
             received: self.head.cursors.clone(),
             delivered: self.delivered,
-        };
-        Ok(StoredRows { state, tables })
+        }
     }
 
     /// The rows of this shard's people. Runs with deleted rows are copied without them, until the
@@ -118,6 +149,7 @@ impl PinnedJourneys {
             self.files.iter().filter(|file| is_needed((file.entry.from_ms, file.entry.to_ms)))
         {
             let blocks = file.blocks.as_ref().ok_or(RowsDamaged)?.iter();
+            let blocks = blocks.filter(|one| asked.links.is_none() || one.entry.links > 0);
             for block in
                 blocks.filter(|one| one.entry.tenant == asked.tenant && is_needed(one.entry.times))
             {

@@ -11,7 +11,7 @@ use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::journeys::{ShardRowsQuery, StoredAnswers, StoredRows};
 use tallymesh_protocol::query::request::Partial;
-use tallymesh_replica::local::read::journeys::row_cache::STORED;
+use tallymesh_replica::local::read::journeys::row_cache::{LINKS, STORED};
 use tallymesh_replica::local::{timed_out, unavailable};
 use tokio::time::Instant;
 
@@ -74,7 +74,10 @@ impl ShardRouter {
         until: Instant,
     ) -> Result<StoredRows, Problem> {
         let cache = self.local().row_cache();
-        let cached = cache.get(shard, &asked.tenant, &STORED);
+        let links = asked.links.as_ref().map(|links| links.for_shard(shard, self.shards()));
+        let key: &[String] = if links.is_some() { &LINKS } else { &STORED };
+        let asked = ShardRowsQuery { links, ..asked.clone() };
+        let cached = cache.get(shard, &asked.tenant, key);
         let runs = tokio::time::timeout_at(until, cached.stored_runs.lock()).await;
         let mut runs = runs.map_err(|_| timed_out())?;
         // Shards have equal shares of the people, and so of the memory.
@@ -89,7 +92,7 @@ impl ShardRouter {
             let kept_bytes_max = cache.remote_bytes_max(self.shards());
             let found =
                 runs.take_in(&message, kept_bytes_max).ok_or_else(|| unreadable(shard))??;
-            cache.update_weight(shard, &asked.tenant, &STORED, &cached, runs.bytes());
+            cache.update_weight(shard, &asked.tenant, key, &cached, runs.bytes());
             if let Some(found) = found {
                 return Ok(found);
             }

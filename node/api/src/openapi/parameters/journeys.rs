@@ -120,6 +120,11 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
              step. If omitted, paths start with any event.",
             json!({"type": "string", "minLength": 1, "examples": ["signup_completed"]}),
         ),
+        "end" => (
+            "The event that paths lead to, written like `start`. Without `start`, paths go back in \
+             time from it. With `start`, only people who get from one to the other count.",
+            json!({"type": "string", "minLength": 1, "examples": ["signup_completed"]}),
+        ),
         "return" => (
             "The event that counts as a return. `*` means any event.",
             json!({"type": "string", "minLength": 1, "default": "*"}),

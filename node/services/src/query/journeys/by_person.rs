@@ -103,7 +103,7 @@ impl QueryService {
             self.agreed().definitions_of(&caller.tenant),
             self.now_ms(),
         )?;
-        let (question, steps) = (Arc::new(query.to_string()), vec![query.start.clone()]);
+        let (question, steps) = (Arc::new(query.to_string()), query.steps());
         let asked = JourneyRequest {
             question,
             number: query.number.clone(),

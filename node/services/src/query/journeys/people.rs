@@ -25,11 +25,13 @@ impl Run {
         let router = &self.service().shared.router;
         // Shards are still asked for their watermarks, and whether they know the event name.
         let mut told = router.query(Arc::new(query.about_shards()), self.left(), partial).await;
+        let mut sources = Vec::new();
         // A comparison with the previous month has no rows to read for the 31st if that month is
         // shorter.
         if let Some(asked) = query.people_asked() {
             let (place, _) = self.service().place(self.left()).await?;
             let (mut gathered, _later) = self.gather(&asked, partial).await?;
+            sources = gathered.sources();
             let found = &gathered.all.found;
             let lacks_events = found.kept_since_ms.is_some_and(|since_ms| since_ms > asked.from_ms)
                 || found.is_cut;
@@ -51,7 +53,7 @@ impl Run {
             Err(problem) if problem.code == ErrorCode::UnknownMetric => {
                 Err(self.unknown(&prepared.query.metric).await)
             }
-            merged => Ok((merged?, told.freshness)),
+            merged => Ok((merged?.with_row_sources(sources), told.freshness)),
         }
     }
 }

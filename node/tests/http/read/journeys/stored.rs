@@ -4,11 +4,13 @@
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
-use tallymesh_node::config::units::{Keep, Period, Share};
+use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
+use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 use tallymesh_storage::clock::Clock;
 
 use super::{people, send};
+use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{ForwardClock, TestNode, in_time};
 
 const ROWS: &str = "tallymesh_shard_journey_rows";
@@ -34,10 +36,10 @@ async fn visit(node: &TestNode, group: &str, at_ms: i64) {
             json!({"event": "signup", "anonymous_id": device, "user_id": user}),
             json!({"event": "buy", "user_id": user}),
         ];
-        for (at, mut event) in (0..=person % 3).zip(steps) {
-            event["event_id"] = json!(format!("{user}-{at}"));
-            event["timestamp"] = json!(at_ms + at * MINUTE_MS);
-            event["source"] = json!(format!("s{}", (person + at) % 7));
+        for (step, mut event) in (0..=person % 3).zip(steps) {
+            event["event_id"] = json!(format!("{user}-{step}"));
+            event["timestamp"] = json!(at_ms + step * MINUTE_MS);
+            event["source"] = json!(format!("s{}", (person + step) % 7));
             events.push(event);
         }
     }
@@ -184,4 +186,108 @@ async fn the_oldest_rows_go_when_there_is_no_room_and_raw_events_stand_in() {
     assert!(warnings.contains("journey rows before"), "{warnings}");
     let (by_step, receipt) = funnel(&node, "30d").await;
     assert_eq!((by_step, &receipt["sources"]), (vec![60, 40, 20], &json!(["rows", "raw"])));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_are_made_of_events_that_are_in_parquet_files() {
+    let (mut node, clock) =
+        on_forward_clock(|config| config.retention.journeys = Keep::For(Period::ZERO)).await;
+    visit(&node, "filed", clock.wall_ms() - 3 * DAY_MS).await;
+    node.save().await;
+    node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
+    node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
+    node.restart_with(|config| config.lake.raw = ByteSize::mib(64)).await;
+    visit(&node, "held", clock.wall_ms() - DAY_MS).await;
+    node.set(json!({"retention.journeys": "400d"})).await;
+    delivered(&node, 2.0 * VISIT_EVENTS).await;
+    node.until("tallymesh_shard_journey_rows_missing", |rows| rows == 0.0).await;
+    let (by_step, receipt) = funnel(&node, "7d").await;
+    assert_eq!(by_step, [60, 40, 20], "{receipt}");
+    assert_eq!(
+        [&receipt["complete"], &receipt["sources"], &receipt["linked"]],
+        [&json!(true), &json!(["rows"]), &json!(40)]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_have_to_wait_are_told_of_and_are_in_a_backup_once() {
+    let (mut node, clock) =
+        on_forward_clock(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    visit(&node, "arrived", clock.wall_ms() - 2 * DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
+    let hold = Message::Hold { for_ms: DAY_MS as u32 };
+    node.node().app().router.tell_about_rows(hold).await.expect("all shards hold");
+    visit(&node, "waiting", clock.wall_ms() - DAY_MS).await;
+    let warnings = async |node: &TestNode| node.get("/health").await.body["warnings"].to_string();
+    in_time("a warning", async {
+        while !warnings(&node).await.contains("cannot be sent to the shards of their people") {
+            clock.advance(1_000);
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+
+    // The backup lets the rows go when it is over.
+    let [backups, restored] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    back_up(&node, json!({"url": backups.path().display().to_string()})).await;
+    delivered(&node, 2.0 * VISIT_EVENTS).await;
+    in_time("no warning", async { while warnings(&node).await.contains("journey rows") {} }).await;
+
+    bring(&node, backups.path(), &at(&node, restored.path())).await.expect("restored");
+    node.restart_with(|config| config.node.data_dir = restored.path().display().to_string()).await;
+    let (by_step, receipt) = funnel(&node, "7d").await;
+    assert_eq!((by_step, &receipt["complete"]), (vec![60, 40, 20], &json!(true)), "{receipt}");
+    // The snapshots were written while the shards refused rows.
+    node.stop().await;
+    clock.advance(11 * MINUTE_MS);
+    node.restart_with(|_| {}).await;
+    delivered(&node, 2.0 * VISIT_EVENTS).await;
+    assert_eq!(funnel(&node, "7d").await.1["events"], 120);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_before_or_after_the_range_says_whose_device_it_is() {
+    let (mut node, clock) = on_forward_clock(|_| {}).await;
+    let now_ms = clock.wall_ms();
+    let event = |name: &str, ago_ms: i64, device: Option<&str>, user: Option<&str>| {
+        json!({"event": name, "timestamp": now_ms - ago_ms, "anonymous_id": device,
+               "user_id": user, "page": "/"})
+    };
+    let mut events = Vec::new();
+    for (user, days) in [("earlier", 60), ("later", 1), ("too-early", 200)] {
+        let device = format!("{user}-device");
+        events.extend([
+            event("login", days * DAY_MS, Some(&device), Some(user)),
+            event("view", 10 * DAY_MS, Some(&device), None),
+            event("buy", 10 * DAY_MS - MINUTE_MS, None, Some(user)),
+        ]);
+    }
+    // The device stays with its first user.
+    events.push(event("login", 9 * DAY_MS, Some("earlier-device"), Some("guest")));
+    send(&node, &events).await;
+    let [from, to] = [11, 8].map(|days| rfc3339(now_ms - days * DAY_MS));
+    let range = format!("from={from}&to={to}");
+    let funnel = format!("steps=view,buy&window=1h&{range}");
+    // The rows are in the outboxes, then in the shards of their people, then in blocks.
+    for stage in 0..3 {
+        for filter in ["", "&filter=page:/"] {
+            let answer = node.get(&format!("/v1/funnel?{funnel}{filter}")).await.body;
+            let found = (people(&answer), &answer["receipt"]["complete"]);
+            assert_eq!(found, (vec![3, 2], &json!(true)), "stage {stage}: {answer}");
+        }
+        let all = node.get(&format!("/v1/query?metric=*&agg=people&{range}")).await.body;
+        assert_eq!(all["data"][0]["values"]["people"], 5, "stage {stage}: {all}");
+        for id in ["earlier", "earlier-device", "later"] {
+            let told = node.get(&format!("/v1/funnel/explain?{funnel}&user={id}")).await.body;
+            assert_eq!(told["data"][0]["state"], "converted", "stage {stage}, {id}: {told}");
+        }
+        delivered(&node, events.len() as f64).await;
+        if stage == 1 {
+            node.save().await;
+        }
+    }
+    for (days, converted) in [(0, 0), (300, 3)] {
+        node.restart_with(|config| config.query.login_reach = Period::days(days)).await;
+        assert_eq!(people(&node.get(&format!("/v1/funnel?{funnel}")).await.body), [3, converted]);
+    }
 }

@@ -24,6 +24,8 @@ const EXPECTED_MS: i64 = 8 * DAY_MS;
 
 /// Takes the place of the properties in the key for stored rows. No property has an empty name.
 pub static STORED: [String; 1] = [String::new()];
+/// The same for links from beyond a query's range, which must not push its rows out.
+pub static LINKS: [String; 2] = [String::new(), String::new()];
 
 /// The cache key: shard, tenant, and the properties that distinguish events.
 type Key = (u16, String, Vec<String>);
@@ -33,7 +35,8 @@ pub struct CachedRows {
     pub rows: Arc<Mutex<KnownRows>>,
     /// Rows received from another node while it leads the shard.
     pub remote_runs: Arc<Mutex<TheirRuns>>,
-    /// Stored rows that another node has sent. Only the entry for [`STORED`] has any.
+    /// Stored rows that another node has sent. Only the entries for [`STORED`] and [`LINKS`] have
+    /// any.
     pub stored_runs: Mutex<StoredRuns>,
     kib: AtomicU32,
 }
