@@ -9,7 +9,7 @@ TARGET ?= events
 MINUTES ?= 5
 BIN_DIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help demo install quick sql test test-tools test-binaries fmt lint unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-figures clean-demo sim planted
+.PHONY: help demo install quick sql test test-tools test-binaries fmt lint unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
 
 help: ## What there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 16
@@ -109,6 +109,13 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls under_faults --ignored --nocapture
+
+chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgrades from that build: make chaos-history MINUTES=10 OLD=./tallymesh-old
+	@ops/setup.sh --seaweedfs
+	@ops/setup.sh --duckdb
+	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) --store seaweedfs --small-disks \
+		$(if $(OLD),--upgrade-from $(abspath $(OLD)) --faults upgrade) \
+		--faults disk-full,damage,kill-leader,store-errors,store-slow,store-lost-answers,store-denied,store-away
 
 chaos-figures: build ## Failover figures; the machine must do nothing else: make chaos-figures TIMES=60
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh $(if $(TIMES),TALLYMESH_CHAOS_TIMES=$(TIMES)) \

@@ -7,6 +7,7 @@
 # These options install into a cache directory:
 #   --promtool    Prometheus' own client
 #   --s3          a small S3 server for tests
+#   --seaweedfs   a second S3 server, for `make chaos-history` (needs micromamba)
 #   --duckdb      DuckDB and PyIceberg, to read our tables in the store
 #   --kafka       producers for `make kafka`
 #   --clickhouse  a ClickHouse for tests (180 MB; x86-64 only)
@@ -69,6 +70,17 @@ if [ "${1:-}" = --s3 ] && [ ! -x "$moto/bin/moto_server" ]; then
   echo "getting an S3 server for tests"
   python3 -m venv "$moto"
   "$moto/bin/pip" install --quiet 'moto[server]==5.2.5'
+fi
+
+# Debian has no package of it.
+seaweedfs="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-seaweedfs"
+if [ "${1:-}" = --seaweedfs ] && [ -z "${TALLYMESH_SEAWEEDFS:-}" ] && [ ! -x "$seaweedfs/bin/weed" ]; then
+  if ! command -v micromamba >/dev/null; then
+    echo "install micromamba, or let TALLYMESH_SEAWEEDFS name the program \`weed\` of SeaweedFS" >&2
+    exit 1
+  fi
+  echo "getting SeaweedFS for tests"
+  micromamba create --quiet --yes --prefix "$seaweedfs" --channel conda-forge seaweedfs=4.18
 fi
 
 kafka="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-kafka"

@@ -32,6 +32,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::patience::Patience;
+use nemesis::machine::full_disk::SmallDisk;
 use node::credentials::Credentials;
 use node::http::Http;
 use node::{Life, Node, Program};
@@ -46,6 +47,8 @@ const ENDED_WITHIN: Duration = Duration::from_secs(40);
 const COOKIE: &str = "only-for-tests-0123456789abcdef";
 /// The configuration file that all nodes share, in the fleet's directory.
 const CONFIG: &str = "cluster.toml";
+/// Size of a disk that can be filled up, in MiB. It is memory, and takes only what is written.
+const SMALL_DISK_MIB: u32 = 1_024;
 /// Maximum number of findings to keep. The first ones are the most useful.
 const FINDINGS_MAX: usize = 50;
 
@@ -74,6 +77,11 @@ pub struct FleetOptions {
     pub tls: bool,
     /// The program; see [`crate::process::binary`].
     pub binary: PathBuf,
+    /// An older build of the program, which each node runs until it is upgraded.
+    pub old_binary: Option<PathBuf>,
+    /// Whether each node has a disk of its own that can be filled up. That needs root, and the data
+    /// is gone with the fleet, even after a failure.
+    pub has_small_disks: bool,
     /// `--set` options for all nodes.
     pub settings: Vec<String>,
     /// Additional environment variables for all nodes.
@@ -97,6 +105,8 @@ impl FleetOptions {
             replication: "auto".to_owned(),
             tls: false,
             binary,
+            old_binary: None,
+            has_small_disks: false,
             settings: Vec::new(),
             environment: Vec::new(),
             config: String::new(),
@@ -143,6 +153,9 @@ pub struct Fleet {
     pub proxy: Proxy,
     pub http: Http,
     pub options: FleetOptions,
+    /// The disk of each node, if they have small ones. Dropped after the nodes, and before the
+    /// directory in which they are mounted.
+    disks: Vec<SmallDisk>,
     dir: PathBuf,
     temporary: Mutex<Option<TempDir>>,
 }
@@ -151,7 +164,8 @@ impl Fleet {
     /// Prepares everything without starting a process.
     ///
     /// # Errors
-    /// There are no free addresses, or the directory or the certificates cannot be created.
+    /// There are no free addresses, or the directory, the disks or the certificates cannot be
+    /// created.
     pub async fn prepare(options: FleetOptions) -> Result<Self> {
         ensure!(
             !options.tls || options.nodes > 1,
@@ -177,6 +191,9 @@ impl Fleet {
         } else {
             None
         };
+        let disks = (0..if options.has_small_disks { options.nodes } else { 0 })
+            .map(|node| SmallDisk::mount(&disk_of(node, &dir), SMALL_DISK_MIB))
+            .collect::<Result<Vec<SmallDisk>>>()?;
         let make = |node| make_node(node, &addresses, &options, credentials.as_ref(), &dir);
         let nodes = (0..options.nodes).map(make).collect();
         Ok(Self {
@@ -184,6 +201,7 @@ impl Fleet {
             proxy,
             http: Http::new()?,
             options,
+            disks,
             dir,
             temporary: Mutex::new(temporary),
         })
@@ -336,6 +354,11 @@ fn name_of(number: usize) -> String {
     format!("n{}", number + 1)
 }
 
+/// Where the small disk of a node is mounted.
+fn disk_of(number: usize, dir: &Path) -> PathBuf {
+    dir.join(format!("disk-{}", name_of(number)))
+}
+
 fn make_node(
     number: usize,
     addresses: &[Addresses],
@@ -344,7 +367,9 @@ fn make_node(
     dir: &Path,
 ) -> Node {
     let (name, own) = (name_of(number), addresses[number]);
-    let data_dir = dir.join(&name);
+    // Not the root of the disk, because other faults remove and replace the data directory.
+    let data_dir =
+        if options.has_small_disks { disk_of(number, dir).join(&name) } else { dir.join(&name) };
     let mut args: Vec<OsString> =
         ["serve", "--node", &name, "--config"].map(OsString::from).to_vec();
     args.extend([
@@ -374,16 +399,22 @@ fn make_node(
             args.extend(["--set".into(), setting.into()]);
         }
     }
-    // Test machines may have less free disk space than servers.
+    // Test machines may have less free disk space than servers. On a small disk, the limit is more
+    // than the journey rows of a run take: deleting them cannot help, so all of them must stay.
+    let free_min = if options.has_small_disks { "100MiB" } else { "1MiB" };
     for setting in
-        [format!("cluster.shards={}", options.shards), "disk.readonly_below=1MiB".to_owned()]
+        [format!("cluster.shards={}", options.shards), format!("disk.readonly_below={free_min}")]
     {
         args.extend(["--set".into(), setting.into()]);
     }
     for setting in &options.settings {
         args.extend(["--set".into(), setting.into()]);
     }
-    let program =
-        Program { binary: options.binary.clone(), args, environment: options.environment.clone() };
+    let program = Program {
+        binary: options.binary.clone(),
+        old_binary: options.old_binary.clone(),
+        args,
+        environment: options.environment.clone(),
+    };
     Node::new(name.clone(), own.http, data_dir, dir.join(format!("{name}.log")), program)
 }

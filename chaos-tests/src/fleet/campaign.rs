@@ -115,7 +115,7 @@ impl CampaignOptions {
         Ok(())
     }
 
-    /// Lets the fleet keep its history in a store: a new server, or the one at this address.
+    /// Lets the fleet keep its history in a store: a new server, or the one that `url` names.
     ///
     /// # Errors
     /// See [`Store::open`].
@@ -140,9 +140,7 @@ impl CampaignOptions {
             .kinds
             .iter()
             .copied()
-            .filter(|kind| {
-                self.is_large_enough_for(*kind) && (self.with_store || !kind.needs_store())
-            })
+            .filter(|kind| self.is_large_enough_for(*kind) && self.lacks_for(*kind).is_none())
             .collect();
         let outlines = Outlines {
             nodes: self.fleet.nodes,
@@ -152,6 +150,16 @@ impl CampaignOptions {
             lasts_max: self.lasts_max,
         };
         plan(self.seed, &outlines)
+    }
+
+    /// Returns an option of `tallymesh chaos` that this kind of fault needs and the run lacks.
+    pub fn lacks_for(&self, kind: Kind) -> Option<&'static str> {
+        match kind {
+            _ if kind.needs_store() && !self.with_store => Some("--store"),
+            Kind::DiskFull if !self.fleet.has_small_disks => Some("--small-disks"),
+            Kind::Upgrade if self.fleet.old_binary.is_none() => Some("--upgrade-from"),
+            _ => None,
+        }
     }
 
     /// Whether the fleet has enough nodes for this kind of fault.
@@ -210,6 +218,15 @@ pub async fn run_on(
             if options.steps_max.is_none() && load.now_ms() > options.time.as_secs_f64() * 1e3 {
                 break;
             }
+            progress.send_modify(|progress| {
+                (progress.doing, progress.faults) = (step.to_string(), faults.len())
+            });
+            faults.push(nemesis::step(load, &step).await?);
+        }
+        // The new build has to give the final answers, also from what the old one wrote.
+        while let Some(target) = load.fleet.nodes.iter().position(|node| node.is_old()) {
+            let (kind, lasts) = (Kind::Upgrade, Duration::ZERO);
+            let step = Step { kind, target, other: 0, lasts, then: QUIET, break_off: false };
             progress.send_modify(|progress| {
                 (progress.doing, progress.faults) = (step.to_string(), faults.len())
             });
@@ -469,5 +486,25 @@ fn report(
         reasons: load.reasons(),
         schedule: faults.iter().map(|fault| fault.step.clone()).collect(),
         findings,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disks_and_upgrades_are_scheduled_only_where_they_are_possible() {
+        let mut options = CampaignOptions::new(3, 1, PathBuf::from("new"));
+        options.steps_max = Some(Kind::ALL.len());
+        let scheduled = |options: &CampaignOptions| {
+            let steps = options.schedule();
+            [Kind::DiskFull, Kind::Upgrade].map(|kind| steps.iter().any(|step| step.kind == kind))
+        };
+        assert_eq!(scheduled(&options), [false, false]);
+        (options.fleet.has_small_disks, options.fleet.old_binary) = (true, Some("old".into()));
+        assert_eq!(scheduled(&options), [false, true]);
+        options.with_store = true;
+        assert_eq!(scheduled(&options), [true, true]);
     }
 }

@@ -34,6 +34,10 @@ const AUDIT_TIME_MAX: Duration = Duration::from_secs(10);
 const OPERATOR_LOOK: Duration = Duration::from_millis(100);
 /// How long a node whose disk was rolled back runs before the others return.
 const HEAD_START: Duration = Duration::from_millis(300);
+/// Interval at which a full disk is filled up again, because the node deletes files.
+const FILL_EVERY: Duration = Duration::from_millis(500);
+/// A node that is not ready this long after its disk has room again is restarted.
+const READY_WITH_ROOM_WITHIN: Duration = Duration::from_secs(5);
 const CUT: LinkState = LinkState { cut: true, delay: Duration::ZERO, loss: 0.0 };
 const SLOW: LinkState = LinkState { cut: false, delay: Duration::from_millis(30), loss: 0.05 };
 
@@ -188,7 +192,13 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
             .find(|&node| keeps_history(&load.fleet.nodes[node]))
             .into_iter()
             .collect(),
+        // Once all nodes are upgraded, this is a restart.
+        Kind::Upgrade => BTreeSet::from([(0..nodes)
+            .map(|i| (step.target + i) % nodes)
+            .find(|&node| load.fleet.nodes[node].is_old())
+            .unwrap_or(step.target)]),
         Kind::Kill
+        | Kind::DiskFull
         | Kind::Isolate
         | Kind::OneWay
         | Kind::Restart
@@ -283,9 +293,13 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 load.store.as_ref().zip(step.kind.trouble()).context("the fleet has no store")?;
             store.proxy.begin(trouble, step.lasts);
         }
-        Kind::Restart | Kind::Rolling => {
+        Kind::DiskFull => fill_disk(load, step).await?,
+        Kind::Restart | Kind::Rolling | Kind::Upgrade => {
             for &victim in victims {
                 fleet.terminate(victim).await?;
+                if step.kind == Kind::Upgrade {
+                    fleet.nodes[victim].upgrade();
+                }
                 load.pause(step.lasts).await;
                 fleet.nodes[victim].start().await?;
                 // An operator or a rolling update also waits for this before moving on to the next
@@ -293,6 +307,32 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 fleet.all_ready(HEALED_WITHIN).await?;
             }
         }
+    }
+    Ok(())
+}
+
+/// Keeps the disk of a node full while the fault lasts, and then does what an operator would.
+async fn fill_disk(load: &Load, step: &Step) -> Result<()> {
+    let target = step.target;
+    let disk = load.fleet.disks.get(target).context("the fleet has no small disks")?;
+    let mut left = step.lasts;
+    loop {
+        let fleet = load.fleet.clone();
+        tokio::task::spawn_blocking(move || fleet.disks[target].fill()).await??;
+        if left.is_zero() || !load.pause(FILL_EVERY.min(left)).await {
+            break;
+        }
+        left = left.saturating_sub(FILL_EVERY);
+    }
+    disk.free()?;
+    // A log that could not be written stays stopped until a restart. The process must not end.
+    if let Err(error) = load.fleet.all_ready(READY_WITH_ROOM_WITHIN).await {
+        let node = &load.fleet.nodes[target];
+        if node.life().await != Life::Up {
+            return Err(error);
+        }
+        node.kill().await?;
+        node.start().await?;
     }
     Ok(())
 }

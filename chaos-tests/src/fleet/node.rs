@@ -10,6 +10,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -41,6 +42,8 @@ pub struct StartOptions {
 #[derive(Clone, Debug)]
 pub struct Program {
     pub binary: PathBuf,
+    /// An older build, which runs instead until [`Node::upgrade`] is called.
+    pub old_binary: Option<PathBuf>,
     pub args: Vec<OsString>,
     /// Environment variables to set, in addition to those of this process.
     pub environment: Vec<(String, String)>,
@@ -68,6 +71,7 @@ pub struct Node {
     pub data_dir: PathBuf,
     pub log: PathBuf,
     program: Program,
+    is_upgraded: AtomicBool,
     process: Mutex<Process>,
 }
 
@@ -85,7 +89,22 @@ impl Node {
             start_options: StartOptions::default(),
             cpu_seconds: 0.0,
         });
-        Self { name, http, data_dir, log, program, process }
+        Self { name, http, data_dir, log, program, is_upgraded: AtomicBool::new(false), process }
+    }
+
+    /// The older build, if that is what the node starts with.
+    fn old_binary(&self) -> Option<&PathBuf> {
+        self.program.old_binary.as_ref().filter(|_| !self.is_upgraded.load(Ordering::Relaxed))
+    }
+
+    /// Whether the node has yet to be upgraded.
+    pub fn is_old(&self) -> bool {
+        self.old_binary().is_some()
+    }
+
+    /// Has the node run the new build from its next start on.
+    pub fn upgrade(&self) {
+        self.is_upgraded.store(true, Ordering::Relaxed);
     }
 
     pub fn url(&self, path: &str) -> String {
@@ -109,12 +128,10 @@ impl Node {
             .append(true)
             .open(&self.log)
             .with_context(|| self.log.display().to_string())?;
-        writeln!(log, "---- {} starts", self.name)?;
-        let mut words = process.start_options.wrapper.iter().cloned().chain([self
-            .program
-            .binary
-            .clone()
-            .into_os_string()]);
+        let binary = self.old_binary().unwrap_or(&self.program.binary);
+        writeln!(log, "---- {} starts{}", self.name, if self.is_old() { " (old)" } else { "" })?;
+        let mut words =
+            process.start_options.wrapper.iter().cloned().chain([binary.clone().into_os_string()]);
         let mut command = Command::new(words.next().context("a program")?);
         command
             .args(words)

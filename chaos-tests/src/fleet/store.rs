@@ -3,11 +3,15 @@
 
 pub mod fault_proxy;
 
+use std::net::TcpListener;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use serde_json::json;
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::{Fleet, LOOK_EVERY};
@@ -18,18 +22,23 @@ use fault_proxy::FaultProxy;
 const UP_WITHIN: Duration = Duration::from_secs(60);
 const REGION: &str = "us-east-1";
 const BUCKET: &str = "history";
-/// Credentials for the server that the tests start, which accepts any.
+/// The name by which a run asks for the second of the servers that the tests can start.
+const SEAWEEDFS: &str = "seaweedfs";
+/// Credentials for the servers that the tests start. moto accepts any; the other checks signatures.
 const KEYS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "chaos"), ("AWS_SECRET_ACCESS_KEY", "only-for-tests")];
 
 /// The server that the tests start; it is killed when this is dropped.
 #[derive(Debug)]
-struct Server(Child);
+struct Server {
+    child: Child,
+    _dir: TempDir,
+}
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -46,15 +55,15 @@ pub struct Store {
 }
 
 impl Store {
-    /// Starts a server, or uses an existing one: `s3://bucket/prefix?endpoint=http://host:port`,
-    /// with its keys in the environment.
+    /// Starts a server: moto, or the one that `seaweedfs` names. Or uses an existing one:
+    /// `s3://bucket/prefix?endpoint=http://host:port`, with its keys in the environment.
     ///
     /// # Errors
     /// The URL is invalid, a program is missing, or the server does not start.
     pub async fn open(url: Option<&str>) -> Result<Arc<Self>> {
         let (target, place, region, keys, server) = match url {
-            None => {
-                let (server, target) = start_server().await?;
+            None | Some(SEAWEEDFS) => {
+                let (server, target) = start_server(url.is_some()).await?;
                 (
                     target,
                     BUCKET.to_owned(),
@@ -66,7 +75,7 @@ impl Store {
             Some(url) => {
                 let invalid = || {
                     format!(
-                        "`{url}` is no S3 server: write \
+                        "`{url}` is no S3 server: write {SEAWEEDFS} or \
                          s3://bucket/prefix?endpoint=http://host:port"
                     )
                 };
@@ -148,18 +157,55 @@ impl Store {
     }
 }
 
-/// Starts the server that `ops/setup.sh --s3` installs. Returns it with its address.
-async fn start_server() -> Result<(Server, String)> {
+fn moto(host: &str, port: &str) -> Result<Command> {
     let program = tool("TALLYMESH_MOTO", "tallymesh-moto/bin/moto_server", "--s3")?;
-    let address = Node::free_address()?;
+    let mut command = Command::new(program);
+    command.args(["-H", host, "-p", port]);
+    Ok(command)
+}
+
+fn seaweedfs(host: &str, port: &str, dir: &Path) -> Result<Command> {
+    let program = tool("TALLYMESH_SEAWEEDFS", "tallymesh-seaweedfs/bin/weed", "--seaweedfs")?;
+    // The bucket is created by a request without a signature.
+    let [(_, id), (_, secret)] = KEYS;
+    let keys = json!([{"accessKey": id, "secretKey": secret}]);
+    let identities = json!({"identities": [
+        {"name": "nodes", "credentials": keys, "actions": ["Admin"]},
+        {"name": "anonymous", "actions": ["Admin"]},
+    ]});
+    std::fs::write(dir.join("s3.json"), identities.to_string())?;
+    let mut command = Command::new(program);
+    command.current_dir(dir).args(["server", "-dir=.", "-s3", "-s3.config=s3.json"]);
+    command.args(["-master.volumeSizeLimitMB=256", "-volume.max=0", "-s3.port.iceberg=0"]);
+    command.args([format!("-ip={host}"), format!("-ip.bind={host}"), format!("-s3.port={port}")]);
+    // Each of its parts has ports of its own. They are held until all are chosen, so they differ.
+    let mut held = vec![TcpListener::bind(format!("{host}:{port}"))?];
+    for flag in [
+        "s3.port.grpc",
+        "master.port",
+        "master.port.grpc",
+        "volume.port",
+        "volume.port.grpc",
+        "filer.port",
+        "filer.port.grpc",
+    ] {
+        let listener = TcpListener::bind((host, 0))?;
+        command.arg(format!("-{flag}={}", listener.local_addr()?.port()));
+        held.push(listener);
+    }
+    drop(held);
+    Ok(command)
+}
+
+/// Starts a server that `ops/setup.sh` installs. Returns it with its address.
+async fn start_server(is_seaweedfs: bool) -> Result<(Server, String)> {
+    let (address, dir) = (Node::free_address()?, tempfile::tempdir()?);
     let (host, port) = address.split_once(':').context("a port")?;
-    let mut command = Command::new(&program);
-    command
-        .args(["-H", host, "-p", port])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let server = Server(command.spawn().with_context(|| program.display().to_string())?);
+    let mut command =
+        if is_seaweedfs { seaweedfs(host, port, dir.path())? } else { moto(host, port)? };
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let child = command.spawn().with_context(|| format!("{:?}", command.get_program()))?;
+    let server = Server { child, _dir: dir };
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?;
     let (target, began) = (format!("http://{address}"), Instant::now());
     while !client

@@ -47,6 +47,12 @@ Examples:
                         and `--duckdb` install them):
     tallymesh chaos --minutes 5 --store
 
+  With another S3 server (`ops/setup.sh --seaweedfs` installs it) and disks that fill up, as root:
+    tallymesh chaos --minutes 5 --store seaweedfs --small-disks
+
+  Upgrade from an older build, one node at a time, between the other faults:
+    tallymesh chaos --minutes 5 --store --upgrade-from ./tallymesh-old
+
   With your own S3 server, and only storage faults:
     tallymesh chaos --minutes 5 --store 's3://bucket/chaos?endpoint=http://10.0.0.9:9000' --faults \
                         store-away,store-denied,damage
@@ -83,8 +89,8 @@ pub struct ChaosArgs {
     /// set-back-all (roll disks back by a few seconds), kill-minority and isolate-minority (with
     /// five nodes or more), move (with more nodes than replicas); with --store also store-errors
     /// (500, 503, 409, 412), store-slow, store-lost-answers, store-denied (credentials),
-    /// store-away, damage (flipped bits in files) [default: all that the cluster is large enough
-    /// for]
+    /// store-away, damage (flipped bits in files); with --small-disks also disk-full; with
+    /// --upgrade-from also upgrade [default: all that the cluster is large enough for]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     faults: Vec<Kind>,
     /// Do not inject faults, so that any failure is spontaneous
@@ -99,11 +105,20 @@ pub struct ChaosArgs {
     /// Export to a ClickHouse server and inject faults into it too
     #[arg(long)]
     clickhouse: bool,
-    /// Store history on an S3 server, through a proxy that injects faults. Starts a new server
-    /// unless you pass s3://bucket/prefix?endpoint=http://host:port, with credentials in
-    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    /// Store history on an S3 server, through a proxy that injects faults. Starts moto, or
+    /// the other server if you pass `seaweedfs`. For your own, pass
+    /// s3://bucket/prefix?endpoint=http://host:port, with credentials in AWS_ACCESS_KEY_ID and
+    /// AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "URL", num_args = 0..=1, conflicts_with = "grow")]
     store: Option<Option<String>>,
+    /// Give each node a disk of 1 GiB in memory, which the fault disk-full fills up. Needs root.
+    /// After a failure, only the logs are kept
+    #[arg(long, requires = "store")]
+    small_disks: bool,
+    /// Start all nodes with this older build. The fault upgrade replaces it on one node, and the
+    /// remaining nodes follow after the last fault
+    #[arg(long, value_name = "PROGRAM")]
+    upgrade_from: Option<PathBuf>,
     /// Start with one node and grow the cluster [default: on if the seed is a multiple of 4, with
     /// three nodes or more, --replication auto and no --store]
     #[arg(long)]
@@ -212,6 +227,11 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     if args.tls && args.nodes == 1 {
         return Err(CliError::Usage("--tls: a single node has no peers; use --nodes 3".to_owned()));
     }
+    if (args.small_disks || args.upgrade_from.is_some()) && args.nodes < 3 {
+        return Err(CliError::Usage(
+            "--small-disks and --upgrade-from need --nodes 3 or more".to_owned(),
+        ));
+    }
     // The growth test goes up to three replicas, so it needs three nodes. It also needs `auto`
     // replication, because a single node does not start if more replicas are configured.
     let can_grow = args.nodes >= 3 && args.replication == "auto";
@@ -229,6 +249,8 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     options.fleet.replication.clone_from(&args.replication);
     options.fleet.settings.clone_from(&args.set);
     options.fleet.tls = args.tls;
+    options.fleet.has_small_disks = args.small_disks;
+    options.fleet.old_binary.clone_from(&args.upgrade_from);
     let grows = args.grow
         || (can_grow && !args.no_grow && args.store.is_none() && seed.is_multiple_of(GROWS_ONE_IN));
     options.grows = grows.then(|| Mishap::of(seed));
@@ -239,8 +261,10 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
     options.writers = args.writers.unwrap_or(options.writers);
     options.probe_every = Duration::from_millis(args.probe);
     options.with_store = args.store.is_some();
-    if let Some(kind) = args.faults.iter().find(|kind| kind.needs_store() && !options.with_store) {
-        return Err(CliError::Usage(format!("--faults {kind} needs --store")));
+    for kind in &args.faults {
+        if let Some(option) = options.lacks_for(*kind) {
+            return Err(CliError::Usage(format!("--faults {kind} needs {option}")));
+        }
     }
     if let Some(kind) = args.faults.iter().find(|kind| !options.is_large_enough_for(**kind)) {
         let (least, copies) = (kind.nodes_min(options.fleet.copies()), options.fleet.copies());

@@ -190,7 +190,8 @@ impl LocalShards {
         Ok(())
     }
 
-    /// Fetches files of raw events. Returns them by name.
+    /// Fetches files of raw events. Returns them by name. Unlike [`Self::fetch_for_query`], it
+    /// gives up at the first failure, because there may be very many such files.
     ///
     /// # Errors
     /// Why one of them is not available before the deadline.
@@ -217,45 +218,21 @@ impl LocalShards {
         Ok(fetched.into_iter().collect())
     }
 
-    /// Fetches files of windows and adds them to `fetched`.
+    /// Fetches files of windows for a reader that needs all of them.
     ///
     /// # Errors
-    /// Why one of them is not available before the deadline. Others may have been added.
-    pub(super) async fn fetch_history(
+    /// Why one of them is not available before the deadline.
+    async fn fetch_history(
         &self,
         others: &dyn OtherCopies,
         missing: &[Arc<KeptFile>],
-        fetched: &mut Fetched,
-        until: Instant,
-    ) -> Result<(), Problem> {
-        let Some(reader) = self.inner.history.get() else {
-            return Err(unavailable(
-                "a part of the range is in files, which this node cannot read yet",
-            ));
-        };
-        let fetch = |kept: Arc<KeptFile>| {
-            let reader = reader.clone();
-            async move {
-                let opened = reader.fetch(others, &kept).await;
-                (kept, opened)
-            }
-        };
-        let fetching = join_all(missing.iter().cloned().map(fetch));
-        let answers = tokio::time::timeout_at(until, fetching)
-            .await
-            .map_err(|_| unavailable("the history store did not answer in time"))?;
-        let mut problem = None;
-        for (kept, opened) in answers {
-            match opened {
-                Ok(open) => drop(fetched.insert(kept.file.name.clone(), open)),
-                Err(detail) => {
-                    problem = Some(unavailable(format!(
-                        "a part of the range is in a file that cannot be read now: {detail}"
-                    )))
-                }
-            }
-        }
-        problem.map_or(Ok(()), Err)
+        timeout: Duration,
+    ) -> Result<Fetched, Problem> {
+        let (mut files, until) = (QueryFiles::default(), Instant::now() + timeout);
+        let fetched = self.fetch_for_query(others, missing, false, &mut files, until).await;
+        // These readers cannot ask for gaps, so none are offered.
+        fetched.map_err(|problem| Problem { field: None, ..problem })?;
+        Ok(files.windows)
     }
 
     /// Opens the files that pinned windows need, fetching them if necessary. Costs nothing if all
@@ -279,8 +256,7 @@ impl LocalShards {
             return Ok(());
         }
         let needed: Vec<Arc<KeptFile>> = needed.into_values().collect();
-        let mut fetched = Fetched::default();
-        self.fetch_history(others, &needed, &mut fetched, Instant::now() + timeout).await?;
+        let fetched = self.fetch_history(others, &needed, timeout).await?;
         pinned.open_history(&|kept| fetched.get(&kept.file.name).cloned());
         Ok(())
     }
@@ -295,14 +271,7 @@ impl LocalShards {
         kept: &Arc<KeptFile>,
         timeout: Duration,
     ) -> Result<BTreeSet<i64>, Problem> {
-        let mut fetched = Fetched::default();
-        self.fetch_history(
-            others,
-            std::slice::from_ref(kept),
-            &mut fetched,
-            Instant::now() + timeout,
-        )
-        .await?;
+        let fetched = self.fetch_history(others, std::slice::from_ref(kept), timeout).await?;
         let read = self.options().blocking.run(move || {
             let mut days = BTreeSet::new();
             for open in fetched.values() {

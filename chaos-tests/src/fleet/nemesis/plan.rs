@@ -69,10 +69,16 @@ pub enum Kind {
     StoreDenied,
     /// The object store is unreachable.
     StoreAway,
+    /// Something else fills the disk of a node to the last byte. If its log stopped for that, the
+    /// node is restarted once there is room again.
+    DiskFull,
+    /// SIGTERM of a node that runs an older build, and a start of this one. Other faults hit the
+    /// fleet while it has both builds, each of which reads the files that the other writes.
+    Upgrade,
 }
 
 impl Kind {
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 26] = [
         Self::KillLeader,
         Self::Kill,
         Self::KillAll,
@@ -97,6 +103,8 @@ impl Kind {
         Self::StoreLostAnswers,
         Self::StoreDenied,
         Self::StoreAway,
+        Self::DiskFull,
+        Self::Upgrade,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -125,6 +133,8 @@ impl Kind {
             Self::StoreLostAnswers => "store-lost-answers",
             Self::StoreDenied => "store-denied",
             Self::StoreAway => "store-away",
+            Self::DiskFull => "disk-full",
+            Self::Upgrade => "upgrade",
         }
     }
 
@@ -142,7 +152,8 @@ impl Kind {
 
     /// Whether this fault applies only to a fleet whose nodes keep history in an object store.
     pub const fn needs_store(self) -> bool {
-        self.trouble().is_some() || matches!(self, Self::Damage)
+        // Without a store, a full disk costs the oldest history, as it is meant to.
+        self.trouble().is_some() || matches!(self, Self::Damage | Self::DiskFull)
     }
 
     /// The smallest number of nodes for which this fault makes sense and differs from other kinds,
@@ -151,6 +162,7 @@ impl Kind {
         match self {
             Self::KillMinority | Self::IsolateMinority => 5,
             Self::Move => copies + 1,
+            Self::DiskFull | Self::Upgrade => 3,
             // Without a second replica, the lost data would be gone for good.
             Self::SetBack | Self::SetBackAll | Self::Damage if copies < 2 => usize::MAX,
             Self::SetBack | Self::SetBackAll | Self::Damage => 2,
@@ -160,7 +172,7 @@ impl Kind {
 
     /// Whether this is a graceful operation, which must not make any request fail.
     pub const fn is_graceful(self) -> bool {
-        matches!(self, Self::Restart | Self::Rolling | Self::Drain | Self::Move)
+        matches!(self, Self::Restart | Self::Rolling | Self::Upgrade | Self::Drain | Self::Move)
             || self.trouble().is_some()
     }
 
@@ -180,12 +192,13 @@ impl Kind {
                 (2.0, 20.0)
             }
             Self::Slow => (3.0, 10.0),
-            Self::Restart | Self::Rolling => (0.0, 0.5),
+            Self::Restart | Self::Rolling | Self::Upgrade => (0.0, 0.5),
             Self::Wipe => (0.5, 3.0),
             Self::Drain => (0.5, 3.0),
             Self::Move => (0.0, 0.0),
             Self::SetBack | Self::SetBackAll => (1.0, 8.0),
             Self::Damage => (0.0, 0.5),
+            Self::DiskFull => (4.0, 60.0),
             Self::StoreErrors
             | Self::StoreSlow
             | Self::StoreLostAnswers
@@ -288,6 +301,8 @@ impl fmt::Display for Step {
             }
             Kind::StoreDenied => write!(f, "the store refuses all keys, for {lasts:.1} s from now"),
             Kind::StoreAway => write!(f, "the store is away, for {lasts:.1} s from now"),
+            Kind::DiskFull => write!(f, "fill the disk of n{n} for {lasts:.1} s"),
+            Kind::Upgrade => write!(f, "upgrade the next node with the old build, from n{n} on"),
         }
     }
 }

@@ -15,8 +15,8 @@ use tallymesh_storage::windows::KeptFile;
 
 use super::{History, look};
 
-/// Maximum number of bytes per shard that an audit reads back, starting with the newest files. For
-/// older files it only checks that they exist.
+/// Maximum number of bytes per shard that an audit reads back, starting with the newest files: of
+/// windows, and as many again of raw events. For older files it only checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
@@ -24,7 +24,7 @@ const LOST: &str = "Queries that need this file fail. Check who may delete or ch
                     the object: files are never changed once they are written.";
 
 impl History {
-    /// Compares the store with what the shard's log says, reading files with windows of `period`
+    /// Compares the store with what the shard's log says, reading files with data of `period`
     /// (UTC milliseconds). `None` if the shard has no files in the store.
     pub async fn audit(
         &self,
@@ -40,7 +40,7 @@ impl History {
             })
         };
         let stored = look(router, shard, |state| {
-            let stored = state.history_files().iter().filter(|kept| kept.is_stored());
+            let stored = state.kept_files().filter(|kept| kept.is_stored());
             stored.cloned().collect::<Vec<Arc<KeptFile>>>()
         });
         let Some(mut stored) = stored.await else {
@@ -62,28 +62,31 @@ impl History {
             Err(why) => return unknown(why),
         };
         stored.sort_unstable_by_key(|kept| std::cmp::Reverse(kept.file.to_ms));
-        let (mut files, mut bytes, mut events, mut expected) = (0, 0, 0, 0);
-        let (mut differences, mut read_from_ms, mut silence) =
-            (Differences::default(), i64::MIN, None);
+        let (mut files, mut events, mut expected) = (0, 0, 0);
+        let (mut differences, mut silence) = (Differences::default(), None);
+        // For windows, and for raw events, which are far larger and must not crowd them out.
+        let (mut bytes, mut read_from_ms) = ([0u64; 2], [i64::MIN; 2]);
         for kept in &stored {
             if should_stop.load(Ordering::Relaxed) {
                 return None;
             }
             let file = &kept.file;
             let is_within = file.from_ms < period.end && file.to_ms > period.start;
-            if is_within && bytes + file.bytes > READ_BYTES_MAX {
-                read_from_ms = read_from_ms.max(file.to_ms);
+            let kind = usize::from(file.is_raw());
+            if is_within && bytes[kind] + file.bytes > READ_BYTES_MAX {
+                read_from_ms[kind] = read_from_ms[kind].max(file.to_ms);
             }
             // A file that is missing from the listing may have been uploaded since the listing was
             // made.
-            let is_read = (is_within && read_from_ms < file.to_ms) || !listed.contains(&file.name);
+            let is_read =
+                (is_within && read_from_ms[kind] < file.to_ms) || !listed.contains(&file.name);
             let found = if is_read { store.check(file).await } else { Ok(Ok(())) };
             let is_right = match found {
                 Ok(Ok(())) => true,
                 Ok(Err(what)) => {
                     differences.push(Difference {
                         window: Some(rfc3339(file.from_ms)),
-                        grain: Some(file.grain),
+                        grain: (!file.is_raw()).then_some(file.grain),
                         expected: Some(file.events),
                         found: Some(0),
                         ..Difference::of_all(Layer::Cold, what, LOST)
@@ -95,12 +98,14 @@ impl History {
                     break;
                 }
             };
-            (files, bytes) = (files + 1, bytes + if is_read { file.bytes } else { 0 });
-            if file.grain == Grain::Hour {
+            files += 1;
+            bytes[kind] += if is_read { file.bytes } else { 0 };
+            if file.grain == Grain::Hour && !file.is_raw() {
                 (events, expected) =
                     (events + if is_right { file.events } else { 0 }, expected + file.events);
             }
         }
+        let (bytes, read_from_ms) = (bytes[0] + bytes[1], read_from_ms[0].max(read_from_ms[1]));
         let from = (read_from_ms > i64::MIN).then(|| rfc3339(read_from_ms));
         let layer = match silence {
             Some(why) => LayerAudit::unknown(Layer::Cold, why),

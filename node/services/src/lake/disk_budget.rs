@@ -70,6 +70,8 @@ pub struct DiskBudget {
     is_over: AtomicBool,
     /// Lowered limit for the windows, and for the raw events, of a shard that are not in files.
     shard_bytes_max: AtomicU64,
+    /// A limit of this many bytes is no lower than `lake.hot` and `lake.raw`.
+    configured_bytes_max: u64,
     /// Directory of the open-format tables on this disk. The next field is the time until which
     /// none may be written, in UTC milliseconds.
     tables_dir: PathBuf,
@@ -96,13 +98,14 @@ impl DiskBudget {
             next_ms,
             is_over: AtomicBool::new(false),
             shard_bytes_max: AtomicU64::new(u64::MAX),
+            configured_bytes_max: config.lake.hot.0.max(config.lake.raw.0),
             tables_dir,
             tables_paused_until_ms,
         }
     }
 
     /// The bytes of windows, and of raw events, that a shard may keep out of files. It is lowered
-    /// while the disk is too small for `lake.hot` and `lake.raw`, and stays so until a restart.
+    /// while the disk is too small for `lake.hot` and `lake.raw`.
     pub fn shard_bytes_max(&self) -> u64 {
         self.shard_bytes_max.load(Ordering::Relaxed)
     }
@@ -200,6 +203,7 @@ impl DiskBudget {
         }
         let over = self.over(&shards, 0);
         self.is_over.store(over.is_some(), Ordering::Relaxed);
+        self.move_later(&shards);
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && self.has_store {
@@ -295,6 +299,20 @@ impl DiskBudget {
         }
     }
 
+    /// Undoes a step of [`Self::move_sooner`] if the disk has room for that. The shortage may have
+    /// been a backlog while the store was away, or somebody else's files.
+    fn move_later(&self, shards: &[ShardStatus]) {
+        let bytes = self.shard_bytes_max();
+        if bytes >= self.configured_bytes_max {
+            return;
+        }
+        // Each shard may come to keep that much of windows, and of raw events.
+        let doubled = bytes.saturating_mul(2);
+        if self.over(shards, doubled.saturating_mul(2 * shards.len() as u64)).is_none() {
+            self.shard_bytes_max.store(doubled, Ordering::Relaxed);
+        }
+    }
+
     /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
     /// whether it is their turn, in which case no windows may be deleted.
     async fn drop_raw_events(&self, router: &ShardRouter, with_stored: bool, now_ms: i64) -> bool {
@@ -324,10 +342,10 @@ impl DiskBudget {
         true
     }
 
-    /// Where history and open-format tables together exceed their share of a disk, if anywhere.
-    fn over(&self, shards: &[ShardStatus], tables_bytes: u64) -> Option<Over> {
+    /// Where history exceeds its share of a disk, if anywhere, with `more_bytes` on this node's.
+    fn over(&self, shards: &[ShardStatus], more_bytes: u64) -> Option<Over> {
         let open = shards.iter().filter(|shard| shard.is_open);
-        let here = tables_bytes + open.map(|shard| usage_of(shard).1).sum::<u64>();
+        let here = more_bytes.saturating_add(open.map(|shard| usage_of(shard).1).sum());
         let own_space = self.disk.space(&self.data_dir).ok();
         let exceeds_own = |bytes: u64| {
             own_space.is_some_and(|space| {
@@ -348,7 +366,7 @@ impl DiskBudget {
             let is_own_disk = device_of(dir) == device_of(&self.data_dir)
                 && own_space.is_some_and(|own| own.total_bytes == space.total_bytes);
             if stored as f64 > space.total_bytes as f64 * self.share * part
-                || (is_own_disk && exceeds_own(here + stored))
+                || (is_own_disk && exceeds_own(here.saturating_add(stored)))
             {
                 return Some(Over::Store);
             }
@@ -399,10 +417,12 @@ fn has_much_raw(shards: &[ShardStatus], with_stored: bool) -> bool {
 }
 
 /// Whether history exceeds its share, or the disk is nearly full and history is the main reason.
+/// It is not if the node would refuse events even without any of it.
 fn exceeds_budget(bytes: u64, space: Space, share: f64, read_only_below: u64) -> bool {
     let is_nearly_full =
         space.free_bytes < read_only_below.saturating_mul(2) && bytes > space.free_bytes;
-    bytes as f64 > space.total_bytes as f64 * share || is_nearly_full
+    let would_help = bytes.saturating_add(space.free_bytes) >= read_only_below;
+    bytes as f64 > space.total_bytes as f64 * share || (is_nearly_full && would_help)
 }
 
 /// Returns the time before which history should be deleted. The last `kept_min_ms` are always kept.
@@ -414,6 +434,8 @@ fn drop_before(oldest_ms: i64, now_ms: i64, kept_min_ms: i64) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use tallymesh_storage::disk::SimDisk;
+
     use super::*;
 
     #[test]
@@ -454,5 +476,29 @@ mod tests {
             [of(500, 400), of(501, 400), of(200, 99), of(90, 99)],
             [false, true, true, false]
         );
+        assert_eq!([of(49, 0), of(50, 0)], [false, true], "only if that can help");
+    }
+
+    #[test]
+    fn shards_keep_more_again_as_far_as_the_disk_has_room() {
+        const MIB: u64 = 1 << 20;
+        let (disk, mut config) = (SimDisk::new(), Config::default());
+        disk.set_capacity(Some(100 * MIB));
+        config.lake.url = "s3://bucket".to_owned();
+        let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
+        let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
+        let settled = |shards: &[ShardStatus]| {
+            for _ in 0..20 {
+                budget.move_later(shards);
+            }
+            budget.shard_bytes_max()
+        };
+        assert_eq!(settled(&shards), u64::MAX);
+        // Files wait for the store, and take more than half of the disk.
+        shards[0].history.raw_here.bytes = 60 * MIB;
+        budget.move_sooner(&shards);
+        assert_eq!(settled(&shards), SHARD_BYTES_MIN);
+        shards[0].history.raw_here.bytes = 0;
+        assert_eq!(settled(&shards), 16 * MIB, "twice 32 MiB would be too much");
     }
 }

@@ -1,6 +1,6 @@
 //! A file that somebody archived is a gap in the answer, and an error for whoever needs all data.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use serde_json::Value;
 use tallymesh_node::config::units::ByteSize;
 
-use super::{crowded, files, send};
+use super::{AUDITED, crowded, files, send};
 use crate::http::harness::{TestNode, answer, client, in_time};
 use crate::http::process::{Running, program};
 
@@ -21,6 +21,34 @@ const FROM_EVENTS: &str =
 
 /// The folders whose files get archived.
 const ARCHIVED: [&str; 2] = ["/rollups_1m/", "/events/"];
+
+/// Lists all files of a directory, as S3 lists a bucket.
+fn listing(dir: &Path) -> String {
+    let objects = files(dir).into_iter().map(|path| {
+        format!(
+            "<Contents><Key>{}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z\
+             </LastModified></Contents>",
+            path.strip_prefix(dir).expect("is in it").display()
+        )
+    });
+    format!("<ListBucketResult>{}</ListBucketResult>", objects.collect::<Vec<_>>().concat())
+}
+
+/// Runs an audit, and waits for the result.
+async fn audit(running: &Running) -> Value {
+    let (client, url) = (client(), format!("{}/v1/audit", running.url));
+    let begun = answer(client.post(format!("{url}?{AUDITED}"))).await;
+    assert!(begun.is_ok(), "{begun:?}");
+    in_time("an audit", async {
+        loop {
+            let audit = answer(client.get(&url)).await.body;
+            if audit["running"].is_null() {
+                return audit;
+            }
+        }
+    })
+    .await
+}
 
 /// Serves a directory as a bucket that can only be read. Returns its URL.
 async fn bucket(dir: PathBuf, is_restored: Arc<AtomicBool>) -> String {
@@ -34,6 +62,7 @@ async fn bucket(dir: PathBuf, is_restored: Arc<AtomicBool>) -> String {
         let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
         std::future::ready(match std::fs::read(dir.join(&key)) {
             _ if method != Method::GET => refusal("AccessDenied"),
+            _ if uri.path() == "/bucket" => listing(&dir).into_response(),
             Ok(_) if is_archived => refusal("InvalidObjectState"),
             Ok(content) => (headers, content).into_response(),
             Err(_) => StatusCode::NOT_FOUND.into_response(),
@@ -116,6 +145,27 @@ async fn an_archived_file_is_a_gap_until_it_is_restored() {
     let refused = get(&format!("{MINUTES}&partial=fail")).await;
     assert_eq!(refused.problem(), (503, "shard_unavailable"), "{refused:?}");
     assert!(refused.body["detail"].to_string().contains("restore-object"), "{refused:?}");
+
+    // An archived object is not lost. One that is gone is, of raw events as well as of windows.
+    let found = audit(&running).await;
+    let layers = found["layers"].as_array().expect("a list");
+    let cold = layers.iter().find(|layer| layer["layer"] == "cold").expect("there are files");
+    assert!(found["result"] == "agrees" && cold["items"].as_u64() >= Some(2), "{found}");
+    for folder in ARCHIVED {
+        let mut stored = files(lake.path());
+        stored.retain(|path| path.to_string_lossy().contains(folder));
+        let rename = |from: &str, to: &str| {
+            for path in &stored {
+                std::fs::rename(path.with_extension(from), path.with_extension(to))
+                    .expect("renames");
+            }
+        };
+        rename("parquet", "gone");
+        let found = audit(&running).await;
+        let what = found["differences"][0]["what"].to_string();
+        assert!(found["differs_in"] == "cold" && what.contains(folder), "{found}");
+        rename("gone", "parquet");
+    }
 
     // The answer with the gap must not have been cached.
     is_restored.store(true, Ordering::SeqCst);

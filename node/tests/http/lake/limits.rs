@@ -1,7 +1,7 @@
 //! History when the disk has no room for it, and when its store is away.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
@@ -107,6 +107,52 @@ async fn a_small_disk_costs_nothing_that_a_large_store_has() {
     let events = node.get(events).await.body;
     assert_eq!(events["receipt"]["sources"], json!(["raw"]), "{events}");
     assert_eq!(events["data"][0]["values"]["count"], 2 * LARGE_EVENTS, "{events}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_is_never_deleted_and_only_a_full_disk_refuses_events() {
+    let (clock, free_bytes) = (ForwardClock::new(), Arc::new(AtomicU64::new(1 << 39)));
+    let disk = Arc::new(TightDisk { free_bytes: free_bytes.clone() });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.counts().1, LARGE_EVENTS as u64);
+    node.save().await;
+    // Without a store, these events would now be old enough to be deleted.
+    node.stop().await;
+    clock.advance(2 * MINUTE_MS);
+    node.restart_with(|config| {
+        // Nothing listens at this address.
+        config.lake.url = "s3://bucket/history?endpoint=http://127.0.0.1:9&region=none".to_owned();
+        (config.lake.raw, config.lake.disk_max) = (ByteSize::mib(1), Share(1e-9));
+    })
+    .await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes > 0.0).await;
+    let is_told =
+        |told: String| told.contains("cannot be written") && told.contains("more than its share");
+    in_time("both warnings", async { while !is_told(warnings(&node).await) {} }).await;
+
+    let event = |id: &str| json!({"event_id": id, "event": "page_view", "timestamp": NEW_YEAR_MS});
+    let post = async |id: &str| node.post_ndjson(event(id).to_string()).await.status;
+    assert_eq!(post("first").await, 200);
+    free_bytes.store(0, Ordering::Relaxed);
+    in_time("a refusal", async { while post("first").await != 507 {} }).await;
+    assert_eq!(post("second").await, 507);
+    assert_eq!(raw_count(&node).await, LARGE_EVENTS + 1);
+    free_bytes.store(1 << 39, Ordering::Relaxed);
+    in_time("room", async { while post("second").await != 200 {} }).await;
+
+    let url = node.dir().join(ON_A_HUGE_DISK).display().to_string();
+    node.restart_with(|config| config.lake.url = url).await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
+    assert_eq!(raw_count(&node).await, LARGE_EVENTS + 2);
+}
+
+/// The number of page views, counted from raw events.
+async fn raw_count(node: &TestNode) -> Value {
+    let path = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-04&filter=!note:none";
+    let answer = node.get(path).await.body;
+    assert_eq!(answer["receipt"]["sources"], json!(["raw"]), "{answer}");
+    answer["data"][0]["values"]["count"].clone()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ const PAGE_VIEWS: i64 = 28_800;
 const CROWD_USERS: usize = 1_100;
 
 /// Python with DuckDB and PyIceberg, or `None` if the test run does not ask for it.
-fn duckdb() -> Option<PathBuf> {
+pub(super) fn duckdb() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("TALLYMESH_DUCKDB")?);
     assert!(
         path.is_file(),
@@ -31,7 +31,7 @@ fn duckdb() -> Option<PathBuf> {
     Some(path)
 }
 
-async fn ask(program: &PathBuf, node: &TestNode, sql: &str) -> Value {
+pub(super) async fn ask(program: &PathBuf, node: &TestNode, sql: &str) -> Value {
     let mut command = Command::new(program);
     command
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/lake/attach.py"))

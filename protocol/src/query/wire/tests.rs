@@ -255,6 +255,55 @@ fn versions_2_and_3_are_still_read_and_written() {
     assert_eq!(encode_query(&sample_apart_query()).expect("small"), apart);
 }
 
+/// The content of a golden file. If it is to be created, that is what this build has `encoded`.
+fn golden(name: &str, encoded: &[u8]) -> Vec<u8> {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
+    if std::env::var_os("TALLYMESH_WRITE_GOLDEN").is_some() && !path.exists() {
+        std::fs::write(&path, encoded).expect("writes");
+    }
+    std::fs::read(path).expect("a golden file")
+}
+
+#[test]
+fn queries_with_patterns_and_gaps_are_still_read_and_written() {
+    let mut patterns = sample_apart_query();
+    let like = crate::filter::Filter::parse("path*=(?i)wéb|é").expect("a filter").like;
+    (patterns.filters[0].values, patterns.filters[0].like) = (Vec::new(), like);
+    let gaps = ShardQuery { allows_gaps: true, ..sample_query() };
+    for (name, version, query) in
+        [("wire_query_v4.bin", 4, patterns), ("wire_query_gaps_v2.bin", 2, gaps)]
+    {
+        let encoded = encode_query(&query).expect("small");
+        let golden = golden(name, &encoded);
+        assert_eq!((golden[4], decode_query(&golden)), (version, Ok(query)), "{name}");
+        assert_eq!(encoded, golden, "{name}");
+    }
+}
+
+#[test]
+fn answers_with_gaps_and_tiers_are_still_read_and_written() {
+    let mut with_gaps = sample_answers();
+    with_gaps[0].1.as_mut().expect("an answer").gaps = vec![
+        Gap { from_ms: -60_000, to_ms: 0, restore: "aws --key é".to_owned(), files: 1 },
+        Gap { from_ms: 60_000, to_ms: 1 << 40, restore: "aws".to_owned(), files: 300 },
+    ];
+    let mut with_tiers = with_gaps.clone();
+    // Each tier is in another set of shards, so that no two of them can be swapped unnoticed.
+    for (at, hot, warm, cold) in [(0, true, false, true), (2, false, true, true)] {
+        let tiers = crate::query::answer::Tiers { hot, warm, cold };
+        with_tiers[at].1.as_mut().expect("an answer").tiers = tiers;
+    }
+    for (name, version, answers) in
+        [("wire_answers_v5.bin", 5, with_gaps), ("wire_answers_v6.bin", 6, with_tiers)]
+    {
+        let encoded = encode_answers(&answers).expect("small");
+        let golden = golden(name, &encoded);
+        assert_eq!(golden[4], version, "{name}");
+        assert_same(&decode_answers(&golden).expect("an earlier build wrote it"), &answers);
+        assert_eq!(encoded, golden, "{name}");
+    }
+}
+
 #[test]
 fn cells_are_encoded_compactly() {
     let size = |wants: Wants, users: u32| {
