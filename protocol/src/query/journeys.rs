@@ -32,7 +32,9 @@ pub use explain::{
     ids_of,
 };
 pub use funnel::{FUNNEL_PARAMETERS, FunnelAnswer, FunnelQuery, PreparedFunnel};
-pub use gather::{FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, ShardRowsQuery};
+pub use gather::{
+    FoundRows, Gathering, Kind, KnownRuns, Named, Others, Pattern, ShardRowsQuery, WantedLinks,
+};
 pub use kinds::{KindSaid, Meant};
 pub use paths::{PATH_PARAMETERS, PathLink, PathNode, PathsAnswer, PathsQuery};
 pub use receipt::{GatheredRows, JourneyReceipt};
@@ -40,9 +42,7 @@ pub use retention::{RETENTION_PARAMETERS, RetentionAnswer, RetentionQuery};
 pub use runs::TheirRuns;
 pub use sessions::{SESSION_PARAMETERS, SessionsAnswer, SessionsQuery};
 pub use steps::Step;
-pub use stored::{
-    Combined, RowsState, RowsTable, StoredAnswers, StoredRows, StoredRuns, WantedLinks,
-};
+pub use stored::{Combined, RowsState, RowsTable, StoredAnswers, StoredRows, StoredRuns};
 pub use wire::{ROW_BYTES, decode_rows, encode_rows};
 
 use crate::error::{ErrorCode, Problem, nearest};

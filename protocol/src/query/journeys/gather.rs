@@ -1,6 +1,8 @@
 //! Defines how a journey query asks each shard for rows (`ShardRowsQuery`), and collects the rows
 //! that the shards return (`Gathering`).
 
+mod links;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,7 +10,8 @@ use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin, users_of};
 
-use super::stored::WantedLinks;
+pub use links::WantedLinks;
+
 use crate::filter::Filter;
 use crate::query::GroupKey;
 use crate::query::events::{Place, ShardEventsQuery};

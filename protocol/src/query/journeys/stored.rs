@@ -4,7 +4,6 @@
 //! person. For a moment it is in both, and shards answer at different moments. So each shard says
 //! which parcels it has sent and received, and every row is taken from exactly one place.
 
-mod links;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -12,12 +11,11 @@ mod wire;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_journeys::{Meaning, PARTS, Run, Scope, Source};
+use tallymesh_journeys::{Link, Meaning, PARTS, Run, Scope, Source};
 
-pub use links::WantedLinks;
 pub use wire::StoredRuns;
 
-use super::gather::FoundRows;
+use super::gather::{FoundRows, ShardRowsQuery};
 use crate::error::Problem;
 use crate::hash::ShardId;
 use crate::parcel::shard_of_part;
@@ -117,6 +115,20 @@ impl StoredAnswers {
             }
             (_, again) => *answer = again,
         }
+    }
+
+    /// The links in the answers to a query that asks for [`ShardRowsQuery::links`]. A link may come
+    /// twice, from an outbox and from its shard, which does no harm. `None` if some may be missing.
+    pub fn links(&self, asked: &ShardRowsQuery) -> Option<Vec<Link>> {
+        let (wanted, mut links) = (asked.links.as_ref()?, Vec::new());
+        for answer in &self.0 {
+            for table in &answer.as_ref().ok()?.tables {
+                let times = (asked.from_ms, asked.to_ms);
+                let runs = table.runs.iter().map(|(_, run)| run);
+                runs.for_each(|run| wanted.each_in(run, times, |link| links.push(link)));
+            }
+        }
+        self.stale().is_empty().then_some(links)
     }
 
     /// Leaves out the rows in outboxes that their shards have received.

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_journeys::{Link, PARTS, PERSON_BITS, Run, RunBuilder, part_of};
 
-use super::StoredAnswers;
+use super::{FoundRows, ShardRowsQuery};
 use crate::hash::ShardId;
 use crate::parcel::shard_of_part;
-use crate::query::journeys::{FoundRows, ShardRowsQuery};
 use crate::time::{DAY_MS, Grain};
 
 /// Ids for each word of a filter. About one in 200 other ids then passes it.
@@ -120,7 +119,7 @@ impl WantedLinks {
     }
 
     /// Passes on the wanted links of a run that were reported between two times.
-    fn each_in(&self, run: &Run, (from_ms, to_ms): (i64, i64), mut see: impl FnMut(Link)) {
+    pub fn each_in(&self, run: &Run, (from_ms, to_ms): (i64, i64), mut see: impl FnMut(Link)) {
         for link in run.all_links() {
             if (self.ids.may_have(link.id) || (self.with_devices && self.ids.may_have(link.user)))
                 && !(self.known_ms.0..=self.known_ms.1).contains(&link.first_ms)
@@ -138,22 +137,6 @@ impl WantedLinks {
             self.each_in(run, times, |link| picked.link(link.id, link.user, link.time_ms));
         }
         picked.build()
-    }
-}
-
-impl StoredAnswers {
-    /// The links in the answers to a query that [`WantedLinks::query`] made. A link may come twice,
-    /// from an outbox and from its shard, which does no harm. `None` if some may be missing.
-    pub fn links(&self, asked: &ShardRowsQuery) -> Option<Vec<Link>> {
-        let (wanted, mut links) = (asked.links.as_ref()?, Vec::new());
-        for answer in &self.0 {
-            for table in &answer.as_ref().ok()?.tables {
-                let times = (asked.from_ms, asked.to_ms);
-                let runs = table.runs.iter().map(|(_, run)| run);
-                runs.for_each(|run| wanted.each_in(run, times, |link| links.push(link)));
-            }
-        }
-        self.stale().is_empty().then_some(links)
     }
 }
 
