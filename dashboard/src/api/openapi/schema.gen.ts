@@ -1585,8 +1585,9 @@ export interface paths {
         };
         /**
          * Get paths
-         * @description Returns what people did next, starting from their first `start` event. Repeats of the same step
-         *     count as one. Every column includes everyone, so the counts add up.
+         * @description Returns what people did next, starting from their first `start` event, or what they did before
+         *     their first `end` event. Repeats of the same step count as one. Every column includes everyone,
+         *     so the counts add up.
          */
         get: operations["get_paths"];
         put?: never;
@@ -4833,7 +4834,7 @@ export interface components {
         PathsAnswer: {
             /**
              * @description One list of nodes per step, largest node first. The counts in each column add up to the
-             *     total number of people.
+             *     total number of people. With only `end`, each column is one step further back in time.
              */
             columns: components["schemas"]["PathNode"][][];
             /** @description The connections between neighbouring columns. */
@@ -5290,7 +5291,8 @@ export interface components {
             shards: components["schemas"]["ShardsAnswered"];
             /**
              * @description Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
-             *     beside the shards) or `cold` (in files of the store). `raw` stands for raw events.
+             *     beside the shards) or `cold` (in files of the store). `raw` stands for raw events, and
+             *     `rows` for the journey rows from which people are counted.
              */
             sources: string[];
             /**
@@ -20881,6 +20883,8 @@ export interface operations {
                 by?: string;
                 /** @description Number of steps. */
                 depth?: number;
+                /** @description The event that paths lead to, written like `start`. Without `start`, paths go back in time from it. With `start`, only people who get from one to the other count. */
+                end?: string;
                 /** @description Includes only matching events, in every step, using the query filter syntax. Any property can be used. Repeatable. */
                 filter?: string[];
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
