@@ -16,6 +16,7 @@ pub mod retry;
 mod rules;
 pub mod schemas;
 pub mod space;
+mod turns;
 pub mod visitors;
 
 use std::sync::Arc;
@@ -49,6 +50,7 @@ use read::{Batch, DecodeContext};
 use reencoder::Reencoder;
 use rules::Rules;
 use space::SpaceGate;
+use turns::Turns;
 use visitors::Sender;
 
 use crate::config::Config;
@@ -73,6 +75,8 @@ struct Shared {
     /// Limits how many bodies are decompressed at once. More than one per core would only take more
     /// memory.
     readers: Arc<Semaphore>,
+    /// The same for large bodies that are not compressed.
+    turns: Turns,
     dead_letters: DeadLetters,
     tail: TailHub,
     metrics: Arc<Metrics>,
@@ -152,6 +156,7 @@ impl Ingest {
                 waiters_max: ingest.admission_waiters_max,
             }),
             readers: Arc::new(Semaphore::new(cores)),
+            turns: Turns::new(cores),
             dead_letters,
             tail,
             metrics,
@@ -207,6 +212,7 @@ impl Ingest {
         let context = self.decode_context(&request, ids.clone(), definitions, rules.clone());
         let collected = collect::collect(
             &shared.admission,
+            &shared.turns,
             &shared.limits,
             request.content_length,
             context,
