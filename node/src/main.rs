@@ -1,9 +1,11 @@
 //! The process `tallymesh`: see `tallymesh --help`.
 
 use clap::Parser;
+use mimalloc::MiMalloc;
+use tallymesh_storage::buffers::{Allocator, POOL};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator<MiMalloc> = Allocator { pool: &POOL, other: MiMalloc };
 
 // Test builds contain deliberately planted bugs, switched off by default, so that all tests can
 // share one build.

@@ -84,6 +84,9 @@ pub trait ImmutableFiles {
             .map_err(|e| StorageError::io("map", &file.name, e))?;
         Ok(ranges.map(|range| whole.slice(range)).collect())
     }
+
+    /// Frees the pages that were read of mapped files. They are loaded again when they are needed.
+    fn release_mapped(&self) {}
 }
 
 /// Name prefix of incomplete files. They are deleted at startup.

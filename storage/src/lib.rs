@@ -23,6 +23,7 @@
 //! - **Journey rows**: who did what and when, kept by the shard of each person ([`journeys`]).
 //! - **Pinned** data stays readable as it was at one log index, while the shard goes on.
 
+pub mod buffers;
 mod checksum;
 pub mod clock;
 pub mod dead_letters;

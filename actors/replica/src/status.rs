@@ -50,6 +50,9 @@ pub struct ShardStatus {
     pub other_rows: u64,
     pub dedup_entries: u64,
     pub dedup_memory_bytes: u64,
+    /// The part of that memory that grows with the number of ids. Only for this node's `/metrics`.
+    #[serde(skip)]
+    pub dedup_filter_bytes: u64,
     pub dedup_disk_bytes: u64,
     pub snapshot_bytes: u64,
     /// Wall time of the last snapshot, UTC milliseconds.
@@ -196,6 +199,7 @@ impl From<&Shard> for ShardStatus {
             other_rows: state.other_rows,
             dedup_entries: state.dedup.entries,
             dedup_memory_bytes: state.dedup.memory_bytes,
+            dedup_filter_bytes: state.dedup.filter_bytes,
             dedup_disk_bytes: state.dedup.disk_bytes,
             snapshot_bytes: snapshot.written_bytes,
             last_snapshot_ms: snapshot.finished_wall_ms,

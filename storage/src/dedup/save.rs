@@ -20,9 +20,11 @@ const MERGE_FAN_IN: usize = 8;
 /// Size of the smallest tier of runs, in entries. Every tier is [`MERGE_FAN_IN`] times as large as
 /// the one below.
 const TIER_ENTRIES: u64 = 1_024;
-/// Share of the memory budget for the table and the filters of cold runs, in quarters. The rest is
+/// A cold run with this many entries is not merged any further.
+const COLD_FULL_ENTRIES: u64 = RUN_ENTRIES_MAX / 4 * 3;
+/// Share of the memory budget for the table and the filters of cold runs, in eighths. The rest is
 /// for unsaved entries.
-const TABLE_QUARTERS: usize = 3;
+const TABLE_EIGHTHS: usize = 7;
 /// Eviction of old runs from memory starts when this share of the slots is used, in sixteenths, and
 /// continues down to `EVICT_TO_SIXTEENTHS`. The size of the table does not change.
 const EVICT_ABOVE_SIXTEENTHS: usize = 11;
@@ -117,11 +119,11 @@ impl Part {
     }
 }
 
-/// Number of slots of the in-memory table. It shrinks to make room for filters, down to a quarter
-/// of the budget.
+/// Number of slots of the in-memory table. It shrinks to make room for filters, down to an eighth
+/// of the budget. By default that is about what the unsaved entries need in it anyway.
 pub fn table_slots(memory_bytes_max: usize, filter_bytes: usize) -> usize {
-    let quarter = memory_bytes_max / 4;
-    (TABLE_QUARTERS * quarter).saturating_sub(filter_bytes).max(quarter) / size_of::<Entry>()
+    let eighth = memory_bytes_max / 8;
+    (TABLE_EIGHTHS * eighth).saturating_sub(filter_bytes).max(eighth) / size_of::<Entry>()
 }
 
 /// Number of entries that may stay in a table of this size after an eviction.
@@ -209,11 +211,27 @@ fn plan_cold(mut cold: Vec<KnownRun>, leaving: Vec<Part>) -> Vec<Next> {
     if let [group] = groups.as_mut_slice() {
         let sizes: Vec<u64> =
             cold.iter().map(|run| run.stored.entries).chain([entries_of(group)]).collect();
-        let older = cold.split_off(merge_from(&sizes, RUN_ENTRIES_MAX).min(cold.len()));
+        let older = cold.split_off(merge_cold_from(&sizes).min(cold.len()));
         group.splice(..0, older.into_iter().map(|run| Part::Stored(run.stored)));
     }
     let made = groups.into_iter().map(|parts| Next::Make { parts, cold: true });
     cold.into_iter().map(Next::Keep).chain(made).collect()
+}
+
+/// Like [`merge_from`], but also merges fewer runs if they make a full one. Otherwise runs of more
+/// than an eighth of the maximum would stay as they are, and every insert has to ask each of them.
+pub(super) fn merge_cold_from(sizes: &[u64]) -> usize {
+    let mut entries = 0;
+    for (from, size) in sizes.iter().enumerate().rev() {
+        entries += size;
+        if *size >= COLD_FULL_ENTRIES || entries > RUN_ENTRIES_MAX {
+            break;
+        }
+        if entries >= COLD_FULL_ENTRIES {
+            return from;
+        }
+    }
+    merge_from(sizes, RUN_ENTRIES_MAX)
 }
 
 /// Merges the newest runs of similar size, up to `entries_max` entries in total, so that an entry

@@ -196,6 +196,31 @@ fn memory_stays_within_its_budget_and_nothing_is_forgotten() {
 }
 
 #[test]
+fn the_table_makes_room_for_the_filters_of_a_hundred_million_ids() {
+    // The default budget. A filter and the first hashes of blocks take 1.2 bytes per id.
+    let memory = |ids: usize| {
+        let filter_bytes = ids * 6 / 5;
+        (table_slots(160 << 20, filter_bytes) * size_of::<Entry>() + filter_bytes) >> 10
+    };
+    assert!(memory(100_000_000).abs_diff(memory(0)) <= 1);
+}
+
+#[test]
+fn cold_runs_are_few_however_many_ids_leave_memory_at_once() {
+    for leaving in [30_000, 55_000, 110_000, 140_000, 165_000, 250_000] {
+        let (mut sizes, mut rewritten) = (Vec::new(), 0);
+        for _ in 0..20_000_000 / leaving {
+            sizes.push(leaving);
+            let merged: u64 = sizes.drain(super::save::merge_cold_from(&sizes)..).sum();
+            assert!(merged <= RUN_ENTRIES_MAX);
+            sizes.push(merged);
+            rewritten += merged;
+        }
+        assert!(sizes.len() <= 36 && rewritten <= 60_000_000, "{leaving}: {rewritten}, {sizes:?}");
+    }
+}
+
+#[test]
 fn a_save_writes_only_new_entries_and_merges_little() {
     let mut dedup = Dedup::new(64 << 20);
     let mut files = MemoryFiles::default();

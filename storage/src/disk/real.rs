@@ -311,8 +311,11 @@ fn mapped(file: &File) -> io::Result<Mmap> {
     unsafe { Mmap::map(file) }
 }
 
-/// A part of a memory-mapped file. Dropping it frees the pages that only this part uses, while
-/// other parts keep the mapping.
+/// Reading one byte of a mapped file may load all pages of an aligned range of this many bytes.
+const LOADED_TOGETHER_BYTES: usize = 2 << 20;
+
+/// A part of a memory-mapped file. Dropping it frees the pages that reading it may have loaded.
+/// Other parts keep the mapping, and load theirs again when they are read.
 struct Part {
     map: Arc<Mmap>,
     range: Range<usize>,
@@ -326,8 +329,9 @@ impl AsRef<[u8]> for Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        let page = rustix::param::page_size();
-        release(&self.map, self.range.start.next_multiple_of(page)..self.range.end / page * page);
+        let start = self.range.start / LOADED_TOGETHER_BYTES * LOADED_TOGETHER_BYTES;
+        let end = self.range.end.next_multiple_of(LOADED_TOGETHER_BYTES).min(self.map.len());
+        release(&self.map, start..end);
     }
 }
 

@@ -155,6 +155,19 @@ fn dropping_a_part_frees_its_pages() {
 
 #[cfg(target_os = "linux")]
 #[test]
+fn dropping_a_part_frees_the_pages_that_were_loaded_along_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().canonicalize().unwrap().join("large");
+    write(&RealDisk, &path, &vec![7; 1 << 20]);
+    let mut parts = RealDisk.read_parts(&path, 1 << 20, &[(0, 100), (500_000, 10_000)]).unwrap();
+    assert!(parts[1].iter().all(|byte| *byte == 7));
+    drop(parts.pop());
+    assert_eq!(resident_of(&path), 0);
+    assert_eq!(parts[0], vec![7; 100]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
 fn a_snapshot_frees_the_pages_of_files_that_it_keeps() {
     use crate::files::{ImmutableFiles, ShardFiles};
 
@@ -172,6 +185,9 @@ fn a_snapshot_frees_the_pages_of_files_that_it_keeps() {
         writer.commit(order, b"manifest", [file.name.clone()].into()).unwrap();
         assert_eq!(resident_of(&dir.join(&file.name)), 0);
     }
+    assert!(content.iter().all(|byte| *byte == 7));
+    files.writer().release_mapped();
+    assert_eq!(resident_of(&dir.join(&file.name)), 0, "also before it is committed");
 }
 
 #[test]

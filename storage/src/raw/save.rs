@@ -14,6 +14,7 @@ use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::pool::Trim;
 use super::{DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
+use crate::disk::PARTS_MAPPED_BYTES_ABOVE;
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
 
@@ -288,7 +289,12 @@ impl RawSave {
 }
 
 /// Returns how many of the newest files are worth rewriting together with the new data.
-fn joined(files: &[Arc<RawFile>], new_bytes: u64) -> usize {
+pub(super) fn joined(files: &[Arc<RawFile>], new_bytes: u64) -> usize {
+    // A file that is too small to be mapped is held in memory, and would never be merged once a
+    // large one follows it.
+    let is_copied = |bytes: u64| bytes <= PARTS_MAPPED_BYTES_ABOVE;
+    let copied = files.iter().rev().take_while(|file| is_copied(file.entry.file.bytes)).count();
+    let least = if is_copied(new_bytes) { 0 } else { copied };
     let (mut bytes, mut count) = (new_bytes, 0);
     for file in files.iter().rev() {
         let more = file.entry.file.bytes;
@@ -297,7 +303,7 @@ fn joined(files: &[Arc<RawFile>], new_bytes: u64) -> usize {
         }
         (bytes, count) = (bytes + more, count + 1);
     }
-    if count >= JOIN_FILES_MIN { count } else { 0 }
+    if count >= JOIN_FILES_MIN { count.max(least) } else { least }
 }
 
 /// Writes the collected parts as a file.

@@ -3,8 +3,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
-use super::file_format::{FileBuilder, directory};
+use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::part::RawPart;
+use super::save::{RawFile, joined};
+use crate::files::FileRef;
 
 fn part(first: u64, batch: Vec<u8>, skipped: Vec<u32>) -> Arc<RawPart> {
     let batch = Bytes::from(batch);
@@ -60,6 +62,25 @@ fn parts_are_read_aligned_and_small_ones_share_a_section() {
         .iter()
         .for_each(|stretch| again.push_stretch(stretch, &stretch.of(&file).expect("whole")));
     assert_eq!(written(&again)[..], file[..]);
+}
+
+#[test]
+fn no_file_that_is_held_in_memory_is_left_between_large_ones() {
+    let file = |bytes| {
+        let entry = RawFileRef {
+            file: FileRef { name: String::new(), bytes, crc32: 0 },
+            first: 0,
+            end: 0,
+            arrived_from_ms: 0,
+            arrived_ms: 0,
+            from_ms: 0,
+            to_ms: 0,
+        };
+        Arc::new(RawFile { entry, content: None })
+    };
+    let files = [5_000_000, 160_000, 80_000].map(file);
+    assert_eq!([1_000, 5_000_000, 20_000_000].map(|new| joined(&files, new)), [0, 2, 2]);
+    assert_eq!(joined(&files[..1], 5_000_000), 0);
 }
 
 /// Files in this format exist on disks. Never edit the golden file.

@@ -690,6 +690,10 @@ fn write_blocks(
         offsets.push(out.len() as u64);
         out.extend_from_slice(stored.block.bytes());
     }
+    // Blocks that move out of older files would otherwise be in memory twice until the commit.
+    if batch.iter().any(|stored| stored.saved.is_some()) {
+        files.release_mapped();
+    }
     let file = Arc::new(files.write("blocks", &out)?);
     drop(out);
     let parts: Parts = offsets

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::MetricKind;
+use tallymesh_storage::buffers;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::wal::Wal;
@@ -20,11 +21,10 @@ use super::replicas::Replicas;
 use super::{LocalOptions, disk_hangs_for};
 use crate::log_space::LogSpaceLimiter;
 use crate::shard::Shard;
-use scheduler::{LogUsage, SnapshotScheduler};
+use scheduler::{CheckPace, LogUsage, SnapshotScheduler};
 
-/// How often the size of the log is checked. At full speed it grows by a few megabytes in that
-/// time.
-const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Freed buffers go back to the system once nobody has needed them for one such interval.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// With less free disk space than this, shards propose no ticks. A tick is a log entry that only
 /// advances time, and an entry that does not fit on the disk stops the log for good.
@@ -50,6 +50,7 @@ pub fn start(
             disk: options.disk.clone(),
             dir: options.data_dir.clone(),
             scheduler: SnapshotScheduler::new(options.log_bytes_max),
+            pace: CheckPace::default(),
             log_is_full: false,
             disk_hangs: false,
             warned: HashSet::new(),
@@ -68,6 +69,7 @@ struct Maintenance {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     scheduler: SnapshotScheduler,
+    pace: CheckPace,
     log_is_full: bool,
     disk_hangs: bool,
     /// Metrics for which a warning about their cardinality budget was logged.
@@ -77,8 +79,9 @@ struct Maintenance {
 impl Maintenance {
     async fn run(mut self, tick_interval: Duration, mut context: Context) {
         let mut last_tick = self.clock.monotonic();
+        let mut last_release = last_tick;
         while context
-            .pause(LOG_CHECK_INTERVAL.min(tick_interval.max(Duration::from_millis(1))))
+            .pause(self.pace.interval().min(tick_interval.max(Duration::from_millis(1))))
             .await
         {
             let now = self.clock.monotonic();
@@ -89,6 +92,10 @@ impl Maintenance {
                     self.shards.running().iter().for_each(|shard| shard.on_timer());
                 }
                 self.warn_of_budgets();
+            }
+            if now.saturating_sub(last_release) >= RELEASE_INTERVAL {
+                last_release = now;
+                buffers::POOL.release_idle();
             }
             self.schedule_snapshots(now);
         }
@@ -146,6 +153,7 @@ impl Maintenance {
             }
         }
         let stats = self.wal.stats();
+        self.pace.note(stats.written_bytes);
         let pins = self.wal.pinned_by();
         let has_room = self.has_room(SAVE_FREE_BYTES_MIN);
         let usage_of = |shard: &Arc<Shard>| {
@@ -161,6 +169,7 @@ impl Maintenance {
                 is_behind: status.applied_index > status.snapshot_index,
                 has_unsaved_events: has_room && shard.has_unsaved_events(),
                 frees_space: has_room && (shard.makes_room() || shard.has_replaced_files()),
+                is_deferred: shard.parts.snapshots.is_deferred(),
                 snapshot_index: status.snapshot_index,
                 pins_oldest: pins.iter().any(|p| p.group == shard.parts.id.0),
             }

@@ -10,6 +10,7 @@ use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_replica::ShardStatus;
 use tallymesh_replica::local::HistoryStatus;
+use tallymesh_storage::buffers;
 use tallymesh_storage::shard::MetricInfo;
 use tallymesh_storage::wal::WalStats;
 use utoipa_axum::router::OpenApiRouter;
@@ -247,6 +248,25 @@ fn expose_node(app: &App, out: &mut Exposition) {
         Gauge,
         "Resident memory.",
         process.resident_bytes as f64,
+    );
+    out.single(
+        "tallymesh_resident_file_bytes",
+        Gauge,
+        "The part of resident memory that is mapped files, including the program.",
+        process.resident_file_bytes as f64,
+    );
+    let buffers = buffers::POOL.stats();
+    out.single(
+        "tallymesh_buffers_used_bytes",
+        Gauge,
+        "Memory of buffers of medium size that are in use: batches, blocks, rows and tables.",
+        buffers.used_bytes as f64,
+    );
+    out.single(
+        "tallymesh_buffers_spare_bytes",
+        Gauge,
+        "Memory of freed buffers that are kept for reuse.",
+        buffers.spare_bytes as f64,
     );
     out.single("process_open_fds", Gauge, "Open files.", process.open_files as f64);
     out.single("process_threads", Gauge, "Threads.", process.threads as f64);
@@ -503,7 +523,7 @@ const SHARD_UP: &str = "tallymesh_shard_up";
 
 type ShardGauge = (&'static str, Kind, &'static str, fn(&ShardStatus) -> f64);
 
-const SHARD_GAUGES: [ShardGauge; 37] = [
+const SHARD_GAUGES: [ShardGauge; 38] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
@@ -678,6 +698,12 @@ const SHARD_GAUGES: [ShardGauge; 37] = [
         Kind::Gauge,
         "Memory of the remembered event ids.",
         |s| s.dedup_memory_bytes as f64,
+    ),
+    (
+        "tallymesh_shard_dedup_filter_bytes",
+        Kind::Gauge,
+        "Memory of the filters of event ids on disk. Included in the memory of remembered ids.",
+        |s| s.dedup_filter_bytes as f64,
     ),
     (
         "tallymesh_shard_dedup_disk_bytes",

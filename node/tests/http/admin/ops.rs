@@ -49,6 +49,7 @@ async fn metrics_are_well_formed_and_move() {
         ("tallymesh_disk_free_bytes", 1.0),
         ("process_cpu_seconds_total", 0.001),
         ("process_resident_memory_bytes", 1e6),
+        ("tallymesh_resident_file_bytes", 1e5),
     ] {
         assert!(node.metric(name).await >= at_least, "{name} in\n{text}");
     }

@@ -6,6 +6,8 @@ pub struct ProcessUse {
     /// User and system time since the start.
     pub cpu_seconds: f64,
     pub resident_bytes: u64,
+    /// The part of it that is mapped files.
+    pub resident_file_bytes: u64,
     pub open_files: u64,
     pub threads: u64,
 }
@@ -16,8 +18,11 @@ impl ProcessUse {
         let usage = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         read.cpu_seconds = usage.tv_sec as f64 + usage.tv_nsec as f64 / 1e9;
         if let Ok(statm) = std::fs::read_to_string("/proc/self/statm") {
-            let pages: u64 = statm.split(' ').nth(1).and_then(|p| p.parse().ok()).unwrap_or(0);
-            read.resident_bytes = pages * rustix::param::page_size() as u64;
+            let bytes = |field: usize| {
+                let pages = statm.split(' ').nth(field).and_then(|p| p.parse::<u64>().ok());
+                pages.unwrap_or(0) * rustix::param::page_size() as u64
+            };
+            (read.resident_bytes, read.resident_file_bytes) = (bytes(1), bytes(2));
         }
         read.open_files = count("/proc/self/fd");
         read.threads = count("/proc/self/task");
