@@ -16,7 +16,6 @@ pub mod retry;
 mod rules;
 pub mod schemas;
 pub mod space;
-mod turns;
 pub mod visitors;
 
 use std::sync::Arc;
@@ -50,7 +49,6 @@ use read::{Batch, DecodeContext};
 use reencoder::Reencoder;
 use rules::Rules;
 use space::SpaceGate;
-use turns::Turns;
 use visitors::Sender;
 
 use crate::config::Config;
@@ -75,8 +73,6 @@ struct Shared {
     /// Limits how many bodies are decompressed at once. More than one per core would only take more
     /// memory.
     readers: Arc<Semaphore>,
-    /// The same for large bodies that are not compressed.
-    turns: Turns,
     dead_letters: DeadLetters,
     tail: TailHub,
     metrics: Arc<Metrics>,
@@ -156,7 +152,6 @@ impl Ingest {
                 waiters_max: ingest.admission_waiters_max,
             }),
             readers: Arc::new(Semaphore::new(cores)),
-            turns: Turns::new(cores),
             dead_letters,
             tail,
             metrics,
@@ -212,7 +207,6 @@ impl Ingest {
         let context = self.decode_context(&request, ids.clone(), definitions, rules.clone());
         let collected = collect::collect(
             &shared.admission,
-            &shared.turns,
             &shared.limits,
             request.content_length,
             context,

@@ -17,7 +17,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::decode::Encoding;
 use super::read::{DecodeContext, Reader};
-use super::turns::Turns;
 use super::{Limits, acquire_permit, refused};
 use crate::limits::{
     BODY_KEPT_BYTES_MAX, BODY_RATE_WINDOW_BUSY, BODY_RESERVED_AHEAD_BYTES_MAX,
@@ -49,7 +48,6 @@ pub enum ReceivedBody {
 
 pub async fn collect(
     admission: &Admission,
-    turns: &Turns,
     limits: &Limits,
     content_length: Option<usize>,
     context: DecodeContext,
@@ -64,13 +62,12 @@ pub async fn collect(
         acquire_permit(admission, &context.tenant, BODY_RESERVED_FIRST_BYTES.min(expected)).await?;
     let mut pace = BusyPace::new(limits.busy_bytes_per_s_min);
     let mut bytes = 0;
-    let mut turn = turns.begin(context.tenant.clone());
     let mut intake = Intake::new(context);
     let mut recorder = BodyRecorder::new(content_length);
     loop {
         let frame = tokio::select! {
             biased;
-            frame = turn.wait_for(body.frame()) => frame,
+            frame = body.frame() => frame,
             slow = pace.fallen_behind(admission) => return Err(slow.into()),
         };
         let Some(frame) = frame else { break };
@@ -80,9 +77,6 @@ pub async fn collect(
             return Err(too_large(max));
         }
         pace.window_bytes += data.len();
-        if matches!(intake, Intake::Decoding(_)) && turn.take(data.len()).await {
-            pace.restart();
-        }
         let is_long = data.len() >= YIELD_BYTES_MIN;
         recorder.push(&data);
         intake.push(data);
@@ -94,7 +88,7 @@ pub async fn collect(
         if bytes + ahead / 2 > permit.bytes() && permit.bytes() < expected.max(bytes) {
             let wanted = (bytes + ahead).min(expected).max(bytes);
             let wait = patience(&permit, bytes, expected);
-            turn.wait_for(permit.resize_within(wanted, wait)).await.map_err(refused)?;
+            permit.resize_within(wanted, wait).await.map_err(refused)?;
             pace.restart();
         }
     }
