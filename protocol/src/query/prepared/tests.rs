@@ -2,8 +2,12 @@ use serde_json::json;
 
 use super::*;
 use crate::aggregate::Accumulator;
-use crate::query::answer::{Cell, OtherEvents, Rows, StepCounts};
+use crate::hash::ShardId;
+use crate::query::answer::{
+    Cell, OtherEvents, PartialAnswer, Rows, ShardsAnswered, StepCounts, Tiers,
+};
 use crate::query::request::QueryParams;
+use crate::time::rfc3339;
 
 const NOW: i64 = 1_767_268_800_000; // 2026-01-01T12:00:00Z
 

@@ -1,0 +1,289 @@
+//! Decides which change brings a Raft group closer to its placement.
+
+use std::collections::BTreeSet;
+
+use tallymesh_replica::raft::Group;
+
+use crate::meta::Placement;
+
+/// A learner at most this many entries behind its leader may become a voter.
+const LEARNER_LAG_MAX: u64 = 64;
+/// A follower at most this many entries behind its leader may take over.
+const TARGET_LAG_MAX: u64 = 256;
+
+/// The next change to a group. Pure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupStep {
+    Done,
+    /// Complete a membership change that was interrupted in its joint configuration, with these
+    /// voters.
+    FinishJointConfig(BTreeSet<u64>),
+    AddLearner(u64),
+    /// Wait for a learner to catch up, or for the last change to be committed.
+    Wait,
+    ChangeVoters(BTreeSet<u64>),
+    RemoveLearner(u64),
+    Transfer(u64),
+}
+
+/// The next step that brings the group, led by `me`, closer to its placement. `ready` are members
+/// that may become leader.
+pub fn next_step(
+    group: &Group,
+    placement: &Placement,
+    me: u64,
+    ready: &BTreeSet<u64>,
+) -> GroupStep {
+    if !group.is_membership_committed {
+        // The last change has not been committed yet.
+        return GroupStep::Wait;
+    }
+    let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
+    if group.is_joint {
+        // New members are voters already. This node leads, so it is removed last.
+        return GroupStep::FinishJointConfig(
+            wanted
+                .iter()
+                .copied()
+                .filter(|member| group.voters.contains(member))
+                .chain([me])
+                .collect(),
+        );
+    }
+    let near = |member: &u64, lag: u64| {
+        group.matched.get(member).is_some_and(|matched| matched + lag >= group.last_log_index)
+    };
+    let may_lead = |member: &u64| {
+        *member != me
+            && group.voters.contains(member)
+            && ready.contains(member)
+            && near(member, TARGET_LAG_MAX)
+    };
+    // A leader that is not in the placement transfers its leadership first, while the group is
+    // small: the target needs this node's vote and a majority.
+    if !wanted.contains(&me)
+        && let Some(target) = placement.replicas.iter().copied().find(|member| may_lead(member))
+    {
+        return GroupStep::Transfer(target);
+    }
+    let caught_up = |member: &u64| near(member, LEARNER_LAG_MAX);
+    let missing: Vec<u64> =
+        wanted.iter().copied().filter(|member| !group.voters.contains(member)).collect();
+    if let Some(new) = missing.iter().find(|member| !group.learners.contains(member)) {
+        return GroupStep::AddLearner(*new);
+    }
+    let (come, waited_for): (Vec<u64>, Vec<u64>) = missing.into_iter().partition(caught_up);
+    if group.voters.len() < wanted.len() && !come.is_empty() {
+        // The group grows to an odd number of voters, or to its final size. Two voters would be
+        // worse than one, because the group stops if either fails.
+        let grown: BTreeSet<u64> = group.voters.iter().copied().chain(come).collect();
+        let is_safe = waited_for.is_empty() || !grown.len().is_multiple_of(2);
+        return if is_safe { GroupStep::ChangeVoters(grown) } else { GroupStep::Wait };
+    }
+    if let Some(new) = come.first() {
+        // The replaced member leaves in the same change, unless it leads.
+        let goes =
+            group.voters.iter().copied().find(|member| !wanted.contains(member) && *member != me);
+        return GroupStep::ChangeVoters(
+            group
+                .voters
+                .iter()
+                .copied()
+                .chain([*new])
+                .filter(|member| Some(*member) != goes)
+                .collect(),
+        );
+    }
+    if !waited_for.is_empty() {
+        return GroupStep::Wait;
+    }
+    if let Some(left) =
+        group.voters.iter().copied().find(|member| !wanted.contains(member) && *member != me)
+    {
+        return GroupStep::ChangeVoters(
+            group.voters.iter().copied().filter(|member| *member != left).collect(),
+        );
+    }
+    if let Some(left) = group.learners.iter().find(|member| !wanted.contains(member)) {
+        return GroupStep::RemoveLearner(*left);
+    }
+    // A leader that is in the placement hands over only to the preferred leader. Any other leader
+    // waits until some member can take over.
+    match placement.replicas.first().copied() {
+        Some(first) if first != me && wanted.contains(&me) && may_lead(&first) => {
+            GroupStep::Transfer(first)
+        }
+        _ => GroupStep::Done,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::group::voters::has_quorum;
+
+    fn group(voters: &[u64], learners: &[u64], matched: &[(u64, u64)]) -> Group {
+        Group {
+            leader: Some(1),
+            leads: true,
+            term: 3,
+            last_log_index: 1_000,
+            voters: voters.iter().copied().collect(),
+            learners: learners.iter().copied().collect(),
+            is_joint: false,
+            is_membership_committed: true,
+            matched: matched.iter().copied().collect(),
+        }
+    }
+
+    fn placed(replicas: &[u64]) -> Placement {
+        Placement { replicas: replicas.to_vec(), generation: 1 }
+    }
+
+    fn set(members: &[u64]) -> BTreeSet<u64> {
+        members.iter().copied().collect()
+    }
+
+    #[test]
+    fn new_replica_joins_as_learner_and_replaces_the_old_one_when_caught_up() {
+        let (placement, ready) = (placed(&[1, 2, 4]), set(&[2, 3, 4]));
+        let next = |group: &Group| next_step(group, &placement, 1, &ready);
+        assert_eq!(next(&group(&[1, 2, 3], &[], &[])), GroupStep::AddLearner(4));
+        assert_eq!(next(&group(&[1, 2, 3], &[4], &[(4, 10)])), GroupStep::Wait);
+        assert_eq!(
+            next(&group(&[1, 2, 3], &[4], &[(4, 990)])),
+            GroupStep::ChangeVoters(set(&[1, 2, 4]))
+        );
+        assert_eq!(next(&group(&[1, 2, 4], &[3], &[])), GroupStep::RemoveLearner(3));
+        assert_eq!(next(&group(&[1, 2, 4], &[], &[])), GroupStep::Done);
+    }
+
+    #[test]
+    fn leaving_leader_transfers_leadership_first() {
+        let (placement, ready) = (placed(&[4, 2, 3]), set(&[2, 3, 4]));
+        let near = [(2, 1_000), (3, 1_000)];
+        assert_eq!(
+            next_step(&group(&[1, 2, 3], &[], &near), &placement, 1, &ready),
+            GroupStep::Transfer(2)
+        );
+        let successor = |voters: &[u64], learners: &[u64]| Group {
+            leader: Some(2),
+            ..group(voters, learners, &[(3, 1_000), (4, 1_000)])
+        };
+        assert_eq!(
+            next_step(&successor(&[1, 2, 3], &[]), &placement, 2, &ready),
+            GroupStep::AddLearner(4)
+        );
+        assert_eq!(
+            next_step(&successor(&[1, 2, 3], &[4]), &placement, 2, &ready),
+            GroupStep::ChangeVoters(set(&[2, 3, 4]))
+        );
+        assert_eq!(
+            next_step(&successor(&[2, 3, 4], &[]), &placement, 2, &ready),
+            GroupStep::Transfer(4)
+        );
+    }
+
+    #[test]
+    fn only_copy_moves_through_a_group_of_two() {
+        let (placement, ready) = (placed(&[2]), set(&[2]));
+        assert_eq!(
+            next_step(&group(&[1], &[], &[]), &placement, 1, &ready),
+            GroupStep::AddLearner(2)
+        );
+        assert_eq!(
+            next_step(&group(&[1], &[2], &[(2, 1_000)]), &placement, 1, &ready),
+            GroupStep::ChangeVoters(set(&[1, 2])),
+            "it does not remove itself"
+        );
+        assert_eq!(
+            next_step(&group(&[1, 2], &[], &[(2, 1_000)]), &placement, 1, &ready),
+            GroupStep::Transfer(2)
+        );
+        assert_eq!(
+            next_step(&group(&[1, 2], &[], &[(2, 10)]), &placement, 1, &ready),
+            GroupStep::Done,
+            "it lags"
+        );
+        let successor = Group { leader: Some(2), ..group(&[1, 2], &[], &[]) };
+        assert_eq!(
+            next_step(&successor, &placement, 2, &ready),
+            GroupStep::ChangeVoters(set(&[2]))
+        );
+    }
+
+    #[test]
+    fn leadership_moves_to_the_preferred_leader_once_it_is_ready() {
+        let placement = placed(&[2, 1, 3]);
+        let near = group(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
+        assert_eq!(next_step(&near, &placement, 1, &set(&[3])), GroupStep::Done, "it is not there");
+        assert_eq!(next_step(&near, &placement, 1, &set(&[2, 3])), GroupStep::Transfer(2));
+        assert_eq!(
+            next_step(&group(&[1, 2, 3], &[], &[(2, 1)]), &placement, 1, &set(&[2])),
+            GroupStep::Done,
+            "it lags"
+        );
+    }
+
+    #[test]
+    fn interrupted_membership_change_is_finished_first() {
+        let joint = Group { is_joint: true, ..group(&[1, 2, 3, 4], &[], &[]) };
+        assert_eq!(
+            next_step(&joint, &placed(&[1, 2, 4]), 1, &set(&[])),
+            GroupStep::FinishJointConfig(set(&[1, 2, 4]))
+        );
+        assert_eq!(
+            next_step(&joint, &placed(&[2, 3, 4]), 1, &set(&[])),
+            GroupStep::FinishJointConfig(set(&[1, 2, 3, 4]))
+        );
+    }
+
+    #[test]
+    fn extra_copies_are_removed_and_missing_ones_added() {
+        assert_eq!(
+            next_step(&group(&[1], &[], &[]), &placed(&[1, 2]), 1, &set(&[])),
+            GroupStep::AddLearner(2)
+        );
+        assert_eq!(
+            next_step(&group(&[1], &[2], &[(2, 1_000)]), &placed(&[1, 2]), 1, &set(&[])),
+            GroupStep::ChangeVoters(set(&[1, 2]))
+        );
+        assert_eq!(
+            next_step(&group(&[1, 2], &[], &[(2, 1_000)]), &placed(&[1]), 1, &set(&[])),
+            GroupStep::ChangeVoters(set(&[1]))
+        );
+    }
+
+    #[test]
+    fn one_copy_becomes_three_without_two_voters_in_between() {
+        let (placement, ready) = (placed(&[1, 2, 3]), set(&[1, 2, 3]));
+        let next = |voters: &[u64], learners: &[u64], matched: &[(u64, u64)]| {
+            next_step(&group(voters, learners, matched), &placement, 1, &ready)
+        };
+        assert_eq!(next(&[1], &[], &[]), GroupStep::AddLearner(2));
+        assert_eq!(next(&[1], &[2], &[(2, 1_000)]), GroupStep::AddLearner(3));
+        assert_eq!(
+            next(&[1], &[2, 3], &[(2, 1_000), (3, 7)]),
+            GroupStep::Wait,
+            "either of two would stop it"
+        );
+        assert_eq!(
+            next(&[1], &[2, 3], &[(2, 1_000), (3, 1_000)]),
+            GroupStep::ChangeVoters(set(&[1, 2, 3]))
+        );
+        assert_eq!(
+            next(&[1, 2], &[3], &[(2, 1_000), (3, 1_000)]),
+            GroupStep::ChangeVoters(set(&[1, 2, 3]))
+        );
+        assert!(
+            has_quorum(&set(&[1, 2, 3]), &set(&[1, 2]))
+                && !has_quorum(&set(&[1, 2]), &set(&[1, 3]))
+        );
+    }
+
+    #[test]
+    fn pending_membership_change_blocks_the_next() {
+        let waits = Group { is_membership_committed: false, ..group(&[1, 2, 3], &[], &[]) };
+        assert_eq!(next_step(&waits, &placed(&[1, 2, 4]), 1, &set(&[])), GroupStep::Wait);
+    }
+}
