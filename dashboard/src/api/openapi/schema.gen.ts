@@ -4192,7 +4192,10 @@ export interface components {
              * @description Age of the cached result, in milliseconds. Null if it was computed for this request.
              */
             cache_age_ms: number | null;
-            /** @description Whether every shard responded and all events in the range are still stored. */
+            /**
+             * @description Whether every shard responded and all events in the range are still stored. If some of them
+             *     are anonymous, it must also have been possible to look up the logins outside the range.
+             */
             complete: boolean;
             /**
              * Format: int64

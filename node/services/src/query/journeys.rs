@@ -346,6 +346,11 @@ impl Run {
     ) -> Result<FunnelAnswer, Problem> {
         let (sampled, asked) = (self.sampled(&prepared.asked), query.clone());
         let (mut gathered, _later) = self.gather(&prepared.asked, query.number.partial).await?;
+        // It makes sense to exclude what has not happened yet, so only a likely typo is refused.
+        let checked = self.check_steps("exclude", &asked.unmatched_exclusions(&gathered.all)).await;
+        if let Some(typo) = checked.err().filter(|problem| problem.did_you_mean.is_some()) {
+            return Err(typo);
+        }
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
             let people = gathered.all.people(&prepared.asked).one_of(query.sample());
@@ -355,15 +360,15 @@ impl Run {
         };
         let answer = self.compute(work).await?;
         // A step that nobody reached may have a misspelt event name.
-        self.check_steps(&asked.unreached(&answer)).await?;
+        self.check_steps("steps", &asked.unreached(&answer)).await?;
         Ok(answer)
     }
 
-    /// Checks that the event names in these steps are known.
+    /// Checks that the event names in these steps are known. `field` is their parameter.
     ///
     /// # Errors
     /// 404 for an event name that was never sent, with the most similar known one.
-    async fn check_steps(&self, steps: &[&Step]) -> Result<(), Problem> {
+    async fn check_steps(&self, field: &str, steps: &[&Step]) -> Result<(), Problem> {
         if steps.is_empty() {
             return Ok(());
         }
@@ -378,7 +383,7 @@ impl Run {
         };
         match steps.iter().flat_map(|step| &step.events).find(|event| !is_known(&event.name)) {
             None => Ok(()),
-            Some(event) => Err(self.unknown(&event.name).await.field("steps")),
+            Some(event) => Err(self.unknown(&event.name).await.field(field)),
         }
     }
 

@@ -180,6 +180,13 @@ async fn somebody_is_told_why_he_went_no_further_also_for_what_he_did_before_he_
         (slip.problem(), slip.body["did_you_mean"].as_str()),
         ((404, "unknown_metric"), Some("page_view"))
     );
+    let slip = node.get("/v1/funnel?steps=page_view,purchase&exclude=page_veiw").await;
+    assert_eq!(
+        (slip.problem(), slip.body["field"].as_str(), slip.body["did_you_mean"].as_str()),
+        ((404, "unknown_metric"), Some("exclude"), Some("page_view"))
+    );
+    let not_yet = node.get("/v1/funnel?steps=page_view,purchase&exclude=chargeback").await;
+    assert!(not_yet.is_ok(), "{not_yet:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -99,7 +99,8 @@ pub struct FoundRows {
     pub nameless: u64,
     /// Whether history files were read.
     pub has_read_files: bool,
-    /// Whether the query needs properties that were too long to be stored, or rows that were lost.
+    /// Whether the query needs properties that were too long to be stored, or rows or links that
+    /// are missing.
     pub is_cut: bool,
     /// Tells the requesting node that [`ShardRowsQuery::is_by_session`] was honoured. Older builds
     /// ignore that flag, and return rows by person.

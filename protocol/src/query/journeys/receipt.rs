@@ -15,7 +15,8 @@ use crate::time::rfc3339;
 /// What the result of a journey query covers, and how accurate it is.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JourneyReceipt {
-    /// Whether every shard responded and all events in the range are still stored.
+    /// Whether every shard responded and all events in the range are still stored. If some of them
+    /// are anonymous, it must also have been possible to look up the logins outside the range.
     pub complete: bool,
     /// Start of the time range in which people entered. Their later events also count, as long as
     /// they fall within the time allowed.

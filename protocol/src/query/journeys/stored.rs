@@ -11,7 +11,7 @@ mod wire;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_journeys::{Link, Meaning, PARTS, Run, Scope, Source};
+use tallymesh_journeys::{Meaning, PARTS, Run, Scope, Source};
 
 pub use wire::StoredRuns;
 
@@ -31,7 +31,8 @@ pub struct RowsState {
     pub gone_ms: i64,
     /// Events that arrived before this time may have no rows, UTC milliseconds.
     pub since_ms: Option<i64>,
-    /// Whether rows in the time range may be missing or wrong.
+    /// Whether rows in the time range may be missing or wrong. If links were asked for, only the
+    /// times from which they are wanted count.
     pub is_doubtful: bool,
     /// For each shard, the id of the last parcel that this shard has received from it.
     pub received: Vec<u64>,
@@ -118,17 +119,25 @@ impl StoredAnswers {
     }
 
     /// The links in the answers to a query that asks for [`ShardRowsQuery::links`]. A link may come
-    /// twice, from an outbox and from its shard, which does no harm. `None` if some may be missing.
-    pub fn links(&self, asked: &ShardRowsQuery) -> Option<Vec<Link>> {
-        let (wanted, mut links) = (asked.links.as_ref()?, Vec::new());
-        for answer in &self.0 {
-            for table in &answer.as_ref().ok()?.tables {
-                let times = (asked.from_ms, asked.to_ms);
-                let runs = table.runs.iter().map(|(_, run)| run);
-                runs.for_each(|run| wanted.each_in(run, times, |link| links.push(link)));
-            }
+    /// twice, from an outbox and from its shard, which does no harm. [`FoundRows::is_cut`] is set
+    /// if some may be missing.
+    pub fn links(&self, asked: &ShardRowsQuery) -> FoundRows {
+        let Some(wanted) = &asked.links else { return FoundRows::default() };
+        let (times, mut links) = ((asked.from_ms, asked.to_ms), Vec::new());
+        let tables = self.0.iter().flatten().flat_map(|rows| &rows.tables);
+        for (_, run) in tables.flat_map(|table| &table.runs) {
+            wanted.each_in(run, times, |link| links.push(link));
         }
-        self.stale().is_empty().then_some(links)
+        // Links that have expired are not missing: their retention limits the reach.
+        let began_late = |state: &RowsState| {
+            state.since_ms.is_some_and(|since_ms| {
+                wanted.is_outside((times.0.max(state.gone_ms), since_ms.saturating_sub(1)))
+            })
+        };
+        let is_cut = self.0.iter().any(Result::is_err)
+            || !self.stale().is_empty()
+            || self.states().any(|(_, state)| state.is_doubtful || began_late(state));
+        FoundRows { links, is_cut, ..FoundRows::default() }
     }
 
     /// Leaves out the rows in outboxes that their shards have received.

@@ -23,6 +23,16 @@ fn prepared(text: &str) -> (FunnelQuery, PreparedFunnel) {
 }
 
 #[test]
+fn exclusions_that_match_no_event_are_singled_out() {
+    let (query, funnel) = prepared("steps=a,b&exclude=refund,refnud");
+    let fits = 1 << funnel.asked.patterns[2].bit;
+    let mut gathered = Gathering::default();
+    gathered.found.rows.push(Row { person: 1, time_ms: NOW, fits, context: 0 });
+    let names: Vec<_> = query.unmatched_exclusions(&gathered).into_iter().map(Step::name).collect();
+    assert_eq!(names, ["refnud"]);
+}
+
+#[test]
 fn a_journey_query_tells_shards_which_events_to_read() {
     let (query, funnel) = prepared(
         "steps=a,b|c{x:1},d&window=1h&exclude=e@2-3,f&step_window=10m&range=1d&filter=source:web&\

@@ -107,6 +107,11 @@ impl PinnedJourneys {
     ) -> Result<StoredRows, RowsDamaged> {
         let (state, runs) = (self.state(), self.received_runs(asked)?);
         let times = (asked.from_ms.max(state.gone_ms), asked.to_ms);
+        // The query has the links within its range already, if need be from raw events.
+        let is_doubtful = self.head.doubtful.is_some_and(|(from_ms, to_ms)| {
+            wanted.is_outside((from_ms.max(times.0), to_ms.min(times.1)))
+        });
+        let state = RowsState { is_doubtful, ..state };
         let own = NumberedRun::by_content(wanted.pick(runs.iter().map(|run| &*run.1), times));
         let waiting = self.outbox.iter().filter_map(|one| {
             let (_, run) = one.run_of(&asked.tenant)?;

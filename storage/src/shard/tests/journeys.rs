@@ -4,6 +4,7 @@
 mod cases;
 mod fleet;
 mod golden;
+mod links;
 mod oracle;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -157,7 +157,7 @@ impl Run {
             .filter(|(bit, _)| fits >> bit & 1 == 0)
             .map(|(_, step)| step)
             .collect();
-        self.check_steps(&doubtful).await?;
+        self.check_steps("steps", &doubtful).await?;
         let range = asked.range;
         let work = move |should_stop: Stop<'_>| {
             let _place = place;

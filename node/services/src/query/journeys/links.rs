@@ -27,8 +27,8 @@ impl Run {
         Ok(gathered)
     }
 
-    /// If the shards do not answer in half of the remaining time, the rest is used to count without
-    /// these links, and the answer is marked as incomplete.
+    /// Marks the answer as incomplete if links may be missing. Shards get half of the remaining
+    /// time, so that the rest can be used to count without those that do not answer.
     pub(super) async fn add_links(&self, gathered: &mut GatheredRows, wanted: WantedLinks) {
         if !self.looks_for_links(gathered) {
             return;
@@ -37,12 +37,14 @@ impl Run {
         let reach_ms = i64::try_from(shared.journeys.login_reach.as_millis()).unwrap_or(i64::MAX);
         let asked = wanted.query(self.caller().tenant.as_str(), reach_ms);
         let answers = shared.router.gather_stored_rows(&asked, self.left() / 2, Partial::Fail);
-        // While there are no stored rows, only the links within the range are known.
-        let Some(answers) = answers.await else { return };
-        let links = tokio::task::spawn_blocking(move || answers.links(&asked)).await;
-        match links.ok().flatten() {
-            Some(mut links) => gathered.all.found.links.append(&mut links),
-            None => gathered.all.found.is_cut = true,
+        // While rows are damaged or still being made, only links within the range are known.
+        let Some(answers) = answers.await else {
+            gathered.all.found.is_cut = true;
+            return;
+        };
+        match tokio::task::spawn_blocking(move || answers.links(&asked)).await {
+            Ok(links) => gathered.all.add(links),
+            Err(_) => gathered.all.found.is_cut = true,
         }
     }
 

@@ -112,10 +112,14 @@ impl WantedLinks {
         Self { ids: IdFilter { shift: *shift, first, words }, ..*self }
     }
 
+    /// Whether any time between these two, both included, is outside the range of the query.
+    pub fn is_outside(&self, (from_ms, to_ms): (i64, i64)) -> bool {
+        from_ms <= to_ms && (from_ms < self.known_ms.0 || to_ms > self.known_ms.1)
+    }
+
     /// Whether a run may have links that the query does not know.
     pub fn may_be_in(&self, run: &Run) -> bool {
-        let (first_ms, last_ms) = run.times();
-        run.has_links() && (first_ms < self.known_ms.0 || last_ms > self.known_ms.1)
+        run.has_links() && self.is_outside(run.times())
     }
 
     /// Passes on the wanted links of a run that were reported between two times.

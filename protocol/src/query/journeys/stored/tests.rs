@@ -2,6 +2,8 @@ use tallymesh_journeys::RunBuilder;
 
 use super::*;
 use crate::error::ErrorCode;
+use crate::query::journeys::WantedLinks;
+use crate::time::DAY_MS;
 
 /// A run of about 600 bytes.
 fn run(number: u64) -> (u64, Arc<Run>) {
@@ -90,4 +92,27 @@ fn the_people_of_a_shard_that_does_not_answer_are_left_out_of_all_outboxes() {
     let found = combined.answers[0].1.as_ref().expect("it has answered");
     let parts = found.kept[0].scope.parts.as_ref().expect("only some count");
     assert!((0..PARTS).all(|part| parts[part] == (shard_of_part(part, 2).0 == 0)));
+}
+
+#[test]
+fn links_are_cut_where_a_shard_lacks_rows_that_have_not_expired() {
+    let range =
+        ShardRowsQuery { from_ms: 20 * DAY_MS, to_ms: 21 * DAY_MS, ..ShardRowsQuery::default() };
+    let asked = WantedLinks::around(&[1].into(), &range).query("default", 10 * DAY_MS);
+    let is_cut = |change: fn(&mut RowsState)| {
+        let mut rows = answer(&[15 * DAY_MS as u64], 0);
+        change(&mut rows.state);
+        let found = StoredAnswers(vec![Ok(rows)]).links(&asked);
+        assert_eq!(found.links.len(), 1, "the links that are there count in any case");
+        found.is_cut
+    };
+    assert!(!is_cut(|_| {}));
+    assert!(is_cut(|state| state.is_doubtful = true));
+    assert!(is_cut(|state| state.delivered = 5), "a parcel was lost");
+    assert!(is_cut(|state| state.since_ms = Some(10 * DAY_MS + 1)));
+    assert!(!is_cut(|state| state.since_ms = Some(10 * DAY_MS)), "beyond the reach");
+    assert!(!is_cut(|state| state.gone_ms = 12 * DAY_MS));
+    assert!(!is_cut(|state| (state.since_ms, state.gone_ms) = (Some(12 * DAY_MS), 12 * DAY_MS)));
+    let silent = Problem::new(ErrorCode::ShardUnavailable, "no leader");
+    assert!(StoredAnswers(vec![Ok(answer(&[], 0)), Err(silent)]).links(&asked).is_cut);
 }
