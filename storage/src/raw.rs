@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::replay::deleted::Numbers;
-use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
@@ -43,6 +43,7 @@ pub use tally::{Counted, Row, Tally, Verdict};
 
 use crate::checksum;
 pub use file_format::RawFileRef;
+use find::CodeCache;
 use own_retention::OwnRaw;
 use pool::BatchPool;
 use save::RawFile;
@@ -70,6 +71,10 @@ pub struct RawStore {
     /// Replaced whenever existing event numbers may refer to different events, which invalidates
     /// caches. Not part of the replicated state.
     identity: Arc<()>,
+    /// What queries found out about properties, and the log time at which it is forgotten. Not part
+    /// of the replicated state.
+    codes: Arc<CodeCache>,
+    codes_until_ms: i64,
     /// Number of the next event.
     next: u64,
     /// Events with lower numbers are in Parquet files or deleted.
@@ -137,6 +142,9 @@ const TAKEN_KNOWN_MS: i64 = 3 * DAY_MS;
 /// How long after their expiry events are removed by rewriting their file, in milliseconds. This is
 /// needed because a file with few events may span months.
 const OVERDUE_MS: i64 = DAY_MS;
+/// How long a [`CodeCache`] is kept, in milliseconds. It has values of properties, which must not
+/// stay in memory long after their events have expired.
+const CODES_KEPT_MS: i64 = HOUR_MS;
 
 impl RawStore {
     /// Whether no event was ever stored and none will be.
@@ -207,6 +215,10 @@ impl RawStore {
         at_once: bool,
     ) -> Option<i64> {
         self.own.now_ms = log_time_ms;
+        if at_once || log_time_ms >= self.codes_until_ms {
+            (self.codes, self.codes_until_ms) =
+                (Arc::default(), log_time_ms.saturating_add(CODES_KEPT_MS));
+        }
         let gone_ms = match kept_ms {
             None => return None,
             // A retention of 0 also covers what has just arrived.
@@ -269,8 +281,8 @@ impl RawStore {
     pub fn take_back(&mut self, log_time_ms: i64, numbers: &Numbers) {
         Arc::make_mut(&mut self.taken).join(numbers);
         self.taken_ms = log_time_ms;
-        // Cached rows may have been computed from these events.
-        self.identity = Arc::default();
+        // Cached rows and codes may have been computed from these events.
+        (self.identity, self.codes) = Default::default();
     }
 
     /// Records that windows still count the events that were just deleted.

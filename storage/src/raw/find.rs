@@ -1,6 +1,7 @@
 //! Searches raw events. The data that may contain matching events is pinned under the shard's lock
 //! and then read without it, newest first.
 
+mod codes;
 mod count;
 mod numbered;
 
@@ -23,6 +24,7 @@ use super::save::RawFile;
 use super::tally::{Counted, Tally};
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
+pub(super) use codes::CodeCache;
 pub(crate) use count::Needs;
 pub(crate) use numbered::Done;
 
@@ -139,9 +141,12 @@ pub struct PinnedRaw {
     /// Names of the properties that are read. If set, events that fail the filters may be left out.
     /// `None` for all properties of all events.
     properties: Option<Vec<String>>,
+    /// Number of the oldest event in memory or in a snapshot's files.
+    first_held: u64,
     /// One more than the number of the last event.
     next: u64,
     identity: Arc<()>,
+    codes: Arc<CodeCache>,
 }
 
 impl RawStore {
@@ -161,6 +166,8 @@ impl RawStore {
         });
         PinnedRaw {
             identity: self.identity.clone(),
+            codes: self.codes.clone(),
+            first_held: self.first_held(),
             next: self.next,
             parts: self
                 .recent

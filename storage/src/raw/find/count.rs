@@ -1,16 +1,21 @@
 //! Passes pinned events to a [`Tally`]. In a batch, events are of the same kind if they have the
 //! same *signature*: the deciding parts of their home key, and the deciding properties as sent.
+//!
+//! The properties of a batch are only decompressed for an event that has no code yet
+//! ([`super::codes`]), or is the first of its kind in this query.
 
+use std::cell::LazyCell;
 use std::ops::Range;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::event::batch::{ArchivedShardBatch, check_but_keys, raw_section};
+use tallymesh_protocol::event::batch::{ArchivedShardBatch, NO_VALUE, check_but_keys, raw_section};
 use tallymesh_protocol::event::parse::{PropertyNames, PropertySigner};
 use tallymesh_protocol::event::raw::{RawRow, RawSection, RawSpan};
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::{KeyView, MetricKind, encode_dimension};
 use tallymesh_protocol::query::events::{Deciding, EventMatcher, ShardEventsQuery};
 
+use super::codes::{CUT, Codes, UNKNOWN};
 use super::{PinnedRaw, RawOpener};
 use crate::raw::part::RawPart;
 use crate::raw::tally::{Counted, Row, Tally, Verdict};
@@ -18,8 +23,6 @@ use crate::windows::ScanStopped;
 
 /// Maximum number of verdicts that are remembered. Events of further kinds are judged one by one.
 const VERDICTS_MAX: usize = 1 << 15;
-/// Maximum length of a signature that is remembered, in bytes.
-const SIGNATURE_BYTES_MAX: usize = 256;
 /// Number of home keys above which all that is remembered is forgotten before the next batch.
 const KEYS_MAX: usize = 1 << 15;
 
@@ -73,10 +76,13 @@ impl PinnedRaw {
             tenant: &asked.tenant,
             first: self.first,
             names: PropertyNames::new(needs.deciding.properties.clone()),
+            codes: self.codes.take(&needs.deciding.properties, self.first_held..self.next),
             known: Known::default(),
             scratch: Scratch::default(),
         };
-        self.each_part(asked, should_stop, &mut |part| batches.count(part, tally))?;
+        let read = self.each_part(asked, should_stop, &mut |part| batches.count(part, tally));
+        self.codes.put(batches.codes);
+        read?;
         self.left
             .iter()
             .try_for_each(|kept| open(kept).ok_or(ScanStopped::History)?.count(&counted, tally))
@@ -90,6 +96,7 @@ struct Batches<'a> {
     /// Events with lower numbers are read from history files.
     first: u64,
     names: PropertyNames,
+    codes: Codes,
     known: Known,
     scratch: Scratch,
 }
@@ -101,7 +108,8 @@ struct Known {
     keys: HashMap<u128, (u32, Range<i64>)>,
     /// Keys are of the same class if their deciding parts are equal.
     classes: HashMap<Vec<u8>, u32>,
-    verdicts: HashMap<Vec<u8>, Verdict>,
+    /// By the class in the upper half, and the code of the properties in the lower.
+    verdicts: HashMap<u64, Verdict>,
 }
 
 /// Memory that is used again for each batch.
@@ -109,10 +117,60 @@ struct Known {
 struct Scratch {
     /// For each key of the batch, its class or [`NOT_ASKED`].
     classes: Vec<u32>,
-    /// Positions of the events with a key that is asked for, and their properties.
-    chosen: Vec<(usize, RawSpan)>,
+    /// Positions of the events with a key that is asked for.
+    chosen: Vec<usize>,
+    buffers: Buffers,
+}
+
+#[derive(Default)]
+struct Buffers {
+    spans: Vec<RawSpan>,
     texts: Vec<u8>,
     signature: Vec<u8>,
+}
+
+/// The decompressed properties of a batch's events.
+struct Properties<'a> {
+    spans: &'a [RawSpan],
+    /// Empty if no property decides.
+    texts: &'a str,
+    signer: Option<PropertySigner<'a>>,
+    signature: &'a mut Vec<u8>,
+}
+
+impl<'a> Properties<'a> {
+    /// `None` if the batch is damaged.
+    fn open(
+        batch: &'a [u8],
+        events: usize,
+        names: &'a PropertyNames,
+        buffers: &'a mut Buffers,
+    ) -> Option<Self> {
+        let (section, Buffers { spans, texts, signature }) = (raw_section(batch)?, buffers);
+        spans.clear();
+        spans.extend(RawSection::open_fields(section)?.spans().take(events));
+        let texts = if names.is_empty() { "" } else { RawSection::texts(section, texts)? };
+        let signer = (!names.is_empty()).then(|| PropertySigner::new(names, texts));
+        (spans.len() == events).then_some(Self { spans, texts, signer, signature })
+    }
+
+    /// The code of an event. Call it in the order of the events. `None` if the batch is damaged.
+    #[inline]
+    fn code_of(&mut self, place: usize, codes: &mut Codes) -> Option<u16> {
+        let span = self.spans[place];
+        if span.is_cut() {
+            return Some(CUT);
+        }
+        self.signature.clear();
+        if let Some(signer) = &mut self.signer {
+            signer.sign(span.range().unwrap_or_default(), self.signature)?;
+        }
+        Some(codes.of_signature(self.signature))
+    }
+
+    fn text_of(&self, place: usize) -> Option<&'a str> {
+        self.texts.get(self.spans[place].range()?).filter(|text| !text.is_empty())
+    }
 }
 
 const NOT_ASKED: u32 = u32::MAX;
@@ -159,16 +217,12 @@ impl Batches<'_> {
         if !self.classify(batch, part.arrived_ms) {
             return Ok(());
         }
-        let Self { counted, first, names, known, scratch, .. } = self;
-        let Scratch { classes, chosen, texts, signature } = scratch;
-        let section = raw_section(&part.batch).ok_or(ScanStopped::History)?;
-        let chosen = choose(batch, section, classes, chosen).ok_or(ScanStopped::History)?;
-        let has_texts = !names.is_empty();
-        let texts = if has_texts { RawSection::texts(section, texts) } else { Some("") };
-        let texts = texts.ok_or(ScanStopped::History)?;
-        let mut signer = PropertySigner::new(names, texts);
+        let Self { counted, first, names, codes, known, scratch, .. } = self;
+        let Scratch { classes, chosen, buffers } = scratch;
+        let mut properties =
+            LazyCell::new(|| Properties::open(&part.batch, batch.keys.len(), names, buffers));
         let mut skipped = 0;
-        for &(place, span) in chosen {
+        for &place in choose(batch, classes, chosen) {
             while part.skipped.get(skipped).is_some_and(|at| (*at as usize) < place) {
                 skipped += 1;
             }
@@ -179,34 +233,39 @@ impl Batches<'_> {
             }
             let time_ms = batch.times[place].to_native();
             let Some(bucket) = tally.bucket(time_ms) else { continue };
+            let mut code = codes.of_event(number);
+            if code == UNKNOWN {
+                let read = properties.as_mut().and_then(|read| read.code_of(place, codes));
+                code = read.ok_or(ScanStopped::History)?;
+                codes.set(number, code);
+            }
             let row = Row {
                 bucket,
                 time_ms,
                 number,
                 user: counted.users.map_or(0, |_| batch.users[place].to_native()),
                 session: counted.sessions.map_or(0, |_| batch.sessions[place].to_native()),
-                value: batch.values[place].to_native(),
+                value: if counted.needs_values {
+                    batch.values[place].to_native()
+                } else {
+                    NO_VALUE
+                },
                 weight: batch.weight(place),
-                is_cut: span.is_cut(),
+                is_cut: code == CUT,
             };
-            let range = span.range().filter(|_| has_texts).unwrap_or_default();
             let key = batch.keys[place].to_native() as usize;
-            signature.clear();
-            signature.extend_from_slice(&classes[key].to_le_bytes());
-            if has_texts {
-                signer.sign(range.clone(), signature).ok_or(ScanStopped::History)?;
-            }
-            if let Some(verdict) = known.verdicts.get(signature.as_slice()) {
+            let kind = u64::from(classes[key]) << 32 | u64::from(code);
+            if let Some(verdict) = known.verdicts.get(&kind) {
                 tally.add(verdict, &row)?;
                 continue;
             }
-            let properties = texts.get(range).filter(|text| !text.is_empty());
+            let properties = properties.as_ref().ok_or(ScanStopped::History)?.text_of(place);
             let raw = RawRow { properties, ..RawRow::default() };
             let event = KeyView::parse(batch.key(key))
                 .and_then(|key| raw.event(&key, time_ms, row.value, row.weight));
             let verdict = tally.judge(&event.ok_or(ScanStopped::History)?);
-            if known.verdicts.len() < VERDICTS_MAX && signature.len() <= SIGNATURE_BYTES_MAX {
-                known.verdicts.insert(signature.clone(), verdict);
+            if code != UNKNOWN && known.verdicts.len() < VERDICTS_MAX {
+                known.verdicts.insert(kind, verdict);
             }
             tally.add(&verdict, &row)?;
         }
@@ -214,21 +273,23 @@ impl Batches<'_> {
     }
 }
 
-/// Lists the events whose key is asked for. `None` if the section is damaged.
+/// Lists the positions of the events whose key is asked for.
 fn choose<'c>(
     batch: &ArchivedShardBatch,
-    section: &[u8],
     classes: &[u32],
-    chosen: &'c mut Vec<(usize, RawSpan)>,
-) -> Option<&'c [(usize, RawSpan)]> {
+    chosen: &'c mut Vec<usize>,
+) -> &'c [usize] {
     if chosen.len() < batch.keys.len() {
-        chosen.resize(batch.keys.len(), Default::default());
+        chosen.resize(batch.keys.len(), 0);
     }
-    let (mut spans, mut count) = (RawSection::open_fields(section)?.spans(), 0);
+    let mut count = 0;
     for (place, key) in batch.keys.iter().enumerate() {
         // Names come in no order. Overwriting an event is cheaper than a mispredicted branch.
-        chosen[count] = (place, spans.next()?);
+        chosen[count] = place;
         count += usize::from(classes[key.to_native() as usize] != NOT_ASKED);
     }
-    Some(&chosen[..count])
+    &chosen[..count]
 }
+
+#[cfg(test)]
+mod tests;

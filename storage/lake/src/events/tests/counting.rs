@@ -149,6 +149,7 @@ impl Shard {
         slow.filters.push(Filter::parse(ONE_BY_ONE).expect("a filter"));
         let (fast, slow) = (self.ask(read.clone(), wants), self.ask(slow, wants));
         assert!(fast == slow, "{read:?}: {} and {} events", events(&fast), events(&slow));
+        assert!(self.ask(read.clone(), wants) == slow, "{read:?}, asked again");
         fast
     }
 }

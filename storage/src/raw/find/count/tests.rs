@@ -1,0 +1,98 @@
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
+use tallymesh_protocol::event::Event;
+use tallymesh_protocol::event::parse::parse_event;
+use tallymesh_protocol::replay::deleted::Numbers;
+use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
+
+use super::*;
+use crate::raw::{RawEvent, RawStore};
+
+const NOW_MS: i64 = 1_767_225_600_000;
+const EVENTS: u32 = 100;
+
+/// The number of events that were added.
+struct Added(u32);
+
+impl Tally for Added {
+    fn bucket(&mut self, _: i64) -> Option<u32> {
+        Some(0)
+    }
+
+    fn judge(&mut self, _: &Event<'_>) -> Verdict {
+        Verdict::default()
+    }
+
+    fn add(&mut self, _: &Verdict, _: &Row) -> Result<(), ScanStopped> {
+        self.0 += 1;
+        Ok(())
+    }
+
+    fn add_event(&mut self, _: &RawEvent<'_>) -> Result<(), ScanStopped> {
+        panic!("an event was rebuilt")
+    }
+}
+
+/// A batch of views of three pages. If `is_damaged`, its properties cannot be decompressed.
+fn part(first: u64, is_damaged: bool) -> Arc<RawPart> {
+    let times = AcceptedTimes {
+        now_ms: NOW_MS,
+        future_tolerance_ms: 0,
+        retention_day_ms: None,
+        dedup_horizon_ms: DAY_MS,
+    };
+    let (keys, ids) = (IdentityKeys::new([7; 16]), GeneratedIds::Random(first.into()));
+    let mut encoder =
+        BatchEncoder::new(1, Tenant::default(), Arc::default(), keys, times, ids).keeping_raw(true);
+    for n in 0..EVENTS {
+        let text = format!(r#"{{"event":"view","page":"/{}"}}"#, n % 3);
+        encoder.push(n, &parse_event(&text).expect("an event")).expect("in time");
+    }
+    let (_, mut bytes) = encoder.finish().parts.pop().expect("a batch");
+    if is_damaged {
+        let section = raw_section(&bytes).expect("raw events").as_ptr_range();
+        let end = section.end.addr() - bytes.as_ptr().addr();
+        bytes[end - 20..end].fill(0xff);
+    }
+    let bytes = Bytes::from_owner(bytes);
+    let batch = check_but_keys(&bytes).expect("a batch");
+    Arc::new(RawPart::new(first, EVENTS, NOW_MS, Vec::new(), batch, bytes.clone()))
+}
+
+fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
+    let needs = Needs {
+        deciding: Deciding { properties: vec![property.to_owned()], ..Deciding::default() },
+        as_of_ms: i64::MAX,
+        values: false,
+        numbers: false,
+        users: None,
+        sessions: None,
+    };
+    let (asked, mut added) = (ShardEventsQuery::all("default"), Added(0));
+    store.pin(&asked, &[], None).count(&asked, &needs, &|_| None, &|| false, &mut added)?;
+    Ok(added.0)
+}
+
+#[test]
+fn properties_are_not_read_again_for_an_hour_or_until_events_are_deleted() {
+    let forgets: [fn(&mut RawStore); 2] = [
+        |store| assert_eq!(store.advance(NOW_MS + HOUR_MS, None, false), None),
+        |store| store.take_back(NOW_MS, &Numbers::of(vec![0])),
+    ];
+    for forget in forgets {
+        let recent = [part(0, false), part(EVENTS.into(), false)].into();
+        let mut store = RawStore { recent, next: (2 * EVENTS).into(), ..RawStore::default() };
+        store.advance(NOW_MS, None, false);
+        assert_eq!(count(&store, "page"), Ok(2 * EVENTS));
+        // The first batch has an event of each kind to be judged.
+        store.recent[1] = part(EVENTS.into(), true);
+        store.advance(NOW_MS + HOUR_MS - 1, None, false);
+        assert_eq!(count(&store, "page"), Ok(2 * EVENTS));
+        assert_eq!(count(&store, "plan"), Err(ScanStopped::History));
+        forget(&mut store);
+        assert_eq!(count(&store, "page"), Err(ScanStopped::History));
+    }
+}
