@@ -354,8 +354,9 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
         if std::mem::replace(&mut was_full, is_full) && !is_full {
             match app.router.local().log_works() {
                 Ok(()) => tracing::info!("disk space is sufficient again: writes are accepted"),
-                // A full disk can cut off the last record. Whether the log is intact is known only
-                // after it has been read again.
+                // The log reports by itself when it continues.
+                Err(_) if app.router.local().log().waits_for_room() => {}
+                // Some file systems report a full disk only when a sync fails, which is final.
                 Err(why) => tracing::error!(
                     error = %why,
                     "disk space is sufficient again, but the log cannot be written"

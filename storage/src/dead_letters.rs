@@ -4,7 +4,7 @@
 //!
 //! One thread writes, and commits everything that is queued in one transaction with one sync.
 //! Accepted events never wait for this store: a failure here is logged and counted, and the next
-//! write opens the file again.
+//! read or write opens the file again.
 
 mod queue;
 mod record;
@@ -85,7 +85,7 @@ struct Shared {
     path: PathBuf,
     limits: DeadLetterLimits,
     queue: Queue,
-    /// The open database. `None` after a failure, until the next write opens it again.
+    /// The open database. `None` after a failure, until the next read or write opens it again.
     store: RwLock<Option<Store>>,
     count: AtomicU64,
     bytes: AtomicU64,
@@ -238,7 +238,10 @@ impl Request {
 
 impl Shared {
     fn reopen(&self) -> Result<(), StorageError> {
-        let mut slot = self.store.write();
+        self.open_into(&mut self.store.write())
+    }
+
+    fn open_into(&self, slot: &mut Option<Store>) -> Result<(), StorageError> {
         // Drop the old handle first, because it holds the file lock.
         *slot = None;
         let store = Store::open(&self.path)?;
@@ -257,6 +260,13 @@ impl Shared {
         &self,
         read: impl FnOnce(&Store) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
+        // After a full disk, the letters must be readable again even if no new one arrives.
+        if self.store.read().is_none() {
+            let mut slot = self.store.write();
+            if slot.is_none() && !self.queue.is_closed() {
+                self.open_into(&mut slot)?;
+            }
+        }
         match self.store.read().as_ref() {
             Some(store) => read(store),
             None => Err(StorageError::Invalid(format!(

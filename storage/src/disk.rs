@@ -116,6 +116,7 @@ impl ReadAt for Bytes {
 
 /// An open file that can only be appended to.
 pub trait DiskFile: Send {
+    /// If this fails, some of the bytes may be in the file. The next call writes over them.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Extends the file by zeroes that later appends overwrite. A sync is much cheaper while a file
     /// does not grow, because only data has to be written and no metadata.

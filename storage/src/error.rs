@@ -37,13 +37,16 @@ impl StorageError {
     /// Whether the disk was full. If the operation left nothing incomplete, a later retry may
     /// succeed.
     pub fn lacks_room(&self) -> bool {
-        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-        matches!(
-            self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded)
-        )
+        matches!(self, Self::Io { source, .. } if lacks_room(source))
     }
 
     pub fn damaged(path: impl Into<PathBuf>, offset: u64, detail: impl Into<String>) -> Self {
         Self::Damaged { path: path.into(), offset, detail: detail.into() }
     }
+}
+
+/// Whether the disk is full, or the quota on it is used up.
+pub(crate) fn lacks_room(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
 }

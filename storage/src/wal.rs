@@ -32,13 +32,18 @@
 //! **If the writer panics**, another one replaces it and reads the files as after a crash
 //! ([`Wal::read_again`]). All pending requests get an error.
 //!
-//! **A failed write or sync is final.** Every pending and later request fails, and nothing is
-//! retried, because data that is readable after a failed sync may not be on the disk. For the same
-//! reason the last segment is rewritten at the next startup, unless a checkpoint covers it.
+//! **If the disk is full**, the writer's thread repeats the write until there is room
+//! ([`Wal::waits_for_room`]). Requests stay pending meanwhile.
+//!
+//! **Any other failed write is final, and so is every failed sync.** Every pending and later
+//! request fails, and nothing is retried, because data that is readable after a failed sync may not
+//! be on the disk. For the same reason the last segment is rewritten at the next startup, unless a
+//! checkpoint covers it.
 
 mod format;
 mod on_disk;
 mod recover;
+mod room;
 mod segment;
 mod shared;
 mod stats;
@@ -49,6 +54,7 @@ mod writer;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -196,6 +202,18 @@ impl Wal {
     /// Whether the writer panicked and has not been replaced yet.
     pub fn has_lost_writer(&self) -> bool {
         self.shared.is_lost()
+    }
+
+    /// Whether the writer waits because the disk is full. Requests are still queued, but none
+    /// completes, so callers should hold back theirs. It is cheap enough for every request.
+    pub fn waits_for_room(&self) -> bool {
+        self.shared.waits_for_room.load(Ordering::Relaxed)
+    }
+
+    /// From now on a full disk stops the log, like any other failed write. This is for shutdown,
+    /// which would otherwise wait for pending requests until somebody makes room.
+    pub fn stop_waiting_for_room(&self) {
+        self.shared.stop_waiting_for_room();
     }
 
     /// Appends entries. They must continue the log of the group without a gap; the very first may

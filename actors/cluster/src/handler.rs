@@ -14,6 +14,7 @@ use tallymesh_protocol::log_format::FORMAT_JOURNEYS;
 use tallymesh_protocol::profile::ChangesBuilder;
 use tallymesh_protocol::query::answer::Tiers;
 use tallymesh_replica::AppendError;
+use tallymesh_replica::local::LOG_WAITS_FOR_ROOM;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::raft::peers::no_replica;
 use tallymesh_replica::replicator::ReplicatorError;
@@ -79,6 +80,13 @@ impl Cluster {
             return Err(Refusal::new(RefusalCode::Removed, detail));
         }
         match request.kind {
+            // A replica that waits for the log takes no messages, and openraft would queue them
+            // without a limit for as long as the disk is full.
+            RpcKind::Vote | RpcKind::AppendEntries | RpcKind::InstallSnapshot
+                if self.local().log().waits_for_room() =>
+            {
+                Err(Refusal::new(RefusalCode::Overloaded, LOG_WAITS_FOR_ROOM))
+            }
             RpcKind::Vote
             | RpcKind::Standing
             | RpcKind::AppendEntries

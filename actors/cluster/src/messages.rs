@@ -322,7 +322,8 @@ pub fn encode_outcomes(outcomes: &[Result<AppendOutcome, AppendError>]) -> Resul
         Err(AppendError::Stopped { detail, .. }) => WireResult::Stopped { detail },
         Err(AppendError::Refused { detail, .. }) => WireResult::Refused { detail },
         Err(AppendError::Stale { .. }) => WireResult::Stale { shard_version: 0 },
-        Err(AppendError::Unreachable { detail, .. }) => WireResult::Stopped { detail },
+        // The only result after which every build tries the shard's next leader.
+        Err(AppendError::Unreachable { .. }) => WireResult::NotLeader { leader: None },
     };
     to_bytes(outcomes.iter().map(wire).collect::<Vec<_>>())
 }
@@ -452,6 +453,14 @@ mod tests {
         let of_older_builds =
             format!(r#"{{"version":1,"value":[{counted},{{"not_leader":{{"leader":9}}}}]}}"#);
         assert_eq!(bytes, of_older_builds);
+    }
+
+    #[test]
+    fn what_may_be_tried_again_here_may_be_on_the_sending_node_too() {
+        let (shard, detail) = (ShardId(3), "it is led by another node now".to_owned());
+        let bytes = encode_outcomes(&[Err(AppendError::Unreachable { shard, detail })]);
+        let read = decode_outcomes(&[shard], &bytes.expect("encodes")).expect("decodes");
+        assert!(read[0].as_ref().is_err_and(AppendError::is_retryable), "{read:?}");
     }
 
     #[test]

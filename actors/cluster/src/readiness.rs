@@ -30,11 +30,11 @@ impl Cluster {
         let hangs = self.local().disk_hangs();
         if hangs || self.inner.heartbeats_paused.load(Ordering::Relaxed) {
             self.inner.heartbeats_paused.store(hangs, Ordering::Relaxed);
-            self.replicas()
-                .iter()
-                .for_each(|(_, replica)| replica.raft().runtime_config().heartbeat(!hangs));
-            if let Some(meta) = self.meta() {
-                meta.raft().runtime_config().heartbeat(!hangs);
+            let shards = self.replicas().into_iter().map(|(_, replica)| replica.raft().clone());
+            for raft in shards.chain(self.meta().map(|meta| meta.raft())) {
+                raft.runtime_config().heartbeat(!hangs);
+                // Ticks would pile up in a group that waits for the disk, which may take days.
+                raft.runtime_config().tick(!hangs);
             }
         }
     }

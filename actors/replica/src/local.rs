@@ -35,7 +35,7 @@ use tokio::sync::Semaphore;
 
 pub use actors::SHARDS;
 pub use cluster_context::ClusterContext;
-pub use health::disk_hangs_for;
+pub use health::{LOG_WAITS_FOR_ROOM, disk_hangs_for};
 pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 pub use lifecycle::{RemovedReplicas, save_now};
 pub use open::{ReplicaContext, log_dir};

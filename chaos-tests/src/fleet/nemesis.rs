@@ -36,8 +36,6 @@ const OPERATOR_LOOK: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_millis(300);
 /// Interval at which a full disk is filled up again, because the node deletes files.
 const FILL_EVERY: Duration = Duration::from_millis(500);
-/// A node that is not ready this long after its disk has room again is restarted.
-const READY_WITH_ROOM_WITHIN: Duration = Duration::from_secs(5);
 const CUT: LinkState = LinkState { cut: true, delay: Duration::ZERO, loss: 0.0 };
 const SLOW: LinkState = LinkState { cut: false, delay: Duration::from_millis(30), loss: 0.05 };
 
@@ -324,17 +322,8 @@ async fn fill_disk(load: &Load, step: &Step) -> Result<()> {
         }
         left = left.saturating_sub(FILL_EVERY);
     }
-    disk.free()?;
-    // A log that could not be written stays stopped until a restart. The process must not end.
-    if let Err(error) = load.fleet.all_ready(READY_WITH_ROOM_WITHIN).await {
-        let node = &load.fleet.nodes[target];
-        if node.life().await != Life::Up {
-            return Err(error);
-        }
-        node.kill().await?;
-        node.start().await?;
-    }
-    Ok(())
+    // Nothing else is done: the node has to recover without a restart.
+    disk.free()
 }
 
 fn keeps_history(node: &Node) -> bool {

@@ -121,11 +121,8 @@ async fn a_full_disk_of_one_node() -> Result<()> {
                 disk.fill()?;
                 load.pause(A_WHILE).await;
                 disk.free()?;
-                // A replica that ran out of disk space stays stopped until its process restarts.
-                if load.fleet.all_ready(A_WHILE).await.is_err() {
-                    restart(load, victim).await?;
-                }
-                equal(&load.fleet).await?;
+                // The node must recover without a restart.
+                well(load).await?;
                 load.victims.lock().clear();
             }
             Ok(())

@@ -89,6 +89,7 @@ impl App {
             space: Arc::new(SpaceGate::new(
                 machine.disk.clone(),
                 PathBuf::from(&config.node.data_dir),
+                router.local().log().clone(),
                 thresholds,
             )),
             ids,

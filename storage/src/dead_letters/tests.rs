@@ -201,6 +201,16 @@ fn many_writers_share_transactions_and_all_are_answered() {
 }
 
 #[test]
+fn letters_can_be_read_after_a_failed_write_without_another_write() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let store = open(dir.path(), ROOMY).expect("new");
+    add(&store, vec![letter(7, b"x")]).expect("stored");
+    // This is what a failed write leaves behind.
+    *store.shared.store.write() = None;
+    assert_eq!(indexes(&store.list(&Tenant::default(), None, 9).expect("reopened")), [7]);
+}
+
+#[test]
 fn a_closed_store_answers_instead_of_hanging() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let store = open(dir.path(), ROOMY).expect("new");

@@ -481,10 +481,15 @@ impl DiskFile for SimFile {
         let is_cut = state.begin(|c| &mut c.appends)?;
         let room = state.room();
         let inode = state.inodes.get_mut(&self.inode).ok_or_else(not_found)?;
+        inode.rewind_failed();
         let fits = bytes.len().min(room.saturating_add(inode.ahead()));
         inode.append(&bytes[..fits]);
         done(is_cut)?;
-        if fits < bytes.len() { Err(io::Error::from(io::ErrorKind::StorageFull)) } else { Ok(()) }
+        if fits < bytes.len() {
+            inode.fail_append(fits);
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 
     fn write_ahead(&mut self, zeroes: usize) -> io::Result<()> {

@@ -406,6 +406,7 @@ fn a_full_disk_writes_what_fits_and_fails() {
     assert_eq!(disk.space(Path::new("/d")).unwrap(), Space { free_bytes: 0, total_bytes: 10 });
     disk.set_capacity(None);
     file.append(&[3; 8]).unwrap();
+    assert_eq!(disk.read(Path::new("/d/f")).unwrap(), [[1; 8], [3; 8]].concat());
 }
 
 #[test]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::LogEntry;
 use super::format::{self, Kind, NO_GROUP, Place, RecordHead, SEGMENT_HEADER_BYTES};
+use super::room::RoomWaiter;
 use crate::StorageError;
 use crate::disk::{Disk, DiskFile, temporary_name};
 
@@ -48,17 +49,18 @@ pub(super) fn create(
     dir: &Path,
     segment: u64,
     checkpoint: &[u8],
+    room: &mut RoomWaiter,
 ) -> Result<OpenSegment, StorageError> {
     let path = path(dir, segment);
     let temporary = temporary_name(&path);
     let mut bytes = format::segment_header(segment).to_vec();
     let place = Place { segment, offset: SEGMENT_HEADER_BYTES as u32 };
     format::encode(&mut bytes, place, &checkpoint_head(place.offset), &[], checkpoint);
-    let make = || {
-        let mut file = disk.create(&temporary)?;
-        file.append(&bytes)?;
+    let mut make = || {
+        let mut file = room.retry(|| disk.create(&temporary))?;
+        room.retry(|| file.append(&bytes))?;
         file.sync()?;
-        disk.rename(&temporary, &path)?;
+        room.retry(|| disk.rename(&temporary, &path))?;
         disk.sync_dir(dir)?;
         Ok(file)
     };

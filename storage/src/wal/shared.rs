@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -60,6 +60,8 @@ pub(super) struct Shared {
     /// When the writer began its current work, in microseconds of the monotonic clock plus one; 0
     /// while it is idle.
     at_work_since: AtomicU64,
+    /// See [`super::Wal::waits_for_room`].
+    pub waits_for_room: Arc<AtomicBool>,
     work: Condvar,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -83,6 +85,8 @@ struct State {
     /// from the files.
     is_lost: bool,
     is_closing: bool,
+    /// See [`super::Wal::stop_waiting_for_room`].
+    fails_without_room: bool,
     /// Number of requests expected for the next batch: those in the last batch, plus those that
     /// arrived while it was written.
     expected: usize,
@@ -142,6 +146,7 @@ impl Shared {
             state: Mutex::new(state),
             held_bytes: AtomicU64::new(0),
             at_work_since: AtomicU64::new(0),
+            waits_for_room: Arc::default(),
             work: Condvar::new(),
             disk,
             dir,
@@ -238,6 +243,22 @@ impl Shared {
         state.is_gathering = true;
         self.work.wait_for(&mut state, longest);
         state.is_gathering = false;
+    }
+
+    /// Waits before a write is repeated on a full disk. Returns `false`, without delay, if the
+    /// writer has to give up instead.
+    pub fn pause_for_room(&self, time: Duration) -> bool {
+        let may_wait = |state: &mut State| {
+            !state.fails_without_room && !state.is_closing && state.poisoned.is_none()
+        };
+        let mut state = self.state.lock();
+        self.work.wait_while_for(&mut state, may_wait, time);
+        may_wait(&mut state)
+    }
+
+    pub fn stop_waiting_for_room(&self) {
+        self.state.lock().fails_without_room = true;
+        self.work.notify_all();
     }
 
     pub fn close(&self) {
@@ -365,6 +386,7 @@ impl Shared {
         let mut state = self.state.lock();
         (state.poisoned, state.is_lost, state.is_closing) = (None, false, false);
         (state.expected, state.is_gathering) = (0, false);
+        self.waits_for_room.store(false, Ordering::Relaxed);
         self.end_work();
     }
 

@@ -2,6 +2,7 @@
 //! content of each group.
 
 mod damage;
+mod full_disk;
 mod golden;
 mod oracle;
 #[cfg(target_os = "linux")]

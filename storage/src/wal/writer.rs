@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::format::{self, Kind, NO_INDEX, Place, RecordHead, record_bytes};
 use super::on_disk::GroupOnDisk;
+use super::room::RoomWaiter;
 use super::segment::{self, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
@@ -41,6 +42,7 @@ pub(super) struct ClosedSegment {
 /// The writer of a log. There is exactly one, and its owner has to run it.
 pub struct WalWriter {
     pub(super) shared: Arc<Shared>,
+    pub(super) room: RoomWaiter,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     dir: PathBuf,
@@ -83,11 +85,13 @@ impl WalWriter {
     /// Creates the writer and a new segment.
     pub(super) fn new(parts: WriterParts) -> Result<Self, StorageError> {
         let WriterParts { shared, disk, clock, dir, options, groups, closed, number } = parts;
-        let open =
-            segment::create(disk.as_ref(), &dir, number, &checkpoint::encode(groups.iter()))?;
+        let mut room = RoomWaiter::new(shared.waits_for_room.clone());
+        let checkpoint = checkpoint::encode(groups.iter());
+        let open = segment::create(disk.as_ref(), &dir, number, &checkpoint, &mut room)?;
         let end = open.len;
         let mut writer = Self {
             shared,
+            room,
             disk,
             clock,
             dir,
@@ -137,8 +141,8 @@ impl WalWriter {
     }
 
     /// Marks everything written so far as synced, unless it is already marked. This is skipped if
-    /// the disk is nearly full: a mark can wait, whereas failing to write one would stop the log
-    /// permanently.
+    /// the disk is nearly full: a mark can wait, whereas one that does not fit would hold up the
+    /// log.
     pub fn mark(&mut self) {
         if !self.is_marked
             && self.disk.space(&self.dir).is_ok_and(|space| space.free_bytes < MARK_FREE_BYTES_MIN)
@@ -303,6 +307,7 @@ impl WalWriter {
             &self.dir,
             self.number + 1,
             &checkpoint::encode(self.groups.iter()),
+            &mut self.room,
         )?;
         self.closed.push_back(ClosedSegment {
             number: self.number,
@@ -319,7 +324,9 @@ impl WalWriter {
 
     fn flush(&mut self) -> Result<(), StorageError> {
         if !self.buffer.is_empty() {
-            self.open.file.append(&self.buffer).map_err(|e| {
+            // The buffer has all that is not synced yet, so a repeated attempt relies on nothing
+            // that the failed one left in the page cache.
+            self.room.retry(|| self.open.file.append(&self.buffer)).map_err(|e| {
                 StorageError::io("append to", segment::path(&self.dir, self.number), e)
             })?;
             self.open.len = self.end;

@@ -226,3 +226,35 @@ impl SnapshotFetch for PeerFiles {
         .boxed()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_storage::clock::SystemClock;
+    use tallymesh_storage::disk::SimDisk;
+    use tallymesh_storage::files::ImmutableFiles;
+
+    use super::*;
+
+    #[test]
+    fn serving_one_file_keeps_the_rest_of_its_snapshot() {
+        let (disk, shard): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new()), ShardId(0));
+        let files = ShardFiles::open(disk.clone(), "/shards/0").expect("opens");
+        files.adopt(None, BTreeSet::new()).expect("adopts");
+        let save = |order: u64| {
+            let mut writer = files.writer();
+            let names = ["keys", "open"].map(|kind| writer.write(kind, b"x").expect("writes").name);
+            writer.commit(order, b"manifest", names.clone().into()).expect("commits");
+            names
+        };
+        let own = files.clone();
+        let loans = Arc::new(Loans::new(move |_| Some(own.clone())));
+        let clock = Arc::new(SystemClock::new());
+        let served =
+            LocalFiles { disk, dir: "/shards".into(), loans: Arc::downgrade(&loans), clock };
+
+        let [first, second] = save(1);
+        served.read_at(shard, &first, 0, 1).expect("reads");
+        save(2);
+        assert_eq!(served.length(shard, &second).expect("reads"), Some(1));
+    }
+}

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::replicas::Slot;
-use super::{ClusterContext, LocalShards};
+use super::{ClusterContext, LOG_WAITS_FOR_ROOM, LocalShards};
 use crate::append::{AppendError, AppendOutcome, OVERLOAD_WAIT_MAX, SentPart};
 use crate::backoff::Backoff;
 use crate::shard::{QueuePermit, Shard};
@@ -22,6 +22,12 @@ type Outcome = Result<AppendOutcome, AppendError>;
 /// The space reserved for one part (one shard's batch of a request) in the shard's queue and in the
 /// log, or the reason why the shard does not accept it.
 pub type Reservation = Result<(Arc<Shard>, QueuePermit), AppendError>;
+
+/// The error while the log waits for room. After it, the sender tries whichever node leads the
+/// shard next.
+fn disk_is_full(shard: ShardId) -> AppendError {
+    AppendError::Unreachable { shard, detail: LOG_WAITS_FOR_ROOM.to_owned() }
+}
 
 impl LocalShards {
     /// Appends parts (one batch per shard) to shards that this node leads, and waits until all are
@@ -140,6 +146,7 @@ impl LocalShards {
             Some(Slot::Running(replica)) if !cluster.may_append(&replica.shard) => {
                 Err(AppendError::NotLeader { shard, leader: None })
             }
+            Some(Slot::Running(_)) if self.inner.log.waits_for_room() => Err(disk_is_full(shard)),
             Some(Slot::Running(replica)) => {
                 let log = self.inner.log_space.admit(bytes)?;
                 replica.shard.reserve(bytes, log).map(|permit| (replica.shard, permit))
@@ -175,6 +182,7 @@ impl LocalShards {
                         detail: "it is led by another node now".to_owned(),
                     });
                 }
+                Err(_) if self.inner.log.waits_for_room() => return Err(disk_is_full(id)),
                 Err(_) => {}
             }
         }

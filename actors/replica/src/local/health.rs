@@ -18,8 +18,12 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// snapshot might take the space that the log needs, and the events are safe in the log.
 pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
+/// What clients and operators are told while [`Wal::waits_for_room`].
+pub const LOG_WAITS_FOR_ROOM: &str = "the node's disk is full, or its quota is used up: writes \
+                                      continue by themselves once there is room";
+
 /// Returns how long the current write to the log has taken, if that is long enough for the disk to
-/// count as hung.
+/// count as hung. A write that waits for room counts, too.
 pub fn disk_hangs_for(log: &Wal, now: Duration) -> Option<Duration> {
     Some(log.at_work_for(now)).filter(|time| *time >= DISK_TIME_MAX)
 }
@@ -46,6 +50,9 @@ impl LocalShards {
         if let Some(reason) = self.log_stats().poisoned {
             return Err(format!("the log stopped, and needs a restart of the node: {reason}"));
         }
+        if self.inner.log.waits_for_room() {
+            return Err(LOG_WAITS_FOR_ROOM.to_owned());
+        }
         match disk_hangs_for(&self.inner.log, self.inner.options.clock.monotonic()) {
             Some(time) => Err(format!(
                 "the disk hangs: it has been at one write of the log for {} s",
@@ -56,8 +63,12 @@ impl LocalShards {
     }
 
     /// Whether the disk has space for a snapshot and for `bytes` more. If not, windows must not be
-    /// moved to files: a log entry that does not fit stops the log until the node is restarted.
+    /// moved to files: a log entry that does not fit holds up all shards until there is room.
     pub fn has_room_for(&self, bytes: u64) -> bool {
+        // The free space does not show a quota.
+        if self.inner.log.waits_for_room() {
+            return false;
+        }
         let options = &self.inner.options;
         options
             .disk

@@ -27,7 +27,7 @@ use scheduler::{CheckPace, LogUsage, SnapshotScheduler};
 const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// With less free disk space than this, shards propose no ticks. A tick is a log entry that only
-/// advances time, and an entry that does not fit on the disk stops the log for good.
+/// advances time, and an entry that does not fit on the disk holds up the log.
 pub(super) const TICK_FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// Name of the actor in the supervision tree.
@@ -120,6 +120,8 @@ impl Maintenance {
         let hangs_for = disk_hangs_for(&self.wal, now);
         if std::mem::replace(&mut self.disk_hangs, hangs_for.is_some()) != hangs_for.is_some() {
             match hangs_for {
+                // The log's writer has reported that.
+                Some(_) if self.wal.waits_for_room() => {}
                 Some(time) => tracing::error!(
                     seconds = time.as_secs(),
                     dir = %self.dir.display(),

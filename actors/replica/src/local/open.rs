@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::command::encode_tick;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::ENTRY_FILES_BYTES_MAX;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
@@ -62,7 +63,9 @@ pub(super) fn open_log(
     options: &LocalOptions,
     supervisor: &Supervisor,
 ) -> Result<LogWriter, StorageError> {
-    let queues = usize::from(options.shards).saturating_mul(options.shard_queue_bytes_max);
+    // Each shard may also have an entry with history files under way, which its queue does not see.
+    let of_shard = options.shard_queue_bytes_max.saturating_add(ENTRY_FILES_BYTES_MAX);
+    let queues = usize::from(options.shards).saturating_mul(of_shard);
     let wal_options = WalOptions {
         segment_bytes: options.log_segment_bytes,
         queue_bytes_max: queues.saturating_add(LOG_QUEUE_SPARE_BYTES),
@@ -122,7 +125,10 @@ impl LocalShards {
             Ok(ShardParts { replica: Arc::new(replica), ..parts })
         };
         open.await.map_err(|detail: String| {
-            stop.set(&detail);
+            match self.inner.log.waits_for_room() {
+                true => stop.set_temporary(&detail),
+                false => stop.set(&detail),
+            }
             stop
         })
     }
@@ -170,7 +176,10 @@ impl LocalShards {
             })
         };
         open.await.map_err(|detail: String| {
-            stop.set(&detail);
+            match self.inner.log.waits_for_room() {
+                true => stop.set_temporary(&detail),
+                false => stop.set(&detail),
+            }
             stop
         })
     }

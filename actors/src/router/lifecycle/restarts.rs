@@ -33,6 +33,10 @@ impl ShardRouter {
             // Shards can only be reopened after a new writer has read the log again.
             return;
         }
+        if local.log().waits_for_room() {
+            // Opening a replica writes to the log, and a replica that times out stays stopped.
+            return;
+        }
         let is_due = |stop: &&StopReason| stop.may_restart() && stop.is_due();
         let ended: Vec<ShardId> = local
             .slots()

@@ -18,8 +18,10 @@ const METADATA_OFFERS_MAX: usize = 2;
 
 impl ShardRouter {
     /// Transfers leadership of all groups to other nodes where possible. This node still accepts
-    /// requests, and forwards them to the new leaders.
+    /// requests, and forwards them to the new leaders. This is the first step of a shutdown.
     pub async fn leave(&self) {
+        // All later steps may wait for the log.
+        self.local().log().stop_waiting_for_room();
         let Some(cluster) = self.cluster() else { return };
         cluster.leave();
         let until = Instant::now() + LEAVE_TIME_MAX;

@@ -457,6 +457,37 @@ async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_with_a_full_disk_loses_leadership_and_recovers() {
+    const SHARD: ShardId = ShardId(0);
+    let disks: Vec<Arc<SimDisk>> = (0..3).map(|_| Arc::new(SimDisk::new())).collect();
+    let nodes = cluster_on(disks.clone()).await;
+    let leads = |(_, cluster, _): &(ShardRouter, Cluster, tempfile::TempDir)| {
+        cluster.route(SHARD) == Route::Here
+    };
+    until("all are ready", || {
+        nodes.iter().all(|(router, _, _)| router.is_ready()) && nodes.iter().any(leads)
+    })
+    .await;
+    let full = nodes.iter().position(leads).expect("somebody leads");
+    let (router, other) = (&nodes[full].0, &nodes[(full + 1) % 3].0);
+    disks[full].set_capacity(Some(0));
+
+    // The batch is larger than the zeroes that the log has written ahead.
+    let outcomes = other.append(vec![(SHARD, batch(0..20_000))], TIMEOUT).await;
+    assert_eq!(outcomes[0].as_ref().map(|outcome| outcome.counted), Ok(20_000));
+    until("it says why", || router.readiness().is_err_and(|why| why.contains("disk is full")))
+        .await;
+
+    disks[full].set_capacity(None);
+    until("it has caught up", || {
+        router.is_ready() && router.local().copy_here(SHARD).is_some_and(|copy| copy.0 == 20_000)
+    })
+    .await;
+    assert_eq!(counts(router).await, BTreeMap::from([(0, 20_000)]));
+    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_node_learns_of_changes_even_in_shards_without_a_replica_there() {
     let nodes = cluster_with((0..2).map(|_| Arc::new(RealDisk)).collect(), Some(1)).await;
     let shard = ShardId(0);

@@ -1,6 +1,7 @@
 //! Tests that a replica with a corrupted state is detected, and repaired from the other replicas.
 
 use tallymesh_cluster::{Cluster, Route};
+use tallymesh_replica::local::save_now;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::replicator::Replicator;
 use tallymesh_storage::shard::{ShardOptions, ShardState};
@@ -115,6 +116,55 @@ async fn wrong_replica_may_lead_once_too_few_others_are_left_to_contradict_it() 
     })
     .await;
     drop(turn);
+    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebuild_keeps_the_files_of_the_sender_and_the_log_of_the_receiver() {
+    let nodes = cluster_of(3).await;
+    let clusters = || nodes.iter().map(|(_, cluster, _)| cluster);
+    until("all vote", || {
+        clusters().all(|one| one.replica(SHARD).is_some_and(|its| its.group().voters.len() == 3))
+    })
+    .await;
+    let append = async |event: u64| {
+        let outcomes = nodes[0].0.append(vec![(SHARD, batch([event]))], TIMEOUT).await;
+        outcomes[0].as_ref().expect("appended");
+    };
+    append(0).await;
+    let receiver = clusters().find(|one| one.route(SHARD) != Route::Here).expect("two follow");
+    let snapshots = |cluster: &Cluster| cluster.replica(SHARD).expect("a replica").snapshots();
+    // The transfer cannot begin while this lock is held.
+    let turn = receiver.local().lock_directory(SHARD).await;
+    receiver.note_damage(SHARD);
+    let sender = || clusters().find(|one| snapshots(one).manifest().is_some());
+    until("a snapshot is written for it", || sender().is_some()).await;
+    assert!(snapshots(receiver).is_deferred(), "its log has to continue from that snapshot");
+
+    let replica = sender().and_then(|sender| sender.replica(SHARD)).expect("a replica");
+    let files = replica.snapshots().files().clone();
+    let newest = || {
+        let manifest = replica.snapshots().manifest().expect("a snapshot");
+        ShardState::files_of(&files, &manifest).expect("readable")
+    };
+    // Normally the first snapshot is lent, but a newer one may have overtaken it.
+    let mut older = Vec::new();
+    for event in 1.. {
+        assert!(event < 100, "each snapshot deleted files of the one before");
+        older.push(newest());
+        append(event).await;
+        save_now(&*replica).await;
+        let newest = newest();
+        let is_kept = older.iter().any(|named| {
+            named.iter().any(|file| !newest.contains(file))
+                && named.iter().all(|file| files.dir().join(&file.name).exists())
+        });
+        if is_kept {
+            break;
+        }
+    }
+    drop(turn);
+    until("it is rebuilt", || receiver.unequal().is_empty()).await;
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
 

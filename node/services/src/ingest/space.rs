@@ -7,14 +7,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_replica::local::LOG_WAITS_FOR_ROOM;
 use tallymesh_storage::disk::{Disk, Space};
 use tallymesh_storage::space::{SpaceMode, SpaceThresholds, SpaceWatch};
+use tallymesh_storage::wal::Wal;
 
 use crate::limits::RETRY_AFTER_DISK_MS;
 
 pub struct SpaceGate {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    log: Wal,
     thresholds: SpaceThresholds,
     watch: Mutex<SpaceWatch>,
     read_only: AtomicBool,
@@ -23,10 +26,11 @@ pub struct SpaceGate {
 }
 
 impl SpaceGate {
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, thresholds: SpaceThresholds) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, log: Wal, thresholds: SpaceThresholds) -> Self {
         Self {
             disk,
             dir,
+            log,
             thresholds,
             watch: Mutex::new(SpaceWatch::default()),
             read_only: AtomicBool::new(false),
@@ -66,9 +70,14 @@ impl SpaceGate {
     /// Measures the free disk space, and checks that writes are allowed.
     ///
     /// # Errors
-    /// [`ErrorCode::DiskFull`] while the disk is nearly full.
+    /// [`ErrorCode::DiskFull`] while the disk is nearly full, or the log waits for room.
     pub fn admit(&self) -> Result<(), Problem> {
         self.measure();
+        // The free space does not show a quota.
+        if self.log.waits_for_room() {
+            return Err(Problem::new(ErrorCode::DiskFull, LOG_WAITS_FOR_ROOM)
+                .retry_after_ms(RETRY_AFTER_DISK_MS));
+        }
         if !self.is_read_only() {
             return Ok(());
         }

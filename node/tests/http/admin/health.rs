@@ -1,10 +1,11 @@
-//! What a single node reports when its disk hangs or is nearly full, or its actors panic, and how
+//! What a single node reports when its disk hangs or is full, or its actors panic, and how
 //! it recovers. Also tests the exit codes of `tallymesh health`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tallymesh_node::boot::Machine;
+use tallymesh_node::config::units::ByteSize;
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_supervision::ActorState::Running;
@@ -49,6 +50,56 @@ async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
     in_time("a node that is ready", async { while !node.get("/ready").await.is_ok() {} }).await;
     assert_eq!(node.get("/health").await.body["status"], "ok");
     assert!(node.metric("tallymesh_log_write_pending_seconds").await < 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_is_told_and_the_node_goes_on_when_there_is_room() {
+    let disk = SimDisk::new();
+    disk.set_capacity(Some(1 << 40));
+    let machine = Machine { disk: Arc::new(disk.clone()), clock: Arc::new(SystemClock::new()) };
+    let mut node = TestNode::start_on(machine, |config| {
+        // As with a quota, the free space gives no warning.
+        config.disk.readonly_below = ByteSize::mib(0);
+        std::fs::create_dir_all(&config.node.data_dir).expect("a directory")
+    })
+    .await;
+    assert_eq!(node.post_ndjson(lines(0..10)).await.counts(), (200, 10, 0, 0));
+    // Sends until the zeroes that the log has written ahead are used up. Returns the end of the
+    // events that were sent.
+    let fill = async |node: &TestNode, mut end: u32| {
+        disk.set_capacity(Some(0));
+        loop {
+            end += 2_000;
+            let answer = node.post_ndjson(lines(end - 2_000..end)).await;
+            if !answer.is_ok() {
+                assert!([503, 507].contains(&answer.problem().0), "{answer:?}");
+                assert!(answer.body["detail"].to_string().contains("disk is full"), "{answer:?}");
+                return end;
+            }
+        }
+    };
+    let end = fill(&node, 10).await;
+    assert_eq!(node.post_ndjson(lines(0..1)).await.problem(), (507, "disk_full"));
+    let health = node.get("/health").await;
+    assert_eq!((health.status, health.body["status"].as_str()), (503, Some("failing")));
+    assert!(health.body["reasons"].to_string().contains("disk is full"), "{health:?}");
+    assert!(node.get("/v1/query?metric=page_view&range=1h").await.is_ok());
+
+    disk.set_capacity(Some(1 << 40));
+    in_time("a node that is ready", async { while !node.get("/ready").await.is_ok() {} }).await;
+    assert!(node.post_ndjson(lines(end - 2_000..end)).await.is_ok());
+    let counted = |node: &TestNode| -> u64 {
+        let shards = node.node().app().router.local().running();
+        shards.iter().map(|shard| shard.parts.state.read().state.counters().events).sum()
+    };
+    assert_eq!(counted(&node), u64::from(end));
+
+    let end = fill(&node, end).await;
+    in_time("a shutdown on a full disk", node.stop()).await;
+    disk.set_capacity(Some(1 << 40));
+    node.restart_with(|_| {}).await;
+    assert!(node.post_ndjson(lines(end - 2_000..end)).await.is_ok());
+    assert_eq!(counted(&node), u64::from(end));
 }
 
 #[tokio::test(flavor = "multi_thread")]

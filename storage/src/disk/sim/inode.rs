@@ -18,6 +18,8 @@ pub(super) struct Inode {
     /// A later sync never writes the bytes before this offset, because a sync that covered them was
     /// already attempted.
     clean: usize,
+    /// Offset at which the last append began, if it failed.
+    failed_from: Option<usize>,
 }
 
 impl Inode {
@@ -27,6 +29,7 @@ impl Inode {
             durable: bytes.to_vec(),
             end: bytes.len(),
             clean: bytes.len(),
+            failed_from: None,
         }
     }
 
@@ -36,7 +39,20 @@ impl Inode {
 
     /// Moves the append offset to the end of the file, as opening a file for appending does.
     pub fn open_at_end(&mut self) {
-        self.end = self.cached.len();
+        (self.end, self.failed_from) = (self.cached.len(), None);
+    }
+
+    /// Records that the last `written` bytes are only the beginning of an append that failed.
+    pub fn fail_append(&mut self, written: usize) {
+        self.failed_from = Some(self.end - written);
+    }
+
+    /// Moves the append offset back to where a failed append began, so that it is overwritten.
+    pub fn rewind_failed(&mut self) {
+        if let Some(from) = self.failed_from.take() {
+            self.end = self.end.min(from);
+            self.clean = self.clean.min(from);
+        }
     }
 
     pub fn append(&mut self, bytes: &[u8]) {

@@ -153,7 +153,7 @@ fn failed_sync(options: &WalOptions) {
 }
 
 #[test]
-fn a_full_disk_stops_the_log_and_no_acked_entry_is_lost() {
+fn a_full_disk_stops_a_writer_that_cannot_wait_and_no_acked_entry_is_lost() {
     for room in 0..40 {
         let (disk, mut oracle) = (SimDisk::new(), Oracle::new());
         let mut opened = open(&disk);

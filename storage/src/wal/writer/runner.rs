@@ -13,8 +13,11 @@ use crate::wal::shared::{Shared, Work};
 /// sync.
 const GATHER_TIME_MAX: Duration = Duration::from_micros(800);
 
+/// Interval at which a write is repeated while the disk is full.
+const ROOM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The thread `wal`. Closing or dropping it refuses new requests, finishes the queued ones, marks
-/// the log as synced and ends the thread.
+/// the log as synced and ends the thread. If the disk is full then, the queued requests fail.
 pub struct WalThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -74,6 +77,8 @@ impl Drop for LoseOnUnwind {
 
 fn run(mut writer: WalWriter) {
     let _guard = LoseOnUnwind(writer.shared.clone());
+    let shared = writer.shared.clone();
+    writer.room.pause = Some(Box::new(move || shared.pause_for_room(ROOM_RETRY_INTERVAL)));
     loop {
         match writer.wait() {
             Work::Queued => {

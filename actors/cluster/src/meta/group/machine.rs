@@ -229,7 +229,11 @@ impl MetaMachine {
     }
 
     fn failed(&self, error: &StorageError) -> RaftStorageError {
-        self.stop.set(error);
+        match error.lacks_room() {
+            // The previous snapshot is intact, and the leader sends the new one again.
+            true => self.stop.set_temporary(error),
+            false => self.stop.set(error),
+        }
         self.wake_purge();
         StorageIOError::write_snapshot(None, openraft::AnyError::new(error)).into()
     }
@@ -369,5 +373,30 @@ pub mod planted {
         let MetaCommand::AddTenant { tenant, .. } = command else { return };
         let is_planted = TENANTS.lock().contains(tenant.as_str());
         assert!(!is_planted, "a planted bug");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_protocol::hash::ShardId;
+    use tallymesh_storage::disk::SimDisk;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_received_snapshot_that_does_not_fit_stops_the_group_only_for_a_while() {
+        let (disk, dir) = (SimDisk::new(), PathBuf::from("/meta"));
+        disk.create_dir_all(&dir).expect("a directory");
+        let (stop, durable) = (StopReason::new(ShardId(0)), watch::Sender::new(None));
+        let mut machine =
+            MetaMachine::open(Arc::new(disk.clone()), dir, Blocking::Inline, stop.clone(), durable)
+                .expect("opens");
+        let Snapshot { meta, snapshot } = machine.build_snapshot().await.expect("written");
+        disk.set_capacity(Some(0));
+        assert!(machine.install_snapshot(&meta, snapshot.clone()).await.is_err());
+        assert!(stop.may_restart());
+        disk.set_capacity(None);
+        let mut restarted = machine.with_stop_reason(stop.next());
+        restarted.install_snapshot(&meta, snapshot).await.expect("installed");
     }
 }

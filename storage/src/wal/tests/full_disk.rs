@@ -1,0 +1,128 @@
+//! A full disk: the writer waits for room, and gives up only when the log is shut down.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::oracle::Oracle;
+use super::*;
+use crate::wal::room::RoomWaiter;
+
+fn leave_room(disk: &SimDisk, bytes: u64) {
+    let used: usize = disk.files().values().map(Vec::len).sum();
+    disk.set_capacity(Some(used as u64 + bytes));
+}
+
+#[test]
+fn writes_continue_wherever_the_disk_was_full() {
+    let in_new_segment = Arc::new(AtomicU64::new(0));
+    for seed in 0..12 {
+        let options = if seed % 2 == 0 { small() } else { ahead() };
+        let (disk, mut oracle) = (SimDisk::new(), Oracle::new());
+        let mut opened = try_open_with(&disk, options.clone()).unwrap();
+        // With `ahead`, this leaves zeroes that writes use up first.
+        assert!(oracle.run(&mut opened, seed + 50, 3));
+        leave_room(&disk, 0);
+        let (full, wal, count) = (disk.clone(), opened.wal.clone(), in_new_segment.clone());
+        // Room comes in such small steps that most writes fail several times.
+        opened.writer.room.pause = Some(Box::new(move || {
+            assert!(wal.waits_for_room());
+            let is_new = full.files().keys().any(|path| path.extension().unwrap() == "tmp");
+            count.fetch_add(u64::from(is_new), Ordering::Relaxed);
+            leave_room(&full, 37 + seed * 11);
+            true
+        }));
+        assert!(oracle.run(&mut opened, seed, 60), "seed {seed}");
+        assert!(!opened.wal.waits_for_room());
+        disk.set_capacity(None);
+        disk.crash(PowerCut { unsynced: Unsynced::Drop, seed });
+        let reopened = try_open_with(&disk, options).unwrap();
+        assert_eq!((&reopened.recovered.torn, &reopened.recovered.damage[..]), (&None, &[][..]));
+        oracle.check_and_restart(&reopened.wal, &format!("seed {seed}"));
+    }
+    assert!(in_new_segment.load(Ordering::Relaxed) > 0, "also while a segment was created");
+}
+
+#[test]
+fn a_power_cut_while_the_writer_waits_loses_no_acked_entry() {
+    for seed in 0..30 {
+        let (disk, mut oracle) = (SimDisk::new(), Oracle::new());
+        let mut opened = open(&disk);
+        leave_room(&disk, 0);
+        let (full, mut pauses) = (disk.clone(), 0..seed);
+        opened.writer.room.pause = Some(Box::new(move || {
+            leave_room(&full, 97);
+            pauses.next().is_some()
+        }));
+        assert!(!oracle.run(&mut opened, seed, 200), "it gave up");
+        disk.set_capacity(None);
+        for unsynced in MODES {
+            let (disk, mut oracle) = (disk.fork(), oracle.fork());
+            disk.crash(PowerCut { unsynced, seed });
+            let reopened = open(&disk);
+            assert_eq!(reopened.recovered.damage, []);
+            oracle.check_and_restart(&reopened.wal, &format!("seed {seed}, {unsynced:?}"));
+        }
+    }
+}
+
+#[test]
+fn only_a_lack_of_room_is_waited_for() {
+    use io::ErrorKind::{Other, QuotaExceeded, StorageFull};
+    let mut room = RoomWaiter::new(Arc::default());
+    room.pause = Some(Box::new(|| true));
+    let mut attempts = [Err(StorageFull), Err(QuotaExceeded), Err(Other), Ok(())].into_iter();
+    let outcome = room.retry(|| attempts.next().unwrap().map_err(io::Error::from));
+    assert_eq!(outcome.unwrap_err().kind(), Other);
+}
+
+/// A log on its thread, whose second entry waits for room.
+fn waiting(disk: &SimDisk) -> (Wal, WalThread, Outcome) {
+    let mut opened = open(disk);
+    opened.append_now(1, entries(1, 1, 100)).unwrap();
+    leave_room(disk, 50);
+    let (wal, thread) = (opened.wal, WalThread::spawn(opened.writer).unwrap());
+    let (done, outcome) = told();
+    wal.append(1, entries(2, 2, 100), done);
+    while !wal.waits_for_room() {
+        assert!(outcome.try_recv().is_err(), "it neither fails nor succeeds");
+        std::thread::yield_now();
+    }
+    (wal, thread, outcome)
+}
+
+#[test]
+fn the_thread_continues_by_itself_when_there_is_room() {
+    let disk = SimDisk::new();
+    let (wal, _thread, outcome) = waiting(&disk);
+    disk.set_capacity(None);
+    outcome.recv().unwrap().unwrap();
+    assert!(!wal.waits_for_room());
+    assert_eq!(wal.read_back(1, 0..9, usize::MAX).unwrap(), entries(1, 2, 100));
+}
+
+#[test]
+fn a_sync_that_fails_after_the_wait_is_final() {
+    let disk = SimDisk::new();
+    let (wal, _thread, outcome) = waiting(&disk);
+    disk.fail_next_sync();
+    disk.set_capacity(None);
+    assert!(matches!(outcome.recv().unwrap(), Err(StorageError::Poisoned(_))));
+    assert!(wal.stats().poisoned.is_some() && !wal.waits_for_room());
+}
+
+#[test]
+fn shutdown_ends_the_wait() {
+    for closes in [false, true] {
+        let disk = SimDisk::new();
+        let (wal, mut thread, outcome) = waiting(&disk);
+        match closes {
+            true => thread.close(),
+            false => wal.stop_waiting_for_room(),
+        }
+        assert!(matches!(outcome.recv().unwrap(), Err(StorageError::Poisoned(_))));
+        thread.close();
+        disk.set_capacity(None);
+        disk.kill();
+        assert_eq!(open(&disk).wal.read(1, 0..9).unwrap(), entries(1, 1, 100));
+    }
+}
