@@ -17,27 +17,30 @@ pub(crate) mod store;
 mod store_users;
 pub mod tables;
 pub mod unreadable_files;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::OpenEvents;
 use tallymesh_lake::merge::merge;
 use tallymesh_lake::open::OpenFiles;
-use tallymesh_lake::orphans::Orphans;
 use tallymesh_lake::read::ParquetHistory;
 use tallymesh_lake::tiering::{Effect, Input, Tiering};
 use tallymesh_lake::write::{Written, write_leaving};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
+use tallymesh_replica::ShardStatus;
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::raw::OpenRaw;
@@ -56,6 +59,9 @@ use store_users::StoreUsers;
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum wait for a shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Extra disk space that a move needs, in bytes. Data that is moved or merged is written to the log
+/// and to a new file before its old copy is deleted.
+const MOVE_BYTES_MAX: u64 = 2 * ENTRY_FILES_BYTES_MAX as u64;
 /// Pause after an unsuccessful attempt to merge files or free keys.
 const RECHECK_MS: i64 = 600_000;
 /// Pause after a file in the store could not be read. If it is archived or lost, it stays so for
@@ -77,6 +83,8 @@ pub struct History {
     classes: Vec<(i64, String)>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
+    /// Has a clone for each shard whose files are being written, since each needs room on the disk.
+    writers: Arc<()>,
     /// Files whose upload, merge or change of storage class failed for a reason of their own, by
     /// name. They are passed over for a while, so that other files do not wait for them.
     postponed: Mutex<BTreeMap<String, Postponed>>,
@@ -86,6 +94,8 @@ pub struct History {
     /// Names of files of raw events that are small on disk, but too large in memory to be merged.
     too_large: Mutex<BTreeSet<String>>,
     overdue: rewrite::RewriteSchedule,
+    /// Set while far more raw events than `lake.raw` wait to be written.
+    backlog: Mutex<Option<String>>,
 }
 
 struct Postponed {
@@ -121,6 +131,7 @@ impl History {
             .collect();
         classes.sort_unstable_by(|one, other| other.cmp(one));
         let shards = u64::from(router.shards().max(1));
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let history = Arc::new(Self {
             open: Arc::default(),
             open_events: Arc::default(),
@@ -128,13 +139,15 @@ impl History {
             shard_raw_bytes_max: config.lake.raw.0 / shards,
             classes,
             disk_budget: DiskBudget::new(config, data_dir, disk),
-            tiering: Mutex::new(Tiering::new(store.is_some())),
+            tiering: Mutex::new(Tiering::new(store.is_some(), cores)),
+            writers: Arc::default(),
             store,
             users: StoreUsers::default(),
             next_checks: Mutex::default(),
             postponed: Mutex::default(),
             too_large: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
+            backlog: Mutex::default(),
         });
         router.local().read_history_with(history.clone());
         Ok(history)
@@ -159,34 +172,42 @@ impl History {
         self.tiering.lock().begin_again();
         let clock = router.clock();
         let mut failure: Option<String> = None;
-        while context.pause(TICK).await {
-            let mut input = Input::LedShards(led(router));
-            loop {
-                // Enforce the disk budget in the inner loop, because that loop may never run out of
-                // work.
-                if context.wait(self.disk_budget.enforce(router, clock.wall_ms())).await.is_none() {
-                    return;
-                }
-                let (effect, now) = {
-                    let mut tiering = self.tiering.lock();
-                    (tiering.step(input, clock.wall_ms()), tiering.status().failure.clone())
-                };
-                if now != failure {
-                    match &now {
-                        Some(failure) => tracing::warn!(
-                            error = %failure,
-                            "cannot upload history files to the store; they stay on this disk"
-                        ),
-                        None => tracing::info!("history files are uploaded to the store again"),
+        let (mut running, mut tick) = (FuturesUnordered::new(), Instant::now() + TICK);
+        loop {
+            let next = async {
+                let mut inputs = Vec::new();
+                tokio::select! {
+                    biased;
+                    () = tokio::time::sleep_until(tick) => {
+                        tick = Instant::now() + TICK;
+                        self.note_backlog(router);
+                        inputs.push(Input::LedShards(led(router)));
                     }
-                    failure = now;
+                    Some(done) = running.next() => inputs.push(done),
                 }
-                let Some(effect) = effect else { break };
-                let Some(done) = context.wait(self.perform(router, effect, clock.wall_ms())).await
-                else {
-                    return;
-                };
-                input = done;
+                // Running actions must go on meanwhile: they may hold a lock that this needs.
+                let mut enforced = pin!(self.disk_budget.enforce(router, clock.wall_ms()));
+                loop {
+                    tokio::select! {
+                        biased;
+                        () = &mut enforced => return inputs,
+                        Some(done) = running.next() => inputs.push(done),
+                    }
+                }
+            };
+            let Some(inputs) = context.wait(next).await else { return };
+            let (mut tiering, now_ms) = (self.tiering.lock(), clock.wall_ms());
+            let effects = inputs.into_iter().flat_map(|input| tiering.step(input, now_ms));
+            running.extend(effects.map(|effect| self.perform(router, effect, now_ms)));
+            if tiering.status().failure != failure {
+                failure.clone_from(&tiering.status().failure);
+                match &failure {
+                    Some(failure) => tracing::warn!(
+                        error = %failure,
+                        "cannot upload history files to the store; they stay on this disk"
+                    ),
+                    None => tracing::info!("history files are uploaded to the store again"),
+                }
             }
         }
     }
@@ -216,17 +237,27 @@ impl History {
         {
             return apply(router, shard, &entry, &[]).await;
         }
-        // Data that is moved or merged is written to the log and to a new file before its old copy
-        // is deleted, which takes extra disk space.
-        if !router.local().has_room_for(2 * ENTRY_FILES_BYTES_MAX as u64) {
+        let writers = self.writers.clone();
+        let has_room = || {
+            router.local().has_room_for((Arc::strong_count(&writers) as u64 - 1) * MOVE_BYTES_MAX)
+        };
+        if !has_room() {
             return false;
         }
-        if self.apply_own_retention(router, shard, now_ms).await
+        // Both get a turn. Under heavy ingest there are always raw events to move, and memory would
+        // grow for as long as windows waited for them.
+        let has_moved_events = self.apply_own_retention(router, shard, now_ms).await
             || self.offload_raw_events(router, shard, now_ms).await
-            || self.rewrite_overdue(router, shard).await
-        {
-            return true;
-        }
+            || self.rewrite_overdue(router, shard).await;
+        (has_room() && self.relieve_memory(router, shard, now_ms).await)
+            || has_moved_events
+            || (self.is_due(shard, FILES, now_ms)
+                && self.merge_small_files(router, shard, now_ms).await)
+            || self.merge_raw_files(router, shard, now_ms).await
+    }
+
+    /// Moves windows to files or frees keys, if that is due. Returns whether it did.
+    async fn relieve_memory(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
         let bytes_max = self.shard_bytes_max.min(self.disk_budget.shard_bytes_max());
         if self.offload_windows(router, shard, move |state| state.leaving(bytes_max)).await {
             return true;
@@ -253,8 +284,7 @@ impl History {
                 Some(Ok(None)) | None => {}
             }
         }
-        (self.is_due(shard, FILES, now_ms) && self.merge_small_files(router, shard, now_ms).await)
-            || self.merge_raw_files(router, shard, now_ms).await
+        false
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.
@@ -348,7 +378,8 @@ impl History {
             )
         });
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
-        duplicate.into_iter().chain(postponed).chain(of_disk).collect()
+        let backlog = self.backlog.lock().clone();
+        duplicate.into_iter().chain(postponed).chain(backlog).chain(of_disk).collect()
     }
 
     /// Merges small files into one. Returns whether there were any.
@@ -399,111 +430,6 @@ impl History {
         }
     }
 
-    /// Uploads one file that is not in the store yet, or not in the storage class for its age.
-    /// Returns whether there was one.
-    async fn store_one_file(
-        &self,
-        router: &ShardRouter,
-        shard: ShardId,
-        now_ms: i64,
-    ) -> Result<bool, String> {
-        let Some(store) = &self.store else { return Ok(false) };
-        if !router.knows_history() || !router.local().has_room_for(0) {
-            return Ok(false);
-        }
-        if let Some(node) = self.users.absent(store, router).await? {
-            return Err(format!(
-                "{node} does not see the same store: `lake.url` has to be the same place for all \
-                 nodes"
-            ));
-        }
-        let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
-        let postponed = self.postponed(now_ms);
-        let found = look(router, shard, move |state| {
-            let files = || state.kept_files().filter(|kept| !postponed.contains(&kept.file.name));
-            // New files come first, and go to the standard class: from there they can be read back
-            // for verification, and a class that the store refuses does not keep them on this disk.
-            let new = files().find(|kept| !kept.is_stored()).map(|kept| (kept, None));
-            let (kept, class) = new.or_else(|| {
-                let mut wanted = files().map(|kept| (kept, class_of(&classes, &kept.file, now_ms)));
-                wanted.find(|(kept, class)| class.as_deref() != kept.class())
-            })?;
-            Some((state.moves(), kept.clone(), class))
-        });
-        let Some((number, kept, class)) = found.await.flatten() else { return Ok(false) };
-        // A damaged file must not reach the store, where all nodes would read it.
-        let content = match self.whole_content(router, &kept).await {
-            Ok(content) => content,
-            Err(error) => {
-                tracing::error!(
-                    %shard,
-                    error,
-                    "cannot read a history file to upload it or change its storage class; retrying \
-                     later"
-                );
-                self.postpone(&kept, error.to_string(), now_ms);
-                return Ok(false);
-            }
-        };
-        match (store.put(&kept.file, content, class.as_deref()).await, &class) {
-            (Err(error), Some(class)) => {
-                tracing::error!(
-                    %shard,
-                    class,
-                    error,
-                    "cannot move a history file to its storage class (lake.storage_class); \
-                     retrying later"
-                );
-                let why = format!("it cannot be moved to {class} (lake.storage_class): {error}");
-                self.postpone(&kept, why, now_ms);
-                return Ok(false);
-            }
-            (put, _) => put?,
-        }
-        let what = Move::Store { name: kept.file.name.clone(), class };
-        // If the shard has no majority, that is not the store's fault.
-        Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
-    }
-
-    /// Deletes the shard's files in the store that it has not referred to for a day. Returns their
-    /// number.
-    async fn sweep(
-        &self,
-        router: &ShardRouter,
-        shard: ShardId,
-        now_ms: i64,
-    ) -> Result<u64, String> {
-        let Some(store) = &self.store else { return Ok(0) };
-        if self.users.have_duplicate() {
-            return Ok(0);
-        }
-        let mut found = store.list(shard).await?;
-        // Read the shard's file names after listing the store, so that files added in between are
-        // never deleted.
-        let named = look(router, shard, |state| {
-            state.kept_files().map(|kept| kept.file.name.clone()).collect::<BTreeSet<String>>()
-        });
-        let Some(named) = named.await else { return Ok(0) };
-        found.retain(|name| !named.contains(name));
-
-        let list = Orphans::object_name(shard);
-        let before = store.read(&list).await?.map(|json| Orphans::from_json(&json));
-        let before = before.unwrap_or_default();
-        let orphans = before.after_sweep(found, now_ms);
-        let due = orphans.due(now_ms);
-        // Delete before writing, because a full store takes no writes.
-        for name in &due {
-            self.open.forget(name);
-            self.open_events.forget(name);
-            store.delete(name).await?;
-        }
-        let orphans = orphans.without(&due);
-        if orphans != before {
-            store.write(&list, orphans.to_json().into()).await?;
-        }
-        Ok(due.len() as u64)
-    }
-
     /// Reads a file from this node's disk or from the store.
     async fn content(&self, kept: &KeptFile) -> Result<Bytes, Unread> {
         match (kept.content(), &self.store) {
@@ -552,14 +478,6 @@ impl History {
     }
 }
 
-/// The storage class for a file's age.
-fn class_of(classes: &[(i64, String)], file: &HistoryFile, now_ms: i64) -> Option<String> {
-    classes
-        .iter()
-        .find(|(age_ms, _)| now_ms.saturating_sub(file.to_ms) >= *age_ms)
-        .map(|(_, class)| class.clone())
-}
-
 /// Proposes a log entry that moves history. Returns whether it was applied. A missing majority is
 /// reported elsewhere.
 async fn apply(
@@ -572,12 +490,11 @@ async fn apply(
 }
 
 fn led(router: &ShardRouter) -> Vec<ShardId> {
-    router
-        .status()
-        .iter()
-        .filter(|shard| shard.leads && shard.stopped.is_none())
-        .map(|shard| ShardId(shard.shard))
-        .collect()
+    router.status().iter().filter(|shard| is_led(shard)).map(|shard| ShardId(shard.shard)).collect()
+}
+
+fn is_led(shard: &ShardStatus) -> bool {
+    shard.leads && shard.stopped.is_none()
 }
 
 /// Calls `see` with the metric definitions of each tenant that has any. A shard knows only those of

@@ -302,3 +302,29 @@ async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
     assert!(!orphan.exists());
     assert_eq!(count(&numbers(&node).await), 30_000);
 }
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn files_with_erased_events_are_rewritten_before_they_are_uploaded() {
+    // There are more shards than files are written at once, so most have to wait for their turn.
+    const SHARDS: u16 = 8;
+    let mut node = TestNode::start_with(|config| config.cluster.shards = SHARDS).await;
+    let event = |n: i64| {
+        let (name, user) = (n / 2, n % 2);
+        format!(r#"{{"event":"e{name}","timestamp":{NEW_YEAR_MS},"user_id":"u{user}"}}"#)
+    };
+    let lines: Vec<String> = (0..200).map(event).collect();
+    assert_eq!(node.post_ndjson(lines.join("\n")).await.counts().1, 200);
+    node.save().await;
+    node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
+    node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
+    let done = node.take_back("/v1/events/forget", json!({"users": ["u0"]})).await;
+    assert_eq!(done["state"], "done", "{done}");
+
+    let lake = node.dir().join("lake");
+    node.restart_with(|config| config.lake.url = lake.display().to_string()).await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= SHARDS.into()).await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
+    let is_of_events = |path: &PathBuf| path.to_string_lossy().contains("/events/data/");
+    assert_eq!(files(&lake).into_iter().filter(is_of_events).count(), usize::from(SHARDS));
+}

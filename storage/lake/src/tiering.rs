@@ -1,6 +1,9 @@
 //! Decides when the shards that a node leads move data into history files, when these files are
 //! uploaded to the store, and when unused ones are deleted there. This is a pure state machine:
-//! [`Tiering::step`] takes an `Input` and returns the next `Effect` to carry out.
+//! [`Tiering::step`] takes an `Input` and returns the `Effect`s to start.
+//!
+//! Several shards are worked on at once, but each by one action at a time: its moves are numbered,
+//! so of two that began together, the second would be refused.
 //!
 //! Nothing here has to survive a restart. The state of each shard records what was moved, and the
 //! store is searched regularly for files that no shard refers to ([`crate::orphans`]).
@@ -11,6 +14,9 @@ use tallymesh_protocol::hash::ShardId;
 
 /// Interval at which a shard is checked for windows to move, files to merge, and files to upload.
 const TEND_EVERY_MS: i64 = 10_000;
+/// How long the first of a shard's uploads waits while more is being written. Small files may be
+/// merged meanwhile, and then never have to be uploaded.
+const FIRST_PATIENCE_MS: i64 = 10_000;
 /// Interval at which the store is searched for files that a shard does not refer to.
 const SWEEP_EVERY_MS: i64 = 6 * 3_600_000;
 /// Delay of the first search after this node became a shard's leader. It is long enough to notice
@@ -19,6 +25,12 @@ const FIRST_SWEEP_MS: i64 = 600_000;
 /// Delay after a failure of the store. It doubles with each further failure.
 const RETRY_MS: i64 = 1_000;
 const RETRY_MAX_MS: i64 = 300_000;
+/// Maximum number of uploads and searches that run at once. Each holds a file in memory twice, and
+/// mostly waits for the store.
+const STORE_ACTIONS_MAX: usize = 4;
+/// Maximum number of shards whose files are written at once. Each takes a core, and up to some
+/// hundred megabytes.
+const WRITERS_MAX: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
@@ -32,7 +44,7 @@ pub enum Input {
     Swept { shard: ShardId, deleted: Result<u64, String> },
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Move windows, merge files or remove keys: one of these, if any is due.
     Tend(ShardId),
@@ -40,6 +52,13 @@ pub enum Effect {
     Store(ShardId),
     /// Search for files that the shard does not refer to, and delete those that are due.
     Sweep(ShardId),
+}
+
+impl Effect {
+    fn shard(self) -> ShardId {
+        let (Self::Tend(shard) | Self::Store(shard) | Self::Sweep(shard)) = self;
+        shard
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,6 +77,10 @@ pub struct Status {
 struct Shard {
     tend_ms: i64,
     store_ms: i64,
+    upload_began_ms: i64,
+    /// For how long after `store_ms` writing goes first, in milliseconds. After an upload it is as
+    /// long as that took, or else data would leave memory only at the pace of a slow store.
+    patience_ms: i64,
     sweep_ms: i64,
 }
 
@@ -66,9 +89,10 @@ struct Shard {
 pub struct Tiering {
     has_store: bool,
     shards: BTreeMap<ShardId, Shard>,
-    /// Whether an action is running. There is only one at a time, because each needs memory and the
-    /// disk or the store.
-    is_busy: bool,
+    /// Number of shards that may be tended at once.
+    writers_max: usize,
+    /// Actions whose result has not arrived, also of shards that this node no longer leads.
+    running: Vec<Effect>,
     /// Time before which the store is not used again, after a failure.
     retry_ms: i64,
     failures: u32,
@@ -78,25 +102,37 @@ pub struct Tiering {
 }
 
 impl Tiering {
-    pub fn new(has_store: bool) -> Self {
-        Self { has_store, ..Self::default() }
+    /// Files are written on up to half of the `cores`, because that takes about as much processor
+    /// time as ingest does.
+    pub fn new(has_store: bool, cores: usize) -> Self {
+        Self { has_store, writers_max: (cores / 2).clamp(1, WRITERS_MAX), ..Self::default() }
     }
 
     pub fn status(&self) -> &Status {
         &self.status
     }
 
-    /// Forgets the running action, whose result will not arrive. The statistics stay.
+    /// Forgets the running actions, whose results will not arrive. The statistics stay.
     pub fn begin_again(&mut self) {
-        *self = Self { status: std::mem::take(&mut self.status), ..Self::new(self.has_store) };
+        let Self { has_store, writers_max, .. } = *self;
+        let status = std::mem::take(&mut self.status);
+        *self = Self { has_store, writers_max, status, ..Self::default() };
     }
 
-    pub fn step(&mut self, input: Input, now_ms: i64) -> Option<Effect> {
+    pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
+        if let Input::Tended { shard, .. }
+        | Input::Stored { shard, .. }
+        | Input::Swept { shard, .. } = input
+        {
+            self.running.retain(|effect| effect.shard() != shard);
+        }
         match input {
             Input::LedShards(shards) => {
                 self.shards.retain(|shard, _| shards.binary_search(shard).is_ok());
                 for shard in shards {
                     let new = || Shard {
+                        store_ms: now_ms,
+                        patience_ms: FIRST_PATIENCE_MS,
                         sweep_ms: now_ms.saturating_add(FIRST_SWEEP_MS),
                         ..Shard::default()
                     };
@@ -108,7 +144,6 @@ impl Tiering {
                 }
             }
             Input::Tended { shard, did } => {
-                self.is_busy = false;
                 if let Some(shard) = self.shards.get_mut(&shard) {
                     // There may be more to do.
                     shard.tend_ms = if did { now_ms } else { now_ms.saturating_add(TEND_EVERY_MS) };
@@ -119,22 +154,20 @@ impl Tiering {
                 // unavailable.
                 let says_nothing =
                     did == Ok(false) && self.failed.is_some_and(|failed| failed != shard);
-                self.is_busy = false;
                 let did = if says_nothing { Some(false) } else { self.hear(shard, did, now_ms) };
                 if did == Some(true) {
                     (self.status.stored, self.status.stored_ms) =
                         (self.status.stored + 1, Some(now_ms));
                 }
                 if let Some(shard) = self.shards.get_mut(&shard) {
-                    shard.store_ms = if did == Some(true) {
-                        now_ms
+                    (shard.store_ms, shard.patience_ms) = if did == Some(true) {
+                        (now_ms, now_ms.saturating_sub(shard.upload_began_ms).max(0))
                     } else {
-                        now_ms.saturating_add(TEND_EVERY_MS)
+                        (now_ms.saturating_add(TEND_EVERY_MS), FIRST_PATIENCE_MS)
                     };
                 }
             }
             Input::Swept { shard, deleted } => {
-                self.is_busy = false;
                 match deleted {
                     // A full bucket allows deletions, so success does not end a failure of uploads.
                     Ok(files) => self.status.deleted += files,
@@ -145,7 +178,7 @@ impl Tiering {
                 }
             }
         }
-        self.next(now_ms)
+        std::iter::from_fn(|| self.start_next(now_ms)).collect()
     }
 
     fn recover(&mut self) {
@@ -155,7 +188,6 @@ impl Tiering {
 
     /// Records success or failure of a request to the store.
     fn hear<T>(&mut self, shard: ShardId, answer: Result<T, String>, now_ms: i64) -> Option<T> {
-        self.is_busy = false;
         match answer {
             Ok(answer) => {
                 self.recover();
@@ -169,158 +201,47 @@ impl Tiering {
     }
 
     fn fail(&mut self, shard: ShardId, failure: String, now_ms: i64) {
-        self.retry_ms =
-            now_ms.saturating_add((RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS));
-        self.failures += 1;
+        // Requests that ran together and fail together count as one failure.
+        if now_ms >= self.retry_ms {
+            self.retry_ms =
+                now_ms.saturating_add((RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS));
+            self.failures += 1;
+        }
         (self.failed, self.status.failure) = (Some(shard), Some(failure));
     }
 
-    fn next(&mut self, now_ms: i64) -> Option<Effect> {
-        if self.is_busy {
-            return None;
+    /// Starts the action that has waited longest, of those that can start now. So neither writing
+    /// nor uploading keeps the other from its turn, however much there is to do.
+    fn start_next(&mut self, now_ms: i64) -> Option<Effect> {
+        let writing =
+            self.running.iter().filter(|effect| matches!(effect, Effect::Tend(_))).count();
+        let may_write = writing < self.writers_max;
+        // A store that fails may take long to say so, and the shard has to wait until then.
+        let requests_max = if self.failed.is_some() { 1 } else { STORE_ACTIONS_MAX };
+        let may_ask = self.has_store
+            && now_ms >= self.retry_ms
+            && self.running.len() - writing < requests_max;
+        let (_, effect) = self
+            .shards
+            .iter()
+            .filter(|(id, _)| self.running.iter().all(|effect| effect.shard() != **id))
+            .flat_map(|(id, shard)| {
+                let turn_ms = shard.store_ms.saturating_add(shard.patience_ms);
+                [
+                    (may_write && shard.tend_ms <= now_ms, shard.tend_ms, Effect::Tend(*id)),
+                    (may_ask && shard.store_ms <= now_ms, turn_ms, Effect::Store(*id)),
+                    (may_ask && shard.sweep_ms <= now_ms, shard.sweep_ms, Effect::Sweep(*id)),
+                ]
+            })
+            .filter_map(|(can_start, since_ms, effect)| can_start.then_some((since_ms, effect)))
+            .min_by_key(|(since_ms, _)| *since_ms)?;
+        if let Effect::Store(shard) = effect {
+            self.shards.get_mut(&shard)?.upload_began_ms = now_ms;
         }
-        // The shard that has waited longest comes first. Work that does not need the store is not
-        // delayed by the store's failures.
-        let due = |of: fn(&Shard) -> i64| {
-            let due = self.shards.iter().filter(|(_, shard)| of(shard) <= now_ms);
-            due.min_by_key(|(_, shard)| of(shard)).map(|(id, _)| *id)
-        };
-        let asks_store = self.has_store && now_ms >= self.retry_ms;
-        let effect = due(|shard| shard.tend_ms)
-            .map(Effect::Tend)
-            .or_else(|| due(|shard| shard.store_ms).filter(|_| asks_store).map(Effect::Store))
-            .or_else(|| due(|shard| shard.sweep_ms).filter(|_| asks_store).map(Effect::Sweep));
-        self.is_busy = effect.is_some();
-        effect
+        self.running.push(effect);
+        Some(effect)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const A: ShardId = ShardId(0);
-    const B: ShardId = ShardId(1);
-
-    #[test]
-    fn shards_take_turns_and_unfinished_ones_continue() {
-        let mut tiering = Tiering::new(false);
-        assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 1), Some(Effect::Tend(A)));
-        assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 2), None, "one at a time");
-        assert_eq!(tiering.step(Input::Tended { shard: A, did: true }, 3), Some(Effect::Tend(B)));
-        assert_eq!(tiering.step(Input::Tended { shard: B, did: false }, 4), Some(Effect::Tend(A)));
-        assert_eq!(
-            tiering.step(Input::Tended { shard: A, did: false }, 5),
-            None,
-            "there is no store"
-        );
-        assert_eq!(
-            tiering.step(Input::LedShards(vec![B]), 4 + TEND_EVERY_MS),
-            Some(Effect::Tend(B))
-        );
-        tiering.begin_again();
-        assert_eq!(
-            tiering.step(Input::LedShards(vec![B]), 6 + TEND_EVERY_MS),
-            Some(Effect::Tend(B)),
-            "whoever was at it is gone"
-        );
-    }
-
-    #[test]
-    fn a_failing_store_is_retried_with_backoff_and_blocks_nothing_else() {
-        let mut tiering = Tiering::new(true);
-        let (mut now_ms, mut asked, mut tended) = (0, 0, 0);
-        while now_ms < 3_600_000 {
-            let mut input = Input::LedShards(vec![A]);
-            while let Some(effect) = tiering.step(input, now_ms) {
-                input = match effect {
-                    Effect::Tend(shard) => {
-                        tended += 1;
-                        Input::Tended { shard, did: false }
-                    }
-                    Effect::Store(shard) => {
-                        asked += 1;
-                        Input::Stored { shard, did: Err("away".to_owned()) }
-                    }
-                    Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
-                };
-            }
-            now_ms += 500;
-        }
-        assert!((15..30).contains(&asked), "{asked}");
-        assert_eq!(tended, 3_600_000 / TEND_EVERY_MS);
-        assert_eq!(tiering.status().failure.as_deref(), Some("away"));
-        let mut input = Input::LedShards(vec![A]);
-        while let Some(effect) = tiering.step(input, now_ms + RETRY_MAX_MS) {
-            input = match effect {
-                Effect::Tend(shard) => Input::Tended { shard, did: false },
-                Effect::Store(shard) => {
-                    Input::Stored { shard, did: Ok(tiering.status().stored == 0) }
-                }
-                Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
-            };
-        }
-        assert_eq!(
-            (tiering.status().failure.as_ref(), tiering.status().stored),
-            (None, 1),
-            "it is tried again"
-        );
-    }
-
-    #[test]
-    fn a_shard_without_work_does_not_mark_the_store_as_available() {
-        let mut tiering = Tiering::new(true);
-        let (mut asked, mut went_well) = (0, 0);
-        for now_ms in (0..3_600_000).step_by(500) {
-            let mut input = Input::LedShards(vec![A, B]);
-            while let Some(effect) = tiering.step(input, now_ms) {
-                input = match effect {
-                    Effect::Tend(shard) => Input::Tended { shard, did: false },
-                    Effect::Store(A) => {
-                        asked += 1;
-                        Input::Stored { shard: A, did: Err("away".to_owned()) }
-                    }
-                    Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
-                    Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
-                };
-            }
-            went_well += u32::from(asked > 0 && tiering.status().failure.is_none());
-        }
-        assert!(
-            (15..30).contains(&asked) && went_well == 0,
-            "asked {asked} times, and {went_well} times all was well"
-        );
-        assert_eq!(
-            tiering.step(Input::LedShards(vec![B]), 3_600_000 + TEND_EVERY_MS),
-            Some(Effect::Tend(B))
-        );
-        assert_eq!(
-            tiering.status().failure,
-            None,
-            "another node leads the shard now, and tells how it fares"
-        );
-    }
-
-    #[test]
-    fn a_node_that_is_restarted_every_hour_still_sweeps() {
-        let (mut tiering, mut sweeps_ms) = (Tiering::new(true), Vec::new());
-        for now_ms in (0..10 * 3_600_000).step_by(60_000) {
-            if [3_600_000, 7_200_000].contains(&now_ms) {
-                tiering.begin_again();
-            }
-            let mut input = Input::LedShards(vec![A]);
-            while let Some(effect) = tiering.step(input, now_ms) {
-                input = match effect {
-                    Effect::Tend(shard) => Input::Tended { shard, did: false },
-                    Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
-                    Effect::Sweep(shard) => {
-                        sweeps_ms.push(now_ms - FIRST_SWEEP_MS);
-                        Input::Swept { shard, deleted: Ok(2) }
-                    }
-                };
-            }
-        }
-        assert_eq!(sweeps_ms, [0, 3_600_000, 7_200_000, 7_200_000 + SWEEP_EVERY_MS]);
-        assert_eq!(tiering.status().deleted, 8);
-    }
-}
+mod tests;

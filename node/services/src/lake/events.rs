@@ -14,11 +14,26 @@ use tallymesh_storage::raw::LeavingRaw;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
-use super::{History, RAW, RECHECK_MS, apply, columns, look, rewrite};
+use super::{History, RAW, RECHECK_MS, apply, columns, is_led, look, rewrite};
 
 /// Maximum amount of in-memory data to write at once, in bytes. The second limit applies if the
 /// files would be too large for a log entry.
 const UNPACKED_BYTES_MAX: [u64; 2] = [64 << 20, 8 << 20];
+/// Raw events beyond `lake.raw` from which `/health` warns, in bytes. Less than that is usual: they
+/// only leave after a snapshot, and a file at a time.
+const BACKLOG_BYTES_MIN: u64 = 1 << 30;
+
+/// The warning for a node whose shards have these raw events, and should have at most `bytes_max`.
+fn backlog_warning(bytes: u64, bytes_max: u64) -> Option<String> {
+    let waiting = bytes.saturating_sub(bytes_max);
+    (waiting >= BACKLOG_BYTES_MIN).then(|| {
+        format!(
+            "{} MiB of raw events beyond lake.raw wait to be written as Parquet, and take about \
+             three times the disk space until then; if this keeps growing, add cores or nodes",
+            waiting >> 20
+        )
+    })
+}
 
 /// The work that is due in a shard.
 enum Due {
@@ -80,6 +95,15 @@ async fn write_with_columns(
 }
 
 impl History {
+    /// Finds out whether files are written more slowly than events arrive.
+    pub(super) fn note_backlog(&self, router: &ShardRouter) {
+        let shards = router.status();
+        let led = || shards.iter().filter(|shard| is_led(shard));
+        let bytes = led().map(|shard| shard.history.raw_bytes).sum();
+        let bytes_max = self.shard_raw_bytes_max.saturating_mul(led().count() as u64);
+        *self.backlog.lock() = backlog_warning(bytes, bytes_max);
+    }
+
     /// Deletes the oldest raw events of a shard or moves them to files, if that is due. Returns
     /// whether anything changed.
     pub(super) async fn offload_raw_events(
@@ -154,5 +178,17 @@ impl History {
         }
         let open = self.open_events.clone();
         self.open_whole(others, kept, move |file, bytes| open.open(file, bytes)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_backlog_is_reported() {
+        assert_eq!([3, 4].map(|gib| backlog_warning((gib << 30) + 1, 4 << 30)), [None, None]);
+        let warning = backlog_warning(6 << 30, 4 << 30).expect("a warning");
+        assert!(warning.starts_with("2048 MiB of raw events"), "{warning}");
     }
 }

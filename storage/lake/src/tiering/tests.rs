@@ -1,0 +1,196 @@
+use super::*;
+
+const A: ShardId = ShardId(0);
+const B: ShardId = ShardId(1);
+const TICK_MS: i64 = 500;
+const HOUR_MS: i64 = 3_600_000;
+
+/// Runs the engine for some time. `perform` returns the result of an action and how many
+/// milliseconds it takes. Returns the most actions that ran at once: writing, and with the store.
+fn run(
+    tiering: &mut Tiering,
+    shards: u16,
+    times_ms: std::ops::Range<i64>,
+    mut perform: impl FnMut(Effect, i64, &Status) -> (Input, i64),
+) -> (usize, usize) {
+    let (mut running, mut most) = (Vec::<(i64, Effect, Input)>::new(), (0, 0));
+    let mut tick_ms = times_ms.start;
+    loop {
+        running.sort_by_key(|(end_ms, ..)| *end_ms);
+        let (now_ms, input) = if running.first().is_some_and(|(end_ms, ..)| *end_ms < tick_ms) {
+            let (end_ms, _, input) = running.remove(0);
+            (end_ms, input)
+        } else if tick_ms >= times_ms.end {
+            return most;
+        } else {
+            tick_ms += TICK_MS;
+            (tick_ms - TICK_MS, Input::LedShards((0..shards).map(ShardId).collect()))
+        };
+        for effect in tiering.step(input, now_ms) {
+            assert!(running.iter().all(|(_, other, _)| other.shard() != effect.shard()));
+            let (input, took_ms) = perform(effect, now_ms, tiering.status());
+            running.push((now_ms + took_ms, effect, input));
+        }
+        let writing = running.iter().filter(|(_, of, _)| matches!(of, Effect::Tend(_))).count();
+        most = (most.0.max(writing), most.1.max(running.len() - writing));
+    }
+}
+
+/// The result of an action that found nothing to do.
+fn nothing(effect: Effect) -> (Input, i64) {
+    let input = match effect {
+        Effect::Tend(shard) => Input::Tended { shard, did: false },
+        Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
+        Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
+    };
+    (input, 0)
+}
+
+fn away(shard: ShardId) -> Input {
+    Input::Stored { shard, did: Err("away".to_owned()) }
+}
+
+#[test]
+fn shards_take_turns_and_unfinished_ones_continue() {
+    let mut tiering = Tiering::new(false, 2);
+    assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 1), [Effect::Tend(A)]);
+    assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 2), [], "one at a time");
+    assert_eq!(tiering.step(Input::Tended { shard: A, did: true }, 3), [Effect::Tend(B)]);
+    assert_eq!(tiering.step(Input::Tended { shard: B, did: false }, 4), [Effect::Tend(A)]);
+    assert_eq!(tiering.step(Input::Tended { shard: A, did: false }, 5), [], "there is no store");
+    assert_eq!(tiering.step(Input::LedShards(vec![B]), 4 + TEND_EVERY_MS), [Effect::Tend(B)]);
+    tiering.begin_again();
+    assert_eq!(
+        tiering.step(Input::LedShards(vec![B]), 6 + TEND_EVERY_MS),
+        [Effect::Tend(B)],
+        "whoever was at it is gone"
+    );
+}
+
+#[test]
+fn a_shard_that_is_lost_and_led_again_waits_for_its_last_action() {
+    let mut tiering = Tiering::new(true, 8);
+    assert_eq!(tiering.step(Input::LedShards(vec![A]), 1), [Effect::Tend(A)]);
+    assert_eq!(tiering.step(Input::LedShards(Vec::new()), 2), []);
+    assert_eq!(tiering.step(Input::LedShards(vec![A]), 3), []);
+    assert_eq!(tiering.step(Input::Tended { shard: A, did: true }, 4), [Effect::Tend(A)]);
+}
+
+#[test]
+fn files_are_uploaded_while_there_is_always_more_to_write() {
+    for (shards, cores, writers) in [(1, 2, 1), (16, 1, 1), (16, 4, 2), (16, 64, WRITERS_MAX)] {
+        let (mut waiting, mut written) = (vec![0; usize::from(shards)], 0);
+        let mut tiering = Tiering::new(true, cores);
+        let most = run(&mut tiering, shards, 0..HOUR_MS / 6, |effect, _, _| {
+            let files = &mut waiting[usize::from(effect.shard().0)];
+            match effect {
+                Effect::Tend(shard) => {
+                    (*files, written) = (*files + 1, written + 1);
+                    assert!(*files < 60, "{shards} shards, {cores} cores");
+                    (Input::Tended { shard, did: true }, 400)
+                }
+                Effect::Store(shard) if *files > 0 => {
+                    *files -= 1;
+                    (Input::Stored { shard, did: Ok(true) }, 300)
+                }
+                other => nothing(other),
+            }
+        });
+        assert!(most.0 == writers && most.1 <= STORE_ACTIONS_MAX, "{most:?}");
+        // A single shard spends three sevenths of its time uploading.
+        let least = if shards == 1 { 850 } else { 1_400 * writers };
+        assert!(written >= least, "{written} files of {shards} shards on {cores} cores");
+    }
+}
+
+#[test]
+fn a_slow_store_gets_half_the_time_of_a_shard_that_has_more_to_write() {
+    let (mut tiering, mut written) = (Tiering::new(true, 2), 0);
+    run(&mut tiering, 1, 0..600_000, |effect, _, _| match effect {
+        Effect::Tend(shard) => {
+            written += 1;
+            (Input::Tended { shard, did: true }, 1_000)
+        }
+        Effect::Store(shard) => (Input::Stored { shard, did: Ok(true) }, 30_000),
+        sweep @ Effect::Sweep(_) => nothing(sweep),
+    });
+    let stored = tiering.status().stored;
+    assert!((280..320).contains(&written) && stored >= 9, "{written} written, {stored} stored");
+}
+
+#[test]
+fn a_store_that_does_not_answer_holds_up_one_shard_at_a_time() {
+    let (mut written, mut asked_ms) = (0, Vec::new());
+    run(&mut Tiering::new(true, 2), 16, 0..500_000, |effect, now_ms, status| match effect {
+        Effect::Tend(shard) => {
+            written += 1;
+            (Input::Tended { shard, did: true }, 1_000)
+        }
+        Effect::Store(shard) => {
+            asked_ms.extend(status.failure.is_some().then_some(now_ms));
+            (away(shard), 60_000)
+        }
+        sweep @ Effect::Sweep(_) => nothing(sweep),
+    });
+    assert!(asked_ms.len() > 3 && asked_ms.is_sorted_by(|a, b| a + 60_000 < *b), "{asked_ms:?}");
+    assert_eq!(written, 500);
+}
+
+#[test]
+fn a_failing_store_is_retried_with_backoff_and_blocks_nothing_else() {
+    let (mut tiering, mut asked, mut tended) = (Tiering::new(true, 2), 0, 0);
+    run(&mut tiering, 1, 0..HOUR_MS, |effect, _, _| match effect {
+        Effect::Store(shard) => {
+            asked += 1;
+            (away(shard), 0)
+        }
+        other => {
+            tended += i64::from(other == Effect::Tend(A));
+            nothing(other)
+        }
+    });
+    assert!((15..30).contains(&asked), "{asked}");
+    assert_eq!(tended, HOUR_MS / TEND_EVERY_MS);
+    assert_eq!(tiering.status().failure.as_deref(), Some("away"));
+    let later_ms = HOUR_MS + RETRY_MAX_MS;
+    run(&mut tiering, 1, later_ms..later_ms + 1_000, |effect, _, status| match effect {
+        Effect::Store(shard) => (Input::Stored { shard, did: Ok(status.stored == 0) }, 0),
+        other => nothing(other),
+    });
+    let Status { failure, stored, .. } = tiering.status();
+    assert_eq!((failure, *stored), (&None, 1), "it is tried again");
+}
+
+#[test]
+fn a_shard_without_work_does_not_mark_the_store_as_available() {
+    let (mut tiering, mut asked) = (Tiering::new(true, 2), 0);
+    run(&mut tiering, 2, 0..HOUR_MS, |effect, now_ms, status| {
+        assert!(now_ms == 0 || status.failure.is_some(), "at {now_ms}");
+        if effect == Effect::Store(A) {
+            asked += 1;
+            return (away(A), 0);
+        }
+        nothing(effect)
+    });
+    assert!((15..30).contains(&asked), "{asked}");
+    tiering.step(Input::LedShards(vec![B]), HOUR_MS);
+    assert_eq!(tiering.status().failure, None, "the shard's new leader tells how it fares");
+}
+
+#[test]
+fn a_node_that_is_restarted_every_hour_still_sweeps() {
+    let (mut tiering, mut sweeps_ms) = (Tiering::new(true, 2), Vec::new());
+    for hours in [0..1, 1..2, 2..10] {
+        tiering.begin_again();
+        let times_ms = hours.start * HOUR_MS..hours.end * HOUR_MS;
+        run(&mut tiering, 1, times_ms, |effect, now_ms, _| match effect {
+            Effect::Sweep(shard) => {
+                sweeps_ms.push(now_ms - FIRST_SWEEP_MS);
+                (Input::Swept { shard, deleted: Ok(2) }, 0)
+            }
+            other => nothing(other),
+        });
+    }
+    assert_eq!(sweeps_ms, [0, HOUR_MS, 2 * HOUR_MS, 2 * HOUR_MS + SWEEP_EVERY_MS]);
+    assert_eq!(tiering.status().deleted, 8);
+}
