@@ -9,10 +9,12 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
+For `parquet` it gets the events twice: in the requests that the node gets, as in `clickhouse.py`, and as one file, which costs it least.
 """
 import json
 import os
 import pathlib
+import resource
 import shutil
 import statistics
 import subprocess
@@ -28,11 +30,26 @@ import clickhouse as views
 import flights
 from flights import ClickHouse, Lake, Node, until
 
+# As `tallymesh bench ingest` sends them.
+REQUEST_EVENTS = 10_000
 SMALL = ("lake.hot=1MiB", "lake.raw=1MiB", "windows.lateness=1s")
 RAW = views.EVENTS.replace("bench.events", "bench.{name}").replace("ENGINE = Null", "ENGINE = MergeTree ORDER BY (event, timestamp)")
 INSERT = """INSERT INTO bench.{name} SELECT event_id, event, fromUnixTimestamp64Milli(timestamp, 'UTC'), session_id, user_id, device_type, country_code,
     source, value, properties FROM file('{path}', JSONEachRow, 'event_id UUID, event String, timestamp Int64, session_id String, user_id Nullable(String),
     device_type String, country_code String, source String, value Float64, properties String') SETTINGS input_format_json_read_objects_as_strings = 1"""
+
+
+class Requests(views.ClickHouse):
+    """A running server, for `views.send`."""
+
+    def __init__(self, server):
+        self.port = urllib.parse.urlsplit(server.url).port
+
+
+def children_cpu_s():
+    """Seconds of CPU that the processes have used which this one started and which have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def leave(node):
@@ -102,7 +119,9 @@ def parquet(program, directory, events=1_000_000):
         sent(program, node, events)
         acked = server.cpu_s() - began
         until("every window is sealed", lambda: node.gauge("tallymesh_shard_open_rows") == 0)
-        used = server.cpu_s() - began
+        # The snapshots that the node writes when it stops count too. It is the only child that ends meanwhile.
+        used = -children_cpu_s() - began
+    used += children_cpu_s()
     with node.start(*SMALL) as server:
         leave(node)
         used += server.cpu_s()
@@ -118,18 +137,27 @@ def parquet(program, directory, events=1_000_000):
         largest = ", ".join(f"{name} {size / rows:.1f}" for name, size in columns)
         print(f"  {table}: {size / rows:.1f} bytes a row, {rows} rows, {len(files)} files; {largest}")
     path = stream(program, directory, events)
-    with ClickHouse(directory) as server:
-        server.ask("CREATE DATABASE bench ENGINE = Atomic")
-        server.ask(RAW.format(name="events"))
-        for grain in ("minute", "hour", "day"):
-            server.ask(views.VIEW.format(grain=grain, Grain=grain.capitalize()))
-        began = server.cpu_s()
-        server.ask(INSERT.format(name="events", path=path))
-        until("merges are over", lambda: server.ask("SELECT count() FROM system.merges").strip() == "0")
-        used_there = server.cpu_s() - began
-        print(f"ClickHouse: {used_there * 1e9 / events:.0f} ns an event, {used_there / used:.1f} times as much")
-        sizes = "SELECT table, round(sum(data_compressed_bytes) / sum(rows), 1), sum(rows) FROM system.parts WHERE active AND database = 'bench' GROUP BY 1"
-        print(server.ask(sizes))
+    from_file = lambda server: server.ask(INSERT.format(name="events", path=path))
+    in_requests = lambda server: views.send(Requests(server), path, REQUEST_EVENTS)
+    for how, insert in (("the same requests", in_requests), ("one INSERT from a file", from_file)):
+        shutil.rmtree(directory / "clickhouse", ignore_errors=True)
+        with ClickHouse(directory) as server:
+            server.ask("CREATE DATABASE bench ENGINE = Atomic")
+            server.ask(RAW.format(name="events"))
+            for grain in ("minute", "hour", "day"):
+                server.ask(views.VIEW.format(grain=grain, Grain=grain.capitalize()))
+            began = server.cpu_s()
+            insert(server)
+            acked = server.cpu_s() - began
+            if not views.merged(server):
+                print(f"merges of ClickHouse still ran after {views.MERGED_WITHIN_S} s")
+            there = server.cpu_s() - began
+            counted = server.ask("SELECT countMerge(events), uniqExact(toStartOfHour(start)) FROM bench.by_minute").split()
+            if counted != [str(events), "24"]:
+                sys.exit(f"ClickHouse has these events and hours: {counted}")
+            print(f"ClickHouse, {how}: {acked * 1e9 / events:.0f} ns an event at the last ack, {there * 1e9 / events:.0f} with merges, {there / used:.1f} times as much")
+            sizes = "SELECT table, round(sum(data_compressed_bytes) / sum(rows), 1), sum(rows) FROM system.parts WHERE active AND database = 'bench' GROUP BY 1"
+            print(server.ask(sizes))
 
 
 def asked(program, directory, events=3_000_000, times=20):
