@@ -31,6 +31,9 @@ const SNAPSHOTS_MAX: usize = 100;
 /// Id of the time column, by which files are partitioned in every table.
 const TIME_ID: i64 = 3;
 const MONTH_ID: i64 = 2_000;
+/// Name of the partition field, also in [`ENTRY`]. Iceberg's Java library refuses a table that has
+/// a column of the same name, and no property column begins with `tm_`.
+const MONTH: &str = "tm_month";
 
 const ENTRY: &str = r#"{"type":"record","name":"manifest_entry","fields":[
 {"name":"status","type":"int","field-id":0},
@@ -41,7 +44,7 @@ const ENTRY: &str = r#"{"type":"record","name":"manifest_entry","fields":[
 {"name":"content","type":"int","field-id":134},
 {"name":"file_path","type":"string","field-id":100},
 {"name":"file_format","type":"string","field-id":101},
-{"name":"partition","field-id":102,"type":{"type":"record","name":"r102","fields":[{"name":"time_month","type":["null","int"],"default":null,"field-id":2000}]}},
+{"name":"partition","field-id":102,"type":{"type":"record","name":"r102","fields":[{"name":"tm_month","type":["null","int"],"default":null,"field-id":2000}]}},
 {"name":"record_count","type":"long","field-id":103},
 {"name":"file_size_in_bytes","type":"long","field-id":104},
 {"name":"lower_bounds","default":null,"field-id":125,"type":["null",{"type":"array","logicalType":"map","items":{"type":"record","name":"k126_v127","fields":[
@@ -62,7 +65,12 @@ const MANIFEST: &str = r#"{"type":"record","name":"manifest_file","fields":[
 {"name":"deleted_files_count","type":"int","field-id":506},
 {"name":"added_rows_count","type":"long","field-id":512},
 {"name":"existing_rows_count","type":"long","field-id":513},
-{"name":"deleted_rows_count","type":"long","field-id":514}]}"#;
+{"name":"deleted_rows_count","type":"long","field-id":514},
+{"name":"partitions","default":null,"field-id":507,"type":["null",{"type":"array","element-id":508,"items":{"type":"record","name":"r508","fields":[
+{"name":"contains_null","type":"boolean","field-id":509},
+{"name":"contains_nan","type":["null","boolean"],"default":null,"field-id":518},
+{"name":"lower_bound","type":["null","bytes"],"default":null,"field-id":510},
+{"name":"upper_bound","type":["null","bytes"],"default":null,"field-id":511}]}}]}]}"#;
 
 /// A Parquet file with data of one month.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +82,14 @@ pub struct DataFile {
     /// Range of the times in the file, UTC milliseconds. The end is exclusive.
     pub from_ms: i64,
     pub to_ms: i64,
+}
+
+impl DataFile {
+    /// The file's partition: its month, counted from January 1970.
+    fn month(&self) -> i32 {
+        let (year, month) = month_of(self.from_ms);
+        ((year - 1970) * 12 + i64::from(month) - 1) as i32
+    }
 }
 
 /// The files of one shard, as they were at one log index.
@@ -222,12 +238,11 @@ impl Table {
 
     fn manifest(&self, files: &[DataFile], version: i64) -> Vec<u8> {
         let entry = |file: &DataFile| {
-            let (year, month) = month_of(file.from_ms);
             let mut record = Record::default();
             // The fields are the status (added), the snapshot id and the two sequence numbers.
             record.number(1).some().number(version).some().number(version).some().number(version);
             record.number(0).text(&file.path).text("PARQUET");
-            record.some().number((year - 1970) * 12 + i64::from(month) - 1);
+            record.some().number(file.month().into());
             record.number(file.rows as i64).number(file.bytes as i64);
             let bounds = [
                 file.from_ms.saturating_mul(1_000),
@@ -269,6 +284,14 @@ impl Table {
             // The numbers of added, existing and deleted files, followed by the same three numbers
             // for rows.
             record.number(files).number(0).number(0).number(rows).number(0).number(0);
+            // The range of partitions, none of which is null or NaN. It is optional, but Trino
+            // cannot list manifests without it.
+            let months = || manifest.files.iter().map(DataFile::month);
+            record.some().number(1).boolean(false).some().boolean(false);
+            for month in [months().min(), months().max()] {
+                record.some().bytes(&month.unwrap_or_default().to_le_bytes());
+            }
+            record.number(0);
             record
         };
         let records: Vec<Record> = self
@@ -287,7 +310,7 @@ impl Table {
 
     fn partition_fields(&self) -> Value {
         json!([{
-            "source-id": TIME_ID, "field-id": MONTH_ID, "name": "time_month", "transform": "month"
+            "source-id": TIME_ID, "field-id": MONTH_ID, "name": MONTH, "transform": "month"
         }])
     }
 
@@ -322,7 +345,15 @@ impl Table {
             "last-partition-id": MONTH_ID,
             "sort-orders": [{"order-id": 0, "fields": []}],
             "default-sort-order-id": 0,
-            "properties": {},
+            "properties": {
+                // Most releases of Iceberg's vectorised reader for Spark fail on delta encodings.
+                "read.parquet.vectorization.enabled": "false",
+                // Otherwise Spark answers `max(time)` from the bounds of files, which are wider
+                // than their values. Readers still skip files by them.
+                "write.metadata.metrics.default": "none",
+                // The files belong to the shards, so Spark must not clean up among them.
+                "gc.enabled": "false",
+            },
             "current-snapshot-id": self.version,
             "refs": {"main": {"snapshot-id": self.version, "type": "branch"}},
             "snapshots": snapshots,

@@ -153,7 +153,8 @@ impl FileWriter {
             nulls_first: false,
         });
         let properties = WriterProperties::builder()
-            .set_created_by(concat!("tallymesh ", env!("CARGO_PKG_VERSION")).to_owned())
+            // Java's library warns about any other form.
+            .set_created_by(concat!("tallymesh version ", env!("CARGO_PKG_VERSION")).to_owned())
             .set_sorting_columns(Some(sorted.collect()))
             .set_key_value_metadata(Some(facts.collect()))
             .build();

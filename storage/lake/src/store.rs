@@ -5,6 +5,8 @@
 //! read is compared with the digest in the log: a flipped bit leads to an error or another
 //! download, never to a wrong number.
 
+mod error;
+
 use std::collections::HashMap;
 use std::path::{Path as DiskPath, PathBuf};
 use std::sync::Arc;
@@ -26,6 +28,8 @@ use tallymesh_storage::disk::Disk;
 use tokio::sync::Semaphore;
 
 use crate::digest;
+pub use error::LakeError;
+use error::{ARCHIVED, DENIED};
 
 /// Timeout for a request to the store, including retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,62 +43,6 @@ pub const LISTED_MAX: usize = 100_000;
 const PARTIAL: &str = ".part";
 /// Folder where nodes register. Folders of tenants never have this name.
 const SIGNED: &str = "_nodes";
-/// S3's error code for an object that was moved to an archive.
-const ARCHIVED: &str = "InvalidObjectState";
-/// S3's error codes for rejected credentials. AWS reports expired credentials as a bad request.
-const DENIED: [&str; 6] = [
-    "AccessDenied",
-    "ExpiredToken",
-    "InvalidAccessKeyId",
-    "InvalidToken",
-    "SignatureDoesNotMatch",
-    "TokenRefreshRequired",
-];
-
-#[derive(Debug, thiserror::Error)]
-pub enum LakeError {
-    #[error(
-        "`{0}` cannot be the place for history: write a directory, or s3://bucket/prefix, with \
-         ?endpoint=http://host:port for a server of your own"
-    )]
-    Url(String),
-    #[error("{place}: {source}")]
-    Store { place: String, source: object_store::Error },
-    #[error(
-        "{place} refuses requests of this node ({code}): its keys are wrong or have expired, or \
-         may not read, write, list and delete there. They come from the environment in which the \
-         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role"
-    )]
-    Denied { place: String, code: &'static str },
-    #[error("{place} did not answer within {} s", CALL_TIMEOUT.as_secs())]
-    Timeout { place: String },
-    #[error("{name} in {place} is damaged: it has a different checksum than the log says")]
-    Damaged { place: String, name: String },
-    #[error("{name} was archived: bring it back with `{restore}`")]
-    Archived { name: String, restore: String },
-    #[error("the history directory {path}: {source}")]
-    Directory { path: PathBuf, source: std::io::Error },
-}
-
-impl LakeError {
-    /// Whether the store answered and refused the request.
-    fn is_refusal(&self) -> bool {
-        use object_store::Error::{AlreadyExists, PermissionDenied, Precondition};
-        let is_store = |source: &_| {
-            matches!(source, AlreadyExists { .. } | PermissionDenied { .. } | Precondition { .. })
-        };
-        matches!(self, Self::Denied { .. })
-            || matches!(self, Self::Store { source, .. } if is_store(source))
-    }
-
-    /// Whether the store answered and the file is missing or damaged.
-    pub fn is_loss(&self) -> bool {
-        matches!(
-            self,
-            Self::Damaged { .. } | Self::Store { source: object_store::Error::NotFound { .. }, .. }
-        )
-    }
-}
 
 /// Locally cached files by name: size, and time of their last use.
 #[derive(Default)]

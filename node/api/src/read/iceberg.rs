@@ -62,6 +62,9 @@ async fn get_config(State(app): State<AppState>) -> Json<Value> {
         .access()
         .into_iter()
         .map(|(name, value)| (name.to_owned(), json!(value)))
+        // Java clients that ignore `endpoints` would post a report after each scan, and log that
+        // it was refused.
+        .chain([("rest-metrics-reporting-enabled".to_owned(), json!("false"))])
         .collect();
     Json(json!({"defaults": defaults, "overrides": {}, "endpoints": ENDPOINTS}))
 }

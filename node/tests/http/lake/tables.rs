@@ -343,6 +343,8 @@ async fn a_key_for_sql_opens_the_tables_of_its_tenant_and_no_others() {
     let get = async |key: &str, path: &str| with(key, Method::GET, path, Value::Null).await;
     assert_eq!(node.get("/iceberg/v1/config").await.problem(), (401, "unauthorized"));
     assert_eq!(get(&keys[1], "/iceberg/v1/config").await.problem(), (403, "forbidden"));
+    let config = get(&keys[0], "/iceberg/v1/config").await.body;
+    assert_eq!(config["defaults"]["rest-metrics-reporting-enabled"], "false");
     assert_eq!(
         get(&keys[0], "/iceberg/v1/namespaces").await.body,
         json!({"namespaces": [["shop"]]})

@@ -25,8 +25,10 @@ const NAME_BYTES_MAX: usize = 64;
 /// that names which are generated per event do not use up all columns.
 const EASY_MAX: usize = 50;
 const OFTEN: u32 = 10;
-/// Column names with a special meaning for readers.
-const RESERVED: [&str; 3] = ["filename", "file_row_number", "file_index"];
+/// Column names with a special meaning for readers. Those with `$` are Trino's, which cannot read
+/// a table that has one of them.
+const RESERVED: [&str; 6] =
+    ["filename", "file_row_number", "file_index", "$path", "$partition", "$file_modified_time"];
 
 /// Type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -19,6 +19,11 @@ impl Record {
         self
     }
 
+    pub fn boolean(&mut self, is: bool) -> &mut Self {
+        self.0.push(is.into());
+        self
+    }
+
     /// In a union whose first type is null, selects the second type.
     pub fn some(&mut self) -> &mut Self {
         self.number(1)

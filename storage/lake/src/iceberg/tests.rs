@@ -169,3 +169,47 @@ fn a_table_of_events_gets_columns_for_properties_and_keeps_them() {
         .expect("it changed");
     assert_eq!(next.metadata["schemas"][0]["fields"], json!(before));
 }
+
+#[test]
+fn no_property_gets_a_column_with_the_name_of_the_partition() {
+    let mut table = Table::new(TableOf::Events, String::new());
+    let partition = table.partition_fields()[0]["name"].clone();
+    let mut own = PropertyColumns::default();
+    assert!(own.add(partition.as_str().expect("text"), Kind::Text));
+    let next = table.next(&[part(0, &["a"])], &own, NOW_MS).expect("there was none");
+    let columns = next.metadata["schemas"][0]["fields"].as_array().expect("a list");
+    assert!(columns.iter().all(|column| column["name"] != partition), "{columns:?}");
+    assert!(ENTRY.contains(&format!(r#"{{"name":{partition},"#)), "manifests use the same name");
+}
+
+#[test]
+fn no_property_gets_a_column_with_a_name_that_trino_uses() {
+    let mut own = PropertyColumns::default();
+    assert!(own.add("$Path", Kind::Text) && own.add("$pathname", Kind::Text));
+    let names: Vec<&str> = own.iter().map(|own| own.column.as_str()).collect();
+    assert_eq!(names, ["property_$Path", "$pathname"]);
+}
+
+#[test]
+fn the_list_of_manifests_has_the_first_and_last_month_of_each() {
+    let mut part = part(0, &["now", "before 1970"]);
+    (part.files[1].from_ms, part.files[1].to_ms) = (-60_000, 0);
+    let next = table().next(&[part], &PropertyColumns::default(), NOW_MS).expect("there was none");
+    let list = &next.files.last().expect("the list").1;
+    // A list of one summary without nulls or NaN, from month -1 to month 672, and its end.
+    let right = [2, 2, 0, 2, 0, 2, 8, 0xff, 0xff, 0xff, 0xff, 2, 8, 0xa0, 2, 0, 0, 0];
+    let sync_marker_bytes = 16;
+    assert!(list[..list.len() - sync_marker_bytes].ends_with(&right), "{list:?}");
+    let schema: Value = serde_json::from_str(MANIFEST).expect("JSON");
+    let last = schema["fields"].as_array().and_then(|all| all.last()).expect("a field");
+    assert_eq!(last["name"], "partitions");
+}
+
+#[test]
+fn spark_is_told_to_read_row_by_row_to_take_no_bounds_for_values_and_to_delete_nothing() {
+    let next = table().next(&[part(0, &["a"])], &PropertyColumns::default(), NOW_MS);
+    let properties = &next.expect("there was none").metadata["properties"];
+    assert_eq!(properties["read.parquet.vectorization.enabled"], "false");
+    assert_eq!(properties["write.metadata.metrics.default"], "none");
+    assert_eq!(properties["gc.enabled"], "false");
+}
