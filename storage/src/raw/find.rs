@@ -317,7 +317,8 @@ impl PinnedRaw {
     }
 
     /// Passes every event with a matching name and roughly the right time to `each`, in any order.
-    /// `each` has to check the exact time and the filters itself.
+    /// `each` has to check the exact time and the filters itself. History files come last, and each
+    /// is opened just before its events are passed: deletions rely on that to tell where they are.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if some data cannot be read or has to be

@@ -8,6 +8,7 @@ use tallymesh_protocol::event::raw::{RawRow, RawSection};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
+use tallymesh_protocol::time::HOUR_MS;
 use tallymesh_protocol::weight::Weight;
 
 use super::file_format::directory;
@@ -16,6 +17,14 @@ use super::part::RawPart;
 use super::save::RawFile;
 use super::{RawEvent, RawStore};
 use crate::windows::ScanStopped;
+
+/// Limits of the files that are moved together: their size in bytes, with which the result almost
+/// always fits into a log entry, and the time in which their events arrived, in milliseconds. A
+/// history file stays until its last event has expired.
+const TOGETHER_BYTES_MAX: u64 = 20 << 20;
+const TOGETHER_MS_MAX: i64 = HOUR_MS;
+/// To make larger history files, 1/N of the limit is moved early, where N is this value.
+const EARLY_SHARE: u64 = 8;
 
 /// Callback that receives events one by one.
 pub type Each<'a> = &'a mut dyn FnMut(&KeyView<'_>, &RawEvent<'_>) -> Result<(), ScanStopped>;
@@ -63,7 +72,8 @@ pub(super) fn parts_within(
 
 /// The oldest raw events of a shard at one log index.
 pub struct LeavingRaw {
-    file: Arc<RawFile>,
+    /// At least one.
+    files: Vec<Arc<RawFile>>,
     first: u64,
     /// Events from this number on are left for a later move.
     below: u64,
@@ -80,19 +90,23 @@ impl RawStore {
     /// history entry.
     pub fn leaving(&self, bytes_max: u64, applied_index: u64, number: u64) -> Option<LeavingRaw> {
         let bytes: u64 = self.files.iter().map(|file| file.entry.file.bytes).sum();
-        let file = self
-            .files
-            .first()
-            .filter(|file| {
-                bytes > bytes_max
-                    || self.own.is_overdue(&file.entry)
-                    || self.taken.end() > self.first
-            })?
-            .clone();
+        let oldest = self.files.first().filter(|file| {
+            bytes > bytes_max || self.own.is_overdue(&file.entry) || self.taken.end() > self.first
+        })?;
+        // Every history file has a line in each snapshot, and is an object in the store. So where
+        // events arrive fast, several files become one.
+        let mut together = oldest.entry.file.bytes;
+        let joins = |file: &&Arc<RawFile>| {
+            let is_due = bytes - together > bytes_max - bytes_max / EARLY_SHARE;
+            together += file.entry.file.bytes;
+            let took_ms = file.entry.arrived_ms.saturating_sub(oldest.entry.arrived_from_ms);
+            is_due && together <= TOGETHER_BYTES_MAX && took_ms <= TOGETHER_MS_MAX
+        };
+        let files = self.files[..=self.files[1..].iter().take_while(joins).count()].to_vec();
         let (first, below, gone_ms) =
-            (self.first, file.entry.end, self.gone_ms.unwrap_or(i64::MIN));
+            (self.first, files.last()?.entry.end, self.gone_ms.unwrap_or(i64::MIN));
         Some(LeavingRaw {
-            file,
+            files,
             first,
             below,
             gone_ms,
@@ -109,18 +123,28 @@ impl LeavingRaw {
     /// one. Highly repetitive texts can be a hundred times as large in memory as in their file.
     ///
     /// # Errors
-    /// [`ScanStopped::History`] if the file is damaged.
+    /// [`ScanStopped::History`] if the oldest file is damaged. The selection ends before any other
+    /// that is.
     pub fn at_most(&mut self, bytes_max: u64) -> Result<(), ScanStopped> {
         let (first, mut bytes, mut below) = (self.first, 0, None);
-        parts_of(&self.file, &mut |part| {
+        let mut measure = |part: &RawPart| {
             if below.is_none() && part.end() > first {
                 bytes += part.unpacked_bytes() + part.bytes();
                 below = (bytes >= bytes_max).then(|| part.end());
             }
             Ok(())
-        })?;
-        self.below = below.unwrap_or(self.below).min(self.below);
+        };
+        let whole = self.files.iter().take_while(|file| parts_of(file, &mut measure).is_ok());
+        let end = whole.last().ok_or(ScanStopped::History)?.entry.end;
+        self.below = below.unwrap_or(end).min(end).min(self.below);
+        self.files.retain(|file| file.entry.first < self.below);
         Ok(())
+    }
+
+    /// Limits the selection to one file.
+    pub(crate) fn of_oldest_file(mut self) -> Self {
+        self.files.truncate(1);
+        Self { below: self.files.first().map_or(self.below, |file| file.entry.end), ..self }
     }
 
     /// An upper bound on the number of selected events.
@@ -131,7 +155,7 @@ impl LeavingRaw {
     /// Passes all selected events to `each`, in order of arrival.
     ///
     /// # Errors
-    /// Errors of `each`, or [`ScanStopped::History`] if the file is damaged.
+    /// Errors of `each`, or [`ScanStopped::History`] if a file is damaged.
     pub fn read(&self, each: Each<'_>) -> Result<(), ScanStopped> {
         self.read_stored(&mut |stored| {
             let StoredEvent { row, time_ms, value, weight, number, received_ms, .. } = *stored;
@@ -151,7 +175,7 @@ impl LeavingRaw {
         each: &mut dyn FnMut(&StoredEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
         let leaves = self.first..self.below;
-        parts_of(&self.file, &mut |part| {
+        let mut read = |part: &RawPart| {
             if part.arrived_ms < self.gone_ms
                 || part.first >= leaves.end
                 || part.end() <= leaves.start
@@ -190,7 +214,8 @@ impl LeavingRaw {
                 })?;
             }
             Ok(())
-        })
+        };
+        self.files.iter().try_for_each(|file| parts_of(file, &mut read))
     }
 
     /// The log entry that replaces these events by history files.

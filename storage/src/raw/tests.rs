@@ -3,10 +3,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
+use super::RawStore;
 use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::part::RawPart;
 use super::save::{RawFile, joined};
 use crate::files::FileRef;
+
+impl RawStore {
+    /// Makes a file unreadable, as if it could not be mapped.
+    pub(crate) fn lose_content(&mut self, at: usize) {
+        self.files[at] = Arc::new(RawFile { entry: self.files[at].entry.clone(), content: None });
+    }
+}
 
 fn part(first: u64, batch: Vec<u8>, skipped: Vec<u32>) -> Arc<RawPart> {
     let batch = Bytes::from(batch);

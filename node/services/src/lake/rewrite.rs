@@ -26,8 +26,7 @@ use super::{History, apply, columns, look};
 
 /// Expired events may stay on disk for this long.
 const LATE_MS: i64 = DAY_MS;
-/// Maximum number of files to remember whose name has no due time. Beyond that, all are examined
-/// again.
+/// Maximum number of failed files to remember. Beyond that, all are tried again.
 const SEEN_MAX: usize = 65_536;
 const MARK: &str = "-due";
 const END: &str = ".parquet";
@@ -37,12 +36,19 @@ const AGAIN_MS: i64 = HOUR_MS;
 
 #[derive(Default)]
 pub struct RewriteSchedule {
-    /// Due times, in UTC milliseconds and by file name, of files whose name has no due time or that
-    /// could not be rewritten. They are valid for the retention settings identified by the `u32`.
-    due: Mutex<(u32, HashMap<String, i64>)>,
+    due: Mutex<HashMap<ShardId, DueTimes>>,
     /// For each file name, when to retry removing deleted events from the file, in UTC
     /// milliseconds.
     failed: Mutex<HashMap<String, i64>>,
+}
+
+/// When a shard's files are due whose name does not say so, or that could not be rewritten.
+#[derive(Default)]
+struct DueTimes {
+    /// Identifies the retention settings for which these are valid.
+    times: u32,
+    /// UTC milliseconds, by file name.
+    due_ms: HashMap<String, i64>,
 }
 
 /// Returns a hash that identifies the retention settings.
@@ -84,18 +90,32 @@ fn marked(name: &str, times: u32) -> Option<i64> {
 }
 
 impl RewriteSchedule {
-    fn due_ms(&self, name: &str, times: u32) -> Option<i64> {
-        let mut seen = self.due.lock();
-        if seen.0 != times || seen.1.len() > SEEN_MAX {
-            *seen = (times, HashMap::new());
+    /// Forgets what was found out with other settings, and about files that a shard no longer has.
+    /// Nothing else is forgotten, because each file would have to be downloaded again.
+    fn keep_only<'a>(
+        &self,
+        shard: ShardId,
+        times: u32,
+        names: impl ExactSizeIterator<Item = &'a str>,
+    ) {
+        let mut due = self.due.lock();
+        let seen = due.entry(shard).or_default();
+        if seen.times != times {
+            *seen = DueTimes { times, ..DueTimes::default() };
+        } else if seen.due_ms.len() > 2 * names.len() {
+            seen.due_ms = names.filter_map(|name| seen.due_ms.remove_entry(name)).collect();
         }
-        // A time stored in memory takes precedence over the one in the file name, because it is the
-        // next attempt after a failure.
-        seen.1.get(name).copied().or_else(|| marked(name, times))
     }
 
-    fn set_due(&self, name: &str, due_ms: i64) {
-        self.due.lock().1.insert(name.to_owned(), due_ms);
+    fn due_ms(&self, shard: ShardId, name: &str, times: u32) -> Option<i64> {
+        // A time stored in memory takes precedence over the one in the file name, because it is the
+        // next attempt after a failure.
+        let seen = self.due.lock().get(&shard).and_then(|seen| seen.due_ms.get(name).copied());
+        seen.or_else(|| marked(name, times))
+    }
+
+    fn set_due(&self, shard: ShardId, name: &str, due_ms: i64) {
+        self.due.lock().entry(shard).or_default().due_ms.insert(name.to_owned(), due_ms);
     }
 
     /// Returns the earliest time for the next attempt to remove deleted events from a file.
@@ -104,9 +124,9 @@ impl RewriteSchedule {
     }
 
     /// Schedules another attempt after a failure.
-    fn postpone(&self, name: &str, is_whole: bool, log_time_ms: i64) {
+    fn postpone(&self, shard: ShardId, name: &str, is_whole: bool, log_time_ms: i64) {
         if is_whole {
-            return self.set_due(name, log_time_ms);
+            return self.set_due(shard, name, log_time_ms);
         }
         let mut failed = self.failed.lock();
         if failed.len() > SEEN_MAX {
@@ -126,10 +146,20 @@ impl History {
         }
         let own = shorter(router);
         let times = own.as_deref().map(number_of);
+        let exceptions = own.clone();
         let files = move |state: &ShardState| {
-            let files = state
-                .kept_files()
-                .filter(|kept| kept.file.is_raw() && (times.is_some() || !kept.is_whole()));
+            // Files of other tenants need not be examined.
+            let mut tenants = HashMap::new();
+            let mut is_shorter = |tenant| {
+                let is_shorter =
+                    |own: &Arc<OwnRetention>| own.least_of(tenant).raw < own.others.raw;
+                *tenants
+                    .entry(tenant)
+                    .or_insert_with(|| exceptions.as_ref().is_some_and(is_shorter))
+            };
+            let files = state.kept_files().filter(|&kept| {
+                kept.file.is_raw() && (!kept.is_whole() || is_shorter(kept.file.tenant.as_str()))
+            });
             files.cloned().collect::<Vec<Arc<KeptFile>>>()
         };
         let of_now = move |state: &ShardState| {
@@ -146,8 +176,10 @@ impl History {
         else {
             return false;
         };
+        let names = files.iter().map(|kept| kept.file.name.as_str());
+        self.overdue.keep_only(shard, times.unwrap_or_default(), names);
         let due_ms = |kept: &KeptFile| match times {
-            Some(times) if kept.is_whole() => self.overdue.due_ms(&kept.file.name, times),
+            Some(times) if kept.is_whole() => self.overdue.due_ms(shard, &kept.file.name, times),
             _ => Some(self.overdue.again_ms(&kept.file.name)),
         };
         let mut due: Vec<(Option<i64>, Arc<KeptFile>)> =
@@ -170,7 +202,7 @@ impl History {
                     %error,
                     "cannot read a file to remove expired or deleted raw events; retrying later"
                 );
-                self.overdue.postpone(&name, is_whole, log_time_ms);
+                self.overdue.postpone(shard, &name, is_whole, log_time_ms);
                 return false;
             }
         };
@@ -180,6 +212,7 @@ impl History {
                 tokio::task::spawn_blocking(move || first_gone(&open, &kept.file.tenant, &own))
                     .await;
             self.overdue.set_due(
+                shard,
                 &name,
                 first
                     .ok()
@@ -215,7 +248,7 @@ impl History {
                     name,
                     "cannot rewrite a file without expired or deleted raw events; retrying later"
                 );
-                self.overdue.postpone(&name, is_whole, log_time_ms);
+                self.overdue.postpone(shard, &name, is_whole, log_time_ms);
                 return false;
             }
             // The task panicked, and the panic has been logged.
@@ -253,8 +286,21 @@ mod tests {
     #[test]
     fn an_unreadable_file_is_postponed_regardless_of_its_name() {
         let (seen, name) = (RewriteSchedule::default(), "a-due0000002a-1f.parquet");
-        assert_eq!(seen.due_ms(name, 42), Some(31 * HOUR_MS));
-        seen.set_due(name, 7 * DAY_MS);
-        assert_eq!(seen.due_ms(name, 42), Some(7 * DAY_MS));
+        assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(31 * HOUR_MS));
+        seen.set_due(ShardId(0), name, 7 * DAY_MS);
+        assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(7 * DAY_MS));
+    }
+
+    #[test]
+    fn a_file_is_examined_once_however_many_there_are() {
+        let (seen, shard) = (RewriteSchedule::default(), ShardId(0));
+        let names: Vec<String> = (0..2 * SEEN_MAX).map(|n| n.to_string()).collect();
+        let known = |times: u32, kept: usize| {
+            seen.keep_only(shard, times, names[..kept].iter().map(String::as_str));
+            names.iter().filter(|name| seen.due_ms(shard, name, times).is_some()).count()
+        };
+        assert_eq!(known(42, names.len()), 0);
+        names.iter().for_each(|name| seen.set_due(shard, name, DAY_MS));
+        assert_eq!([known(42, names.len()), known(42, 10), known(43, 10)], [names.len(), 10, 0]);
     }
 }

@@ -3,7 +3,7 @@
 
 use tallymesh_protocol::event::raw::{RawRow, RawText};
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::time::month_of;
+use tallymesh_protocol::time::{HOUR_MS, month_of};
 use tallymesh_protocol::weight::Weight;
 use tallymesh_storage::raw::{RawEvent, StoredEvent};
 
@@ -14,6 +14,8 @@ use crate::pages::{Dictionary, TextList};
 const ROW_BYTES: usize = 512;
 /// Length of a UUID as text, in bytes.
 const UUID_BYTES: usize = 36;
+/// An event is late if it arrives more than this long after its time, in milliseconds.
+const LATE_MS: i64 = HOUR_MS;
 /// Stands for a missing text.
 pub(super) const NONE: u32 = u32::MAX;
 
@@ -58,6 +60,7 @@ impl Rows {
 pub(super) struct FileEvents {
     pub tenant: String,
     pub month: (i64, u8),
+    pub are_late: bool,
     pub event_ids: TextList,
     pub people: [Dictionary; 3],
     pub properties: String,
@@ -86,6 +89,9 @@ pub(super) struct Gathering {
     /// Number of events, and bytes of their properties, for which the first file gets room.
     expected: (usize, usize),
     bytes: usize,
+    /// Whether late events get files of their own. Queries choose files by their first and last
+    /// time, so one event from yesterday in each would make them read all of today's.
+    pub keeps_late_apart: bool,
 }
 
 /// Spells a UUID in the usual way.
@@ -133,6 +139,12 @@ impl Gathering {
     /// everything into new pages of memory. Room that stays unused is never touched.
     pub fn expecting(events: usize, bytes: usize) -> Self {
         Self { expected: (events, bytes), ..Self::default() }
+    }
+
+    /// Takes the events out.
+    pub fn take(&mut self) -> Self {
+        let empty = Self { keeps_late_apart: self.keeps_late_apart, ..Self::default() };
+        std::mem::replace(self, empty)
     }
 
     /// Memory in bytes.
@@ -199,7 +211,11 @@ impl Gathering {
 
     fn add_at(&mut self, home: Home, event: &StoredEvent<'_>) -> Option<()> {
         let (tenant, month) = (self.shared.texts().get(home.tenant), month_of(event.time_ms));
-        let is_of = |file: &FileEvents| file.month == month && file.tenant.as_bytes() == tenant;
+        let are_late =
+            self.keeps_late_apart && event.received_ms.saturating_sub(event.time_ms) > LATE_MS;
+        let is_of = |file: &FileEvents| {
+            (file.month, file.are_late) == (month, are_late) && file.tenant.as_bytes() == tenant
+        };
         if !self.files.get(self.last).is_some_and(is_of) {
             self.last = self.files.iter().position(is_of).unwrap_or(self.files.len());
             if self.last == self.files.len() {
@@ -207,6 +223,7 @@ impl Gathering {
                 self.files.push(FileEvents {
                     tenant: str::from_utf8(tenant).ok()?.to_owned(),
                     month,
+                    are_late,
                     event_ids: TextList::with_capacity(events, events * UUID_BYTES),
                     people: Default::default(),
                     properties: String::with_capacity(bytes),

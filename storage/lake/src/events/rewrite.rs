@@ -10,7 +10,8 @@ use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
 use tallymesh_storage::windows::ScanStopped;
 
 use super::columns::Typing;
-use super::{About, ParquetEvents, write_some};
+use super::write::{GATHERED_BYTES_MAX, write_within};
+use super::{About, ParquetEvents};
 use crate::Packing;
 use crate::write::Written;
 
@@ -34,7 +35,9 @@ pub fn write_without(
     let mut key = Vec::new();
     encode_key(&mut key, MetricKind::Default, &file.tenant, "", []);
     let key = KeyView::parse(&key).ok_or_else(|| invalid("its tenant has no name"))?;
-    let mut written = write_some(
+    // A file that was cut at the limit exceeds it by its last event, which may now come first.
+    let mut written = write_within(
+        2 * GATHERED_BYTES_MAX,
         About { shard, applied_index, packing: Packing::Small },
         typing,
         |_| true,
@@ -79,11 +82,35 @@ mod tests {
     use tallymesh_protocol::retention::{OwnTimes, Times};
     use tallymesh_protocol::time::DAY_MS;
 
+    use super::super::write_some;
     use super::*;
 
     fn opened(written: Written) -> (HistoryFile, ParquetEvents) {
         let open = ParquetEvents::open(&written.file.name, written.bytes.into()).expect("opens");
         (written.file, open)
+    }
+
+    #[test]
+    fn a_file_that_was_cut_at_the_limit_can_be_rewritten() {
+        let mut key = Vec::new();
+        encode_key(&mut key, MetricKind::Default, "shop", "any", []);
+        let key = KeyView::parse(&key).expect("a key");
+        let about = About { shard: ShardId(2), applied_index: 7, packing: Packing::Quick };
+        let large = format!(r#"{{"a":["{}"]}}"#, "x".repeat(GATHERED_BYTES_MAX / 2));
+        // The last to arrive is the first in the file.
+        let events = [("z", None), ("z", None), ("b", Some(&*large)), ("a", Some(&*large))];
+        let read = |each: tallymesh_storage::raw::Each<'_>| {
+            events.into_iter().zip(0..).try_for_each(|((name, properties), number)| {
+                let event = Event { name: name.into(), properties, ..Event::default() };
+                each(&key, &RawEvent { event, number, received_ms: 5, is_cut: false })
+            })
+        };
+        let mut written =
+            write_some(about, &mut Typing::default(), |_| true, read).expect("writes");
+        let (file, open) = opened(written.remove(0));
+        let is_gone = |raw: &RawEvent<'_>| raw.number == 0;
+        let rest = write_without(&open, &file, ShardId(2), 8, &mut Typing::default(), &is_gone);
+        assert_eq!(rest.expect("one file").map(|rest| rest.file.events), Some(3));
     }
 
     #[test]

@@ -81,7 +81,7 @@ fn found(
         limit: 1_000,
     };
     let opener = |kept: &tallymesh_storage::windows::KeptFile| {
-        open.open(&kept.file, kept.content().cloned()?).ok().map(|open| open as Arc<dyn OpenRaw>)
+        open.open(&kept.file, kept.content()?).ok().map(|open| open as Arc<dyn OpenRaw>)
     };
     let Ok(FoundEvents { events, rest: None, has_read_files, .. }) =
         state.pin_raw(&asked).find(&asked, 0, &opener, &|| false)
@@ -136,7 +136,7 @@ fn counted_by(
     };
     let mut prepared = state.prepare(&query);
     let opener = |kept: &tallymesh_storage::windows::KeptFile| {
-        open.open(&kept.file, kept.content().cloned()?).ok().map(|open| open as Arc<dyn OpenRaw>)
+        open.open(&kept.file, kept.content()?).ok().map(|open| open as Arc<dyn OpenRaw>)
     };
     assert!(prepared.open_events(None, &opener).is_empty());
     let answer = prepared.run(&|| false).expect("an answer");

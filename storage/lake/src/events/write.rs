@@ -1,4 +1,5 @@
-//! Writes raw events that are moved to history, as one file for each tenant and month.
+//! Writes raw events that are moved to history, as one file for each tenant and month. Among many
+//! events, the late ones get files of their own.
 
 use parquet::errors::ParquetError;
 use tallymesh_protocol::hash::ShardId;
@@ -19,7 +20,7 @@ use crate::write::{GROUP_ROWS, Written};
 
 /// Limit for the rows that are sorted together, in bytes. Highly repetitive texts can be a hundred
 /// times as large in memory as in their source.
-const GATHERED_BYTES_MAX: usize = 128 << 20;
+pub(super) const GATHERED_BYTES_MAX: usize = 128 << 20;
 /// Share of distinct ids above which a dictionary does not pay off.
 const DIFFER_MAX: f64 = 0.8;
 /// Room that is reserved for the properties of an event, and for the event in a file, in bytes.
@@ -29,6 +30,8 @@ const EVENT_BYTES_EXPECTED: usize = 64;
 const FETCHED_ROWS: usize = 64;
 /// Maximum number of events for which room is reserved.
 const EXPECTED_EVENTS_MAX: u64 = 1 << 18;
+/// Number of events from which late ones are kept apart. Smaller files are merged again anyway.
+const LATE_APART_EVENTS_MIN: usize = 1 << 14;
 
 /// Writes all selected events. `typing` provides the existing property columns, and collects the
 /// columns that are still missing.
@@ -42,8 +45,11 @@ pub fn write_events(
 ) -> Result<Vec<Written>, ParquetError> {
     let about = About { shard, applied_index: leaving.applied_index, packing: Packing::Small };
     let events = leaving.events_max().min(EXPECTED_EVENTS_MAX) as usize;
-    let gathering = Gathering::expecting(events, events * PROPERTIES_BYTES_EXPECTED);
-    let mut files = Files { about, typing, gathering, written: Vec::new(), failed: None };
+    let mut gathering = Gathering::expecting(events, events * PROPERTIES_BYTES_EXPECTED);
+    gathering.keeps_late_apart = events >= LATE_APART_EVENTS_MIN;
+    let bytes_max = GATHERED_BYTES_MAX;
+    let mut files =
+        Files { about, typing, gathering, bytes_max, written: Vec::new(), failed: None };
     let read = leaving.read_stored(&mut |event| files.add(|to| to.add_stored(event)));
     files.finish(read)
 }
@@ -63,8 +69,20 @@ pub(crate) fn write_some(
     is_wanted: impl Fn(&str) -> bool,
     read: impl FnOnce(Each<'_>) -> Result<(), ScanStopped>,
 ) -> Result<Vec<Written>, ParquetError> {
+    write_within(GATHERED_BYTES_MAX, about, typing, is_wanted, read)
+}
+
+/// Like [`write_some`]. A new file begins whenever the events take `bytes_max` in memory.
+pub(super) fn write_within(
+    bytes_max: usize,
+    about: About,
+    typing: &mut Typing,
+    is_wanted: impl Fn(&str) -> bool,
+    read: impl FnOnce(Each<'_>) -> Result<(), ScanStopped>,
+) -> Result<Vec<Written>, ParquetError> {
     let gathering = Gathering::default();
-    let mut files = Files { about, typing, gathering, written: Vec::new(), failed: None };
+    let mut files =
+        Files { about, typing, gathering, bytes_max, written: Vec::new(), failed: None };
     let read = read(&mut |key, event| {
         if is_wanted(key.tenant) { files.add(|to| to.add(key.tenant, event)) } else { Ok(()) }
     });
@@ -76,6 +94,7 @@ struct Files<'a> {
     about: About,
     typing: &'a mut Typing,
     gathering: Gathering,
+    bytes_max: usize,
     written: Vec<Written>,
     failed: Option<ParquetError>,
 }
@@ -83,8 +102,8 @@ struct Files<'a> {
 impl Files<'_> {
     fn add(&mut self, add: impl FnOnce(&mut Gathering) -> Option<()>) -> Result<(), ScanStopped> {
         add(&mut self.gathering).ok_or(ScanStopped::History)?;
-        if self.gathering.bytes() >= GATHERED_BYTES_MAX {
-            match write_all(std::mem::take(&mut self.gathering), self.about, self.typing) {
+        if self.gathering.bytes() >= self.bytes_max {
+            match write_all(self.gathering.take(), self.about, self.typing) {
                 Ok(some) => self.written.extend(some),
                 Err(error) => {
                     self.failed = Some(error);
@@ -112,8 +131,9 @@ fn write_all(
     typing: &mut Typing,
 ) -> Result<Vec<Written>, ParquetError> {
     let Gathering { mut files, shared, .. } = gathering;
-    files
-        .sort_unstable_by(|one, other| (&one.tenant, one.month).cmp(&(&other.tenant, other.month)));
+    files.sort_unstable_by(|one, other| {
+        (&one.tenant, one.month, one.are_late).cmp(&(&other.tenant, other.month, other.are_late))
+    });
     let (ranks, nothing) = (ranks(shared.texts()), Known::default());
     let mut written = Vec::with_capacity(files.len());
     for file in files {

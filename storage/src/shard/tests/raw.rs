@@ -7,9 +7,10 @@ use tallymesh_protocol::time::HOUR_MS;
 use super::*;
 use crate::disk::Disk;
 use crate::journeys::KnownRows;
-use crate::raw::FindStopped;
+use crate::raw::{FindStopped, RawEvent};
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::journeys::{Others, ShardRowsQuery};
 
@@ -409,6 +410,36 @@ fn many_raw_events_are_moved_in_several_steps() {
 }
 
 #[test]
+fn files_of_the_same_hour_are_moved_together_up_to_a_damaged_one() {
+    let (_, files) = simulated();
+    let mut state = configured(None);
+    // Each is too small to be joined with those before it when it is saved.
+    for (index, ids, arrived_ms) in [
+        (2, 0..270, BASE_MS),
+        (3, 270..360, BASE_MS + 1),
+        (4, 360..390, BASE_MS + HOUR_MS),
+        (5, 390..400, BASE_MS + HOUR_MS + 1),
+    ] {
+        state.apply(index, &batch(arrived_ms, ids)).expect("applies");
+        save(&mut state, &files);
+    }
+    let moved = |state: &ShardState, bytes_max: u64| {
+        let (mut leaving, mut events) = (state.leaving_raw(bytes_max).expect("some"), 0);
+        let mut count = |_: &KeyView<'_>, _: &RawEvent<'_>| {
+            events += 1;
+            Ok(())
+        };
+        assert_eq!(leaving.at_most(u64::MAX).and_then(|()| leaving.read(&mut count)), Ok(()));
+        assert_eq!(leaving.events_max(), events);
+        events
+    };
+    assert_eq!(moved(&state, 0), 390);
+    assert_eq!(moved(&state, state.raw.stats().bytes - 1), 270, "no more than necessary");
+    state.raw.lose_content(2);
+    assert_eq!(moved(&state, 0), 360);
+}
+
+#[test]
 fn repeated_events_of_a_batch_are_kept_once() {
     let (_, files) = simulated();
     let (mut state, mut model) = (ShardState::new(OPTIONS), Model::default());
@@ -480,7 +511,7 @@ fn a_merge_of_raw_files_only_applies_if_it_keeps_exactly_their_events() {
     assert_eq!(to_merge(&state, BASE_MS + HOUR_MS, ""), "2m");
 
     let days = tallymesh_protocol::replay::Days { from_ms: BASE_MS, to_ms: BASE_MS + DAY_MS };
-    state.windows.supersede_raw("default", &[days]);
+    state.windows.supersede_raw("default", &[days], None);
     assert_eq!(to_merge(&state, BASE_MS + HOUR_MS, ""), "", "they have to be rewritten first");
     assert_eq!(merge(&mut state, ["2", "m"], 3), "2m");
     state.apply(state.applied_index() + 1, &encode_tick(BASE_MS + 2 * DAY_MS)).expect("applies");

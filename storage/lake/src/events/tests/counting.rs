@@ -104,7 +104,8 @@ impl Shard {
         };
         let taken = DeletedEvents { numbers: Numbers::of(numbers), ids: Vec::new() }.encode();
         let (moves, files, parts) = (self.state.moves(), Vec::new(), Vec::new());
-        let swap = ReplayStep::Swap { tenant, metric, moves, files, parts, metrics: Vec::new() };
+        let (metrics, holders) = (Vec::new(), None);
+        let swap = ReplayStep::Swap { tenant, metric, moves, files, parts, metrics, holders };
         for (step, bytes) in [
             (ReplayStep::Begin(of), &[][..]),
             (ReplayStep::Take { piece: 0, days }, &taken),
@@ -135,7 +136,7 @@ impl Shard {
             allows_gaps: false,
         };
         let opener = |kept: &KeptFile| {
-            let open = self.open.open(&kept.file, kept.content().cloned()?).ok();
+            let open = self.open.open(&kept.file, kept.content()?).ok();
             open.map(|open| open as Arc<dyn OpenRaw>)
         };
         let mut prepared = self.state.prepare(&query);
@@ -384,4 +385,21 @@ fn many_small_files_or_a_few_large_ones_stay_open() {
     let is_over = |files: usize, bytes: usize| is_over_limits(std::iter::repeat_n(bytes, files));
     assert!(!is_over(100, 2 << 20) && !is_over(OPEN_FILES_MIN, OPEN_BYTES_MAX));
     assert!(is_over(OPEN_FILES_MAX + 1, 1) && is_over(OPEN_FILES_MIN + 1, OPEN_BYTES_MAX / 32));
+}
+
+#[test]
+fn late_events_do_not_widen_the_times_of_a_large_file() {
+    for (events, files) in [(100, vec![100]), (17_000, vec![16_983, 17])] {
+        let mut shard = Shard::new();
+        shard.now_ms = T0 + 3 * DAY_MS;
+        let now_ms = shard.now_ms;
+        let event = |n: i64| {
+            let time_ms = now_ms - if n % 1_000 == 0 { DAY_MS } else { n };
+            format!(r#"{{"event":"e","timestamp":{time_ms}}}"#)
+        };
+        shard.send("default", (0..events).map(event));
+        let written = shard.leave();
+        assert_eq!(written.iter().map(|written| written.file.events).collect::<Vec<_>>(), files);
+        assert_eq!(written[0].file.from_ms > now_ms - MINUTE_MS, files.len() > 1);
+    }
 }
