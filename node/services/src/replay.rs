@@ -9,6 +9,7 @@ pub mod begin;
 pub mod days;
 pub mod deletion;
 mod files;
+mod holders;
 pub mod order;
 mod read;
 pub mod unreadable_files;

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "lake")]
 mod archived;
+mod erasure;
 mod limits;
 #[cfg(feature = "lake")]
 mod postponed;

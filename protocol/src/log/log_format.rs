@@ -53,5 +53,8 @@ pub const FORMAT_LOST: u16 = 18;
 /// supports it.
 /// Files of raw events are merged from this format on.
 pub const FORMAT_JOURNEYS: u16 = 19;
+/// 20: a deletion names the files of raw events that have to be rewritten. Only proposed if all
+/// members run a build that supports it.
+pub const FORMAT_HOLDERS: u16 = 20;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_JOURNEYS;
+pub const FORMAT: u16 = FORMAT_HOLDERS;

@@ -19,7 +19,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::log_format::{FORMAT_ANEW, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_TAKEN};
+use super::log_format::{
+    FORMAT_ANEW, FORMAT_HOLDERS, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_TAKEN,
+};
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
 
@@ -150,6 +152,10 @@ pub enum ReplayStep {
         /// See [`ReplayOf::metrics`].
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         metrics: Vec<OfMetric>,
+        /// The files of raw events that may hold deleted events, and have to be rewritten. `None`
+        /// stands for all files with events of the same days.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        holders: Option<Vec<String>>,
     },
     /// Cancels the replay.
     GiveUp {
@@ -169,6 +175,8 @@ impl ReplayEntry {
     /// The first log format that supports this entry.
     pub fn format(&self) -> u16 {
         match &self.step {
+            // An older build would mark other files, and its state would differ.
+            ReplayStep::Swap { holders: Some(_), .. } => FORMAT_HOLDERS,
             ReplayStep::Begin(ReplayOf { metrics, .. }) | ReplayStep::Swap { metrics, .. }
                 if !metrics.is_empty() =>
             {
@@ -187,6 +195,31 @@ impl ReplayEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Entries with these texts exist in logs. Never edit them.
+    #[test]
+    fn a_swap_needs_format_20_only_if_it_names_holders() {
+        let of = |holders, format, rest: &str| {
+            let step = ReplayStep::Swap {
+                tenant: "t".into(),
+                metric: String::new(),
+                moves: 3,
+                files: Vec::new(),
+                parts: Vec::new(),
+                metrics: Vec::new(),
+                holders,
+            };
+            let entry = ReplayEntry { attempt: 1, step };
+            let start = r#"{"attempt":1,"step":{"swap":{"tenant":"t","metric":"","moves":3,"#;
+            let text = [start, rest].concat();
+            assert_eq!(serde_json::to_string(&entry).expect("writes"), text);
+            assert_eq!(serde_json::from_str::<ReplayEntry>(&text).expect("reads"), entry);
+            assert_eq!(entry.format(), format);
+        };
+        of(None, 13, r#""files":[]}}}"#);
+        of(Some(Vec::new()), 20, r#""files":[],"holders":[]}}}"#);
+        of(Some(vec!["a".into()]), 20, r#""files":[],"holders":["a"]}}}"#);
+    }
 
     #[test]
     fn days_of_a_replay_are_whole_and_ordered() {

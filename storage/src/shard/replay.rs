@@ -2,6 +2,7 @@
 //! new windows are built in a separate store and replace the old ones with a single log entry.
 //! Every answer therefore comes entirely from the old windows or entirely from the new ones.
 
+mod holders;
 mod save;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -14,6 +15,7 @@ use tallymesh_protocol::replay::deleted::DeletedEvents;
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep, is_within};
 use tallymesh_protocol::time::HOUR_MS;
 
+pub use holders::{Deletion, Holders};
 pub use save::{ReplaysManifest, ReplaysSave, SavedReplays};
 
 use super::apply::{PartKeys, hash_of};
@@ -205,10 +207,10 @@ impl ShardState {
                 running.pieces += u64::from(is_staged);
             }
             ReplayStep::Whole { pieces } => running.is_whole = pieces == running.pieces,
-            ReplayStep::Swap { moves, files, parts, .. }
+            ReplayStep::Swap { moves, files, parts, holders, .. }
                 if running.is_whole && moves == moves_now =>
             {
-                self.swap_in(index, &files, &parts)
+                self.swap_in(index, &files, &parts, holders.as_deref())
             }
             _ => {}
         }
@@ -268,7 +270,13 @@ impl ShardState {
     }
 
     /// Replaces the old windows by the new ones.
-    fn swap_in(&mut self, index: u64, files: &[String], parts: &[String]) {
+    fn swap_in(
+        &mut self,
+        index: u64,
+        files: &[String],
+        parts: &[String],
+        holders: Option<&[String]>,
+    ) {
         let Some(running) = &self.replays.running else { return };
         let superseded = Superseded { metrics: running.of.all(), days: running.of.days.clone() };
         if !self.windows.supersede(files, parts, superseded) {
@@ -302,7 +310,7 @@ impl ShardState {
                 // Users' events were erased, but the windows still count them.
                 self.raw.keep_counts(self.log_time_ms);
             }
-            self.windows.supersede_raw(&of.tenant, &taken_of);
+            self.windows.supersede_raw(&of.tenant, &taken_of, holders);
             // The old data stays on disk until the next snapshot.
             self.raw.went.replaced += 1;
         }

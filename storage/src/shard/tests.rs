@@ -5,6 +5,7 @@ mod changes;
 mod crash;
 mod deletions;
 mod history;
+mod holders;
 mod journeys;
 mod model;
 mod own_retention;

@@ -22,6 +22,7 @@ use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::journeys::WithRows;
 use tallymesh_storage::raw::PinnedRaw;
 use tallymesh_storage::shard::PinnedQuery;
+use tallymesh_storage::shard::replay::Holders;
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -56,6 +57,7 @@ pub enum ReplayError {
 /// A consistent view of a shard's events, taken at one log index.
 pub struct ShardEvents {
     pub shard: ShardId,
+    pub attempt: u64,
     pub raw: PinnedRaw,
     pub asked: ShardEventsQuery,
     /// Query for the number of counted events by day.
@@ -131,6 +133,7 @@ impl ShardEvents {
     /// Reads all events, sends the results to `pieces` one log entry at a time, and counts the
     /// events in `read`. If this fails, the entries must not be used, because days may be
     /// incomplete. If `again` is `None`, events are only deleted, so incomplete days do not matter.
+    /// Returns in which files it found events to delete.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -142,12 +145,19 @@ impl ShardEvents {
         history: &History,
         pieces: &mpsc::Sender<Piece>,
         read: &AtomicU64,
-    ) -> Result<(), ReplayError> {
-        let Self { shard, raw, asked, counted, first_ms, border, days, ahead_ms, takes } = self;
+    ) -> Result<Holders, ReplayError> {
+        let Self { shard, attempt, raw, asked, counted, first_ms, border, days, ahead_ms, takes } =
+            self;
         let waits = Handle::current();
         // The last file that was opened, with the reason why it could not be read.
         let last = RefCell::new(None);
+        // Files are read one after the other, so an event is from the file that was opened last.
+        let (holders, reading) = (RefCell::new(Holders::default()), RefCell::new(None));
         let open = |kept: &KeptFile| {
+            if takes.is_some() {
+                holders.borrow_mut().note(attempt, &kept.file, false);
+                *reading.borrow_mut() = Some(kept.file.clone());
+            }
             let opened = history
                 .open_raw(kept)
                 .map_or_else(|| waits.block_on(history.fetch_raw(router, kept)), Ok);
@@ -207,6 +217,9 @@ impl ShardEvents {
                 && goes(matcher, ids.takes, &raw.event, time_ms)
             {
                 numbers.push(raw.number);
+                if let Some(file) = reading.take() {
+                    holders.borrow_mut().note(attempt, &file, true);
+                }
                 taken_of.insert(Grain::Day.floor(time_ms));
                 if let Some(of) = ids.takes.with_rows.as_ref().filter(|of| of.has(raw.number)) {
                     rows.push_event(&asked.tenant, &raw.event, identities);
@@ -287,7 +300,7 @@ impl ShardEvents {
             return Err(ReplayError::Permanent(why));
         }
         if is_of_people {
-            return Ok(());
+            return Ok(holders.take());
         }
         // Raw events may have been deleted since the days were checked.
         let kept_since_ms = raw.kept_since_ms().unwrap_or(i64::MIN);
@@ -296,7 +309,7 @@ impl ShardEvents {
         let unsure: BTreeSet<i64> =
             starts().filter(|day_ms| kept_since_ms > day_ms.saturating_sub(ahead_ms)).collect();
         if unsure.is_empty() {
-            return Ok(());
+            return Ok(holders.take());
         }
         let windows = by_day(counted, router, history, &waits)?;
         let events_of = |day_ms: i64| {
@@ -310,7 +323,7 @@ impl ShardEvents {
                 "some raw events of {} were deleted meanwhile: start again without that day",
                 &rfc3339(day_ms)[..10]
             ))),
-            None => Ok(()),
+            None => Ok(holders.take()),
         }
     }
 }

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::days;
 use super::files::{FilesSeen, StaleFiles, files_of};
+use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{DeletionScan, Piece, ReplayError, ShardEvents};
 use super::unreadable_files::next_order;
@@ -50,6 +51,7 @@ pub struct Replays {
     history: Arc<History>,
     ids: Arc<IdGenerator>,
     files: FilesSeen,
+    holders: HoldersSeen,
 }
 
 impl From<Problem> for ReplayError {
@@ -60,7 +62,8 @@ impl From<Problem> for ReplayError {
 
 impl Replays {
     pub fn new(router: ShardRouter, history: Arc<History>, ids: Arc<IdGenerator>) -> Arc<Self> {
-        Arc::new(Self { router, history, ids, files: FilesSeen::default() })
+        let (files, holders) = (FilesSeen::default(), HoldersSeen::default());
+        Arc::new(Self { router, history, ids, files, holders })
     }
 
     /// Carries out orders until the node stops.
@@ -84,6 +87,9 @@ impl Replays {
     async fn run_next(&self) -> bool {
         let agreed = self.router.agreed();
         let running = order::running(agreed.state());
+        if running.is_empty() {
+            self.holders.clear();
+        }
         if agreed.state().documents.is_empty() || !self.router.knows_replays() {
             return true;
         }
@@ -214,6 +220,12 @@ impl Replays {
     /// Swaps the windows of all shards that this node leads. Called once every shard of the cluster
     /// is ready.
     async fn swap_all(&self, tenant: &Tenant, order: &Order, shards: &[ShardId]) {
+        // This may take a while, so it is done before the first swap and not between them.
+        for shard in shards {
+            if let Ok(Some(deletion)) = self.look(*shard, ShardState::deletion).await {
+                self.holders.examine(&self.router, &self.history, *shard, deletion).await;
+            }
+        }
         let (mut done, mut failure, mut waits) = (Vec::with_capacity(shards.len()), None, None);
         for shard in shards {
             match self.swap(tenant, order, *shard).await {
@@ -261,9 +273,10 @@ impl Replays {
                 state.replay_status(),
                 state.moves(),
                 files_of(state, &of, &days),
+                state.deletion(),
             )
         };
-        let (has_replayed, status, moves, kept) = self.look(shard, stands).await?;
+        let (has_replayed, status, moves, kept, deletion) = self.look(shard, stands).await?;
         let Some(status) =
             status.filter(|status| status.number == number && status.is_whole && !has_replayed)
         else {
@@ -281,9 +294,11 @@ impl Replays {
             .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
             .await?;
         let (tenant, metric, metrics) = named(tenant, order);
+        let holders =
+            deletion.and_then(|deletion| self.holders.names(&self.router, shard, &deletion));
         let entry = ReplayEntry {
             attempt: status.attempt,
-            step: ReplayStep::Swap { tenant, metric, moves, files, parts, metrics },
+            step: ReplayStep::Swap { tenant, metric, moves, files, parts, metrics, holders },
         };
         self.router.local().replay(shard, &entry, &[]).await?;
         self.done(shard, number).await
@@ -406,7 +421,9 @@ impl Replays {
                 self.record_progress(tenant, order, shard, share).await;
             }
         }
-        reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
+        let holders =
+            reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
+        self.holders.set(shard, holders);
         self.check_size(shard).await?;
         self.router
             .local()
@@ -528,6 +545,7 @@ impl Replays {
         });
         Ok(ShardEvents {
             shard,
+            attempt,
             raw,
             asked,
             counted,

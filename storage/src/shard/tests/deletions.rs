@@ -109,6 +109,7 @@ fn deleted_events_are_gone_everywhere_and_can_be_sent_again() {
         files: Vec::new(),
         parts: Vec::new(),
         metrics,
+        holders: None,
     };
     apply(&mut state, step(swap, &[]));
 

@@ -68,6 +68,7 @@ fn swap(state: &ShardState) -> ReplayStep {
         files: Vec::new(),
         parts: Vec::new(),
         metrics: Vec::new(),
+        holders: None,
     }
 }
 
@@ -257,6 +258,7 @@ fn entries_of_format_13_are_still_read_and_written() {
                 files: Vec::new(),
                 parts: Vec::new(),
                 metrics: Vec::new(),
+                holders: None,
             },
             &[],
         ),

@@ -55,6 +55,13 @@ impl KeptFile {
         self.superseded.is_empty()
     }
 
+    /// Whether the file belongs to the tenant, and its time range overlaps one of the days.
+    pub fn is_of_days(&self, tenant: &str, days: &[Days]) -> bool {
+        let file = &self.file;
+        file.tenant == tenant
+            && days.iter().any(|days| file.from_ms < days.to_ms && file.to_ms > days.from_ms)
+    }
+
     /// The superseded windows of a file with these keys.
     pub fn not_counted(&self, keys: &FileKeys) -> NotCounted<'_> {
         let of = |superseded: &Superseded| {
@@ -80,13 +87,13 @@ impl KeptFile {
 
 impl WindowStore {
     /// Marks files of raw events of a tenant and some days as containing deleted events, so that
-    /// they are rewritten.
-    pub fn supersede_raw(&mut self, tenant: &str, days: &[Days]) {
+    /// they are rewritten. If `holders` is given, only files with these names are marked.
+    pub fn supersede_raw(&mut self, tenant: &str, days: &[Days], holders: Option<&[String]>) {
         let superseded = Arc::new(Superseded { metrics: Vec::new(), days: days.to_vec() });
+        let holders: Option<BTreeSet<&String>> = holders.map(|names| names.iter().collect());
         let has_any = |kept: &&mut Arc<KeptFile>| {
-            let file = &kept.file;
-            file.tenant == tenant
-                && days.iter().any(|days| file.from_ms < days.to_ms && file.to_ms > days.from_ms)
+            kept.is_of_days(tenant, days)
+                && holders.as_ref().is_none_or(|names| names.contains(&kept.file.name))
         };
         self.history
             .raw

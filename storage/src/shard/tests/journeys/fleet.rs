@@ -366,6 +366,7 @@ impl Fleet {
             files: Vec::new(),
             parts: Vec::new(),
             metrics: Vec::new(),
+            holders: None,
         };
         self.replay(shard, swap, &[]);
         assert!(self.state(shard).has_replayed(deletion.number));
