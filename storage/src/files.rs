@@ -3,6 +3,7 @@
 
 mod held;
 mod incoming;
+mod on_demand;
 mod on_disk;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use held::HeldFiles;
 pub use incoming::ArrivingFile;
+pub use on_demand::OnDemandFile;
 pub use on_disk::{Commit, ShardFiles, ShardWriter};
 
 use crate::StorageError;
@@ -83,6 +85,12 @@ pub trait ImmutableFiles {
         let ranges = parts_within(whole.len(), file.bytes, parts)
             .map_err(|e| StorageError::io("map", &file.name, e))?;
         Ok(ranges.map(|range| whole.slice(range)).collect())
+    }
+
+    /// Returns a handle that maps a file only while it is read. The file stays readable through it
+    /// after a later snapshot has deleted it.
+    fn on_demand(&self, file: &FileRef) -> Arc<OnDemandFile> {
+        OnDemandFile::in_memory(file, self.read(file).ok())
     }
 
     /// Frees the pages that were read of mapped files. They are loaded again when they are needed.

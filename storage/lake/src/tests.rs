@@ -166,7 +166,7 @@ async fn store(shard: &mut Shard, lake: &Lake, now_ms: i64) -> usize {
     while let Some(kept) =
         shard.state.history_files().iter().find(|kept| !kept.is_stored()).cloned()
     {
-        let content = kept.content().expect("it is here").clone();
+        let content = kept.content().expect("it is here");
         match lake.put(&kept.file, content, None).await {
             Ok(()) => {
                 let what = Move::Store { name: kept.file.name.clone(), class: None };
@@ -183,7 +183,7 @@ fn open_here(open: &OpenFiles, lake: &Lake, kept: &KeptFile) -> Option<Arc<dyn O
     if let Some(open) = open.get(&kept.file.name) {
         return Some(open);
     }
-    let bytes = kept.content().cloned().or_else(|| lake.kept(&kept.file))?;
+    let bytes = kept.content().or_else(|| lake.kept(&kept.file))?;
     open.open(&kept.file, bytes).ok().map(|open| open as Arc<dyn OpenHistory>)
 }
 
@@ -483,6 +483,13 @@ fn a_listing_contains_the_files_of_a_shard() {
         named.sort_unstable();
         listed.sort_unstable();
         assert_eq!((listed, lake.list(ShardId(30)).await.expect("lists")), (named, Vec::new()));
+
+        let last = format!("z/{}-1.parquet", SHARD.0);
+        for name in [last.clone(), format!("z{last}")] {
+            lake.write(&name, Vec::new().into()).await.expect("writes");
+        }
+        let wanted = lake.list_where(SHARD, &|name| name.starts_with('z'), 1).await;
+        assert_eq!(wanted.expect("lists"), [last], "other files do not count towards the limit");
     });
 }
 

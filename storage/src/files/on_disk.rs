@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{FileRef, ImmutableFiles};
+use super::on_demand::{DELETED_FILES_MAX, Handles};
+use super::{FileRef, ImmutableFiles, OnDemandFile};
 use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt};
 use crate::{StorageError, fail_point};
 
@@ -28,6 +29,7 @@ pub(super) struct Shared {
     /// Number of the next file. Numbers are never reused.
     next: AtomicU64,
     pub(super) committed: Mutex<Committed>,
+    pub(super) handles: Handles,
 }
 
 #[derive(Default)]
@@ -105,7 +107,11 @@ impl ShardFiles {
         let behind =
             || names.iter().filter_map(|n| number_of(n)).max().map_or(0, |n| n.wrapping_add(1));
         let next = first.unwrap_or_else(behind);
-        let shared = Shared { next: AtomicU64::new(next), committed: Mutex::default() };
+        let shared = Shared {
+            next: AtomicU64::new(next),
+            committed: Mutex::default(),
+            handles: Handles::default(),
+        };
         Ok(Self { disk, dir: dir.into(), shared: Arc::new(shared) })
     }
 
@@ -187,6 +193,7 @@ impl ShardFiles {
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), StorageError> {
+        self.shared.handles.before_deletion(name, DELETED_FILES_MAX);
         let path = self.dir.join(name);
         match self.disk.remove(&path) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -300,6 +307,10 @@ impl ImmutableFiles for ShardFiles {
     fn map(&self, file: &FileRef, parts: &[(u64, u64)]) -> Result<Vec<Bytes>, StorageError> {
         let path = self.dir.join(&file.name);
         self.disk.read_parts(&path, file.bytes, parts).map_err(|e| StorageError::io("map", path, e))
+    }
+
+    fn on_demand(&self, file: &FileRef) -> Arc<OnDemandFile> {
+        self.shared.handles.get(&self.disk, &self.dir, file)
     }
 }
 
@@ -439,6 +450,10 @@ impl ImmutableFiles for ShardWriter {
 
     fn map(&self, file: &FileRef, parts: &[(u64, u64)]) -> Result<Vec<Bytes>, StorageError> {
         self.files.map(file, parts)
+    }
+
+    fn on_demand(&self, file: &FileRef) -> Arc<OnDemandFile> {
+        self.files.on_demand(file)
     }
 
     fn release_mapped(&self) {

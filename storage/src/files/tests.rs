@@ -220,3 +220,18 @@ fn files_stay_until_they_are_copied() {
     commit(&files, 4, &[]).expect("commits, and removes what it does not name");
     assert!(held.read_at(&third, 0, 1).is_err());
 }
+
+#[test]
+fn a_deleted_file_that_is_not_kept_on_demand_is_unreadable_but_not_damaged() {
+    let (disk, files) = simulated();
+    let (first, _) = commit(&files, 1, &[]).expect("commits");
+    let (second, _) = commit(&files, 2, &[&first]).expect("commits");
+    let (deleted, lost) = (files.on_demand(&first), files.on_demand(&second));
+    files.shared.handles.before_deletion(&first.name, 0);
+    commit(&files, 3, &[&second]).expect("commits");
+    assert_eq!((deleted.read(), deleted.crc32()), (None, Some(first.crc32)));
+    disk.remove(&Path::new(DIR).join(&second.name)).expect("removes");
+    assert_eq!((lost.read(), lost.crc32()), (None, None));
+    disk.put(&Path::new(DIR).join(&second.name), b"2");
+    assert_eq!(lost.read().expect("a failure is not remembered"), "2");
+}

@@ -247,7 +247,7 @@ impl ShardState {
         if is_oldest {
             Some(Ok(entry(Some(file.end), file.arrived_ms)))
         } else {
-            self.leaving_raw(0).map(|first| Err(Box::new(first)))
+            self.leaving_raw(0).map(|first| Err(Box::new(first.of_oldest_file())))
         }
     }
 

@@ -14,6 +14,7 @@
 mod key_use;
 mod keys;
 mod leaving;
+mod list;
 mod own_retention;
 mod small_raw;
 mod superseded;
@@ -34,10 +35,11 @@ pub use own_retention::OwnGone;
 pub use superseded::{NotCounted, Superseded};
 pub use view::{HistoryView, OpenHistory, Opener};
 
+use self::list::FileList;
 use super::partition::{Partition, pick_tier};
 use super::{HistoryStats, WindowStore, partition_span_ms, partition_start_ms};
 use crate::checksum;
-use crate::files::FileRef;
+use crate::files::OnDemandFile;
 
 /// Minimum number of files of one month for a merge.
 const MERGE_FILES_MIN: usize = 8;
@@ -51,8 +53,8 @@ const MERGES_MAX: u8 = 4;
 pub(super) enum Content {
     /// In memory, and not in a snapshot yet.
     New(Bytes),
-    /// In a file of this replica's snapshots. `None` if that cannot be read.
-    Saved(FileRef, Option<Bytes>),
+    /// In a file of this replica's snapshots.
+    Saved(Arc<OnDemandFile>),
     /// In the object store, with its storage class.
     Stored(Option<String>),
 }
@@ -68,19 +70,26 @@ pub struct KeptFile {
 }
 
 impl KeptFile {
-    /// The content, if this replica has it. It is not validated.
-    pub fn content(&self) -> Option<&Bytes> {
+    /// The content, if this replica has it and can read it. It is not validated. This may open a
+    /// file, so do not call it under the shard's lock; and the file stays mapped while the bytes
+    /// live, so do not keep those of all files.
+    pub fn content(&self) -> Option<Bytes> {
         match &self.content {
-            Content::New(bytes) => Some(bytes),
-            Content::Saved(_, bytes) => bytes.as_ref(),
+            Content::New(bytes) => Some(bytes.clone()),
+            Content::Saved(saved) => saved.read(),
             Content::Stored(_) => None,
         }
+    }
+
+    /// Whether [`Self::content`] may have failed although nothing is wrong with this replica.
+    pub fn is_excused(&self) -> bool {
+        matches!(&self.content, Content::Saved(saved) if saved.is_excused())
     }
 
     /// Name of the snapshot file with the content, if there is one.
     pub fn saved_as(&self) -> Option<&str> {
         match &self.content {
-            Content::Saved(file, _) => Some(&file.name),
+            Content::Saved(saved) => Some(&saved.file().name),
             Content::New(_) | Content::Stored(_) => None,
         }
     }
@@ -105,9 +114,9 @@ pub(super) struct History {
     /// Number of history changes (moves) applied so far.
     pub number: u64,
     /// Files of windows, in order of their creation.
-    pub files: Vec<Arc<KeptFile>>,
+    pub files: FileList,
     /// Files of raw events. They are managed in the same way, but queries for windows ignore them.
-    pub raw: Vec<Arc<KeptFile>>,
+    pub raw: FileList,
     /// Windows that were deleted before the end of their retention because the disk was full.
     pub evicted: u64,
     /// Windows that were deleted because of a metric's own, shorter retention.
@@ -128,24 +137,9 @@ impl History {
     /// Statistics of local files and of those in the object store, and the number of windows
     /// deleted for lack of space.
     pub fn stats(&self) -> (HistoryStats, HistoryStats, u64) {
-        let (here, stored) = stats_of(&self.files);
+        let (here, stored) = self.files.stats();
         (here, stored, self.evicted)
     }
-}
-
-fn stats_of(files: &[Arc<KeptFile>]) -> (HistoryStats, HistoryStats) {
-    let (mut here, mut stored) = <(HistoryStats, HistoryStats)>::default();
-    for kept in files {
-        let stats = if kept.is_stored() { &mut stored } else { &mut here };
-        stats.files += 1;
-        stats.bytes += kept.file.bytes;
-        stats.windows += kept.file.windows;
-        stats.events += kept.file.events;
-        stats.oldest_ms = Some(
-            stats.oldest_ms.map_or(kept.file.from_ms, |oldest_ms| oldest_ms.min(kept.file.from_ms)),
-        );
-    }
-    (here, stored)
 }
 
 /// A range of days whose windows of a grain are in history files.
@@ -206,7 +200,7 @@ impl WindowStore {
 
     /// Statistics of the files of raw events: local ones, and those in the object store.
     pub fn raw_file_stats(&self) -> (HistoryStats, HistoryStats) {
-        stats_of(&self.history.raw)
+        self.history.raw.stats()
     }
 
     /// Drops files whose events all arrived before `before_ms`. Returns how many of them were

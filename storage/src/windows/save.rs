@@ -5,18 +5,20 @@
 //! 16-aligned offsets. An `open` file is such a header (magic `TMWO`) and the rkyv archive of the
 //! open hours. Both rely on the length and CRC that [`ImmutableFiles`] checks.
 
+mod history;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use serde::{Deserialize, Serialize};
-use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 use tallymesh_protocol::weight::WEIGHT_MAX;
 
+use self::history::{HistoryManifest, load_history};
 use super::block::{BLOCK_ALIGN, Block, BlockError};
-use super::history::{Content, History, KeptFile, OwnGone, Superseded};
+use super::history::{Content, History};
 use super::partition::{Partition, Saved, Stored, pick_tier};
 use super::{ActiveHour, OpenRow, WindowSettings, WindowStore};
 use crate::files::{FileRef, ImmutableFiles};
@@ -63,41 +65,6 @@ pub struct WindowsManifest {
     /// The history files.
     #[serde(default, skip_serializing_if = "HistoryManifest::is_none")]
     pub history: HistoryManifest,
-}
-
-/// History files in the manifest; see [`super::history`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HistoryManifest {
-    /// Number of history changes (moves) applied so far.
-    pub number: u64,
-    pub files: Vec<HistoryRef>,
-    #[serde(default, rename = "given_up")]
-    pub evicted: u64,
-    #[serde(default, skip_serializing_if = "OwnGone::is_empty")]
-    pub own_gone: OwnGone,
-    /// Superseded windows. Files refer to them by position.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub superseded: Vec<Arc<Superseded>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HistoryRef {
-    pub file: HistoryFile,
-    /// The snapshot file with the content. `None` if it is in the object store.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub here: Option<FileRef>,
-    /// Storage class in the object store.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub class: Option<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub superseded: Vec<u32>,
-}
-
-impl HistoryManifest {
-    /// Whether nothing was ever moved to history. Older builds write no such section.
-    pub fn is_none(&self) -> bool {
-        self.number == 0
-    }
 }
 
 fn no_watermark() -> i64 {
@@ -225,12 +192,7 @@ impl WindowStore {
                 }
             }
         }
-        let all = self.history.files.iter_mut().chain(&mut self.history.raw);
-        for kept in all.filter(|kept| matches!(kept.content, Content::New(_))) {
-            if let Some(content) = saved.left.get(&kept.file.name) {
-                Arc::make_mut(kept).content = content.clone();
-            }
-        }
+        self.history.mark_saved(&saved.left);
         Replaced { _blocks: replaced }
     }
 
@@ -345,44 +307,6 @@ impl WindowStore {
     }
 }
 
-/// History files on this machine are mapped, and only read when they are needed. One that cannot be
-/// mapped does not stop the shard from counting.
-fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFiles) -> History {
-    let HistoryManifest { number, files: refs, evicted, own_gone, superseded: all } = manifest;
-    let kept = |HistoryRef { file, here, class, superseded }: &HistoryRef| {
-        let content = match here {
-            Some(here) => Content::Saved(here.clone(), map_history(here, files)),
-            None => Content::Stored(class.clone()),
-        };
-        let superseded =
-            superseded.iter().filter_map(|place| all.get(*place as usize)).cloned().collect();
-        Arc::new(KeptFile { file: file.clone(), content, superseded })
-    };
-    let (raw, files) = refs.iter().map(kept).partition(|kept| kept.file.is_raw());
-    History {
-        number: *number,
-        files,
-        raw,
-        evicted: *evicted,
-        own_gone: own_gone.clone().into(),
-        ..History::default()
-    }
-}
-
-fn map_history(file: &FileRef, files: &dyn ImmutableFiles) -> Option<Bytes> {
-    match files.map(file, &[(0, file.bytes)]) {
-        Ok(mut parts) => parts.pop(),
-        Err(error) => {
-            tracing::error!(
-                file = file.name,
-                %error,
-                "a history file cannot be read: queries of its time range fail on this node"
-            );
-            None
-        }
-    }
-}
-
 fn header(magic: [u8; 4], capacity: usize) -> AlignedVec<BLOCK_ALIGN> {
     let mut out = AlignedVec::with_capacity(HEADER_BYTES + capacity);
     out.extend_from_slice(&magic);
@@ -426,16 +350,6 @@ fn open_block(file: &FileRef, bytes: &Bytes, offset: u64, len: u64) -> Result<Bl
 }
 
 impl WindowsSave {
-    /// The history files of windows.
-    pub fn history_files(&self) -> &[Arc<KeptFile>] {
-        &self.history.files
-    }
-
-    /// The history files of raw events.
-    pub fn raw_files(&self) -> &[Arc<KeptFile>] {
-        &self.history.raw
-    }
-
     /// Returns a checksum of every bit of the state. Even the distribution of rows over blocks, and
     /// the order in which values were added, depend only on the sequence of calls.
     pub fn checksum(&self) -> u64 {
@@ -463,17 +377,7 @@ impl WindowsSave {
                 .chain(hour.rows.iter().flat_map(of_row))
                 .chain(hour.weights.iter().copied())
         });
-        let left = self.history.all().flat_map(|kept| {
-            let class = kept.class().map_or(0, |class| crc32fast::hash(class.as_bytes()));
-            let words = [
-                u64::from(crc32fast::hash(kept.file.sha256.as_bytes())),
-                u64::from(kept.is_stored()),
-                u64::from(class),
-            ];
-            words.into_iter().chain(kept.superseded.iter().map(|superseded| superseded.checksum()))
-        });
-        // Omitted if nothing was ever moved, so that the checksum matches that of older builds.
-        let left = left.chain((self.history.number > 0).then_some(self.history.number));
+        let left = self.history.checksum_words();
         checksum::of(
             [self.log_time_ms as u64, self.watermark_min_ms as u64]
                 .into_iter()
@@ -481,15 +385,6 @@ impl WindowsSave {
                 .chain(open)
                 .chain(left),
         )
-    }
-
-    /// Checksum of the content of all history files, which are read for it. `None` if there are
-    /// none.
-    pub fn history_checksum(&self) -> Option<u64> {
-        let here = self.history.all().filter(|kept| !kept.is_stored());
-        let contents = here
-            .map(|kept| kept.content().map_or(u64::MAX, |bytes| u64::from(crc32fast::hash(bytes))));
-        contents.fold(None, |sum, crc| Some(checksum::add(sum.unwrap_or(0), crc)))
     }
 
     /// Writes everything that is not on disk yet. Files with less than half of their content in use
@@ -536,14 +431,7 @@ impl WindowsSave {
         } else {
             Some(files.write("open", &encode_open(&self.open))?)
         };
-        let mut left = BTreeMap::new();
-        for kept in self.history.all() {
-            if let Content::New(bytes) = &kept.content {
-                let here = files.write("rollups", bytes)?;
-                let mapped = files.map(&here, &[(0, here.bytes)])?.pop();
-                left.insert(kept.file.name.clone(), Content::Saved(here, mapped));
-            }
-        }
+        let left = self.history.write(files)?;
         let manifest = self.manifest(&places, open, &left);
         Ok(SavedWindows { manifest, places, left })
     }
@@ -576,36 +464,7 @@ impl WindowsSave {
                 blocks,
             });
         }
-        let mut superseded: Vec<Arc<Superseded>> = Vec::new();
-        let mut place_of = |of: &Arc<Superseded>| {
-            let known = superseded.iter().position(|known| Arc::ptr_eq(known, of));
-            known.unwrap_or_else(|| {
-                superseded.push(of.clone());
-                superseded.len() - 1
-            }) as u32
-        };
-        let kept = self.history.all().map(|kept| {
-            let here = match left.get(&kept.file.name).unwrap_or(&kept.content) {
-                Content::Saved(here, _) => Some(here.clone()),
-                Content::New(_) | Content::Stored(_) => None,
-            };
-            let superseded = kept.superseded.iter().map(&mut place_of).collect();
-            HistoryRef {
-                file: kept.file.clone(),
-                here,
-                class: kept.class().map(str::to_owned),
-                superseded,
-            }
-        });
-        let kept: Vec<HistoryRef> = kept.collect();
-        let History { number, evicted, ref own_gone, .. } = self.history;
-        let history = HistoryManifest {
-            number,
-            files: kept,
-            evicted,
-            own_gone: OwnGone::clone(own_gone),
-            superseded,
-        };
+        let history = self.history.manifest(left);
         let (log_time_ms, watermark_min_ms) = (self.log_time_ms, self.watermark_min_ms);
         WindowsManifest {
             version: VERSION,

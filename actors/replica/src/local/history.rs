@@ -340,7 +340,7 @@ impl LocalShards {
 
     /// Reads a file of a shard on this node, for another node. The content is not verified.
     pub fn file_here(&self, name: &str) -> Option<Bytes> {
-        self.running().iter().find_map(|shard| file_of(shard, name)?.content().cloned())
+        self.running().iter().find_map(|shard| file_of(shard, name)?.content())
     }
 
     /// Returns the local shard that has a file with this name.

@@ -189,6 +189,7 @@ impl Health {
                 .into_iter()
                 .chain(clickhouse)
                 .chain(of_history(app))
+                .chain(app.router.local().too_many_files())
                 .chain(app.router.journey_warnings())
                 .chain(visitors)
                 .chain(app.backups.warning())

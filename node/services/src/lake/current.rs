@@ -412,12 +412,17 @@ impl Current {
     /// Reads a file, verifying its checksum only the first time.
     async fn content(&self, kept: &KeptFile) -> Result<Bytes, String> {
         let was_checked = self.checked.lock().contains(&kept.file.name);
-        let here =
-            || kept.content().cloned().or_else(|| self.history.store.as_ref()?.kept(&kept.file));
-        if let Some(content) = was_checked.then(here).flatten() {
+        let (own, history) = (kept.clone(), self.history.clone());
+        let read = move || own.content().or_else(|| history.store.as_ref()?.kept(&own.file));
+        let here = tokio::task::spawn_blocking(read).await.ok().flatten();
+        if let Some(content) = here.clone().filter(|_| was_checked) {
             return Ok(content);
         }
         let content = self.history.whole_content(&self.router, kept).await?;
+        // It may be another node's copy, and the one here is still damaged.
+        if here.is_some_and(|here| here != content) {
+            return Ok(content);
+        }
         let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();

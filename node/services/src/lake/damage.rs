@@ -74,7 +74,8 @@ impl History {
 }
 
 async fn elsewhere(others: &dyn OtherCopies, kept: &KeptFile) -> Option<Bytes> {
-    if kept.is_stored() {
+    // Using another copy has this replica rebuilt.
+    if kept.is_stored() || kept.is_excused() {
         return None;
     }
     let found = others.copy_elsewhere(&kept.file.name, &|bytes| is_whole(&kept.file, bytes)).await;

@@ -62,9 +62,7 @@ impl Replicas {
 }
 
 fn opened(kept: &KeptFile) -> Arc<crate::read::ParquetHistory> {
-    OpenFiles::default()
-        .open(&kept.file, kept.content().expect("it is here").clone())
-        .expect("opens")
+    OpenFiles::default().open(&kept.file, kept.content().expect("it is here")).expect("opens")
 }
 
 /// Returns the names of the files that contain windows of the metric, and for each file whether it
@@ -179,6 +177,7 @@ fn recomputed_windows_replace_those_in_files_at_one_log_entry() {
                     files: Vec::new(),
                     parts,
                     metrics: Vec::new(),
+                    holders: None,
                 },
                 &[],
             );

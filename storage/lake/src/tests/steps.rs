@@ -18,7 +18,7 @@ async fn merged(shard: &Shard, lake: &Lake) -> Option<Proposal> {
     let mut inputs = Vec::new();
     for kept in &files {
         let bytes = match kept.content() {
-            Some(content) => content.clone(),
+            Some(content) => content,
             None => lake.fetch(&kept.file).await.ok()?,
         };
         inputs.push(open.open(&kept.file, bytes).expect("it was checked"));
@@ -42,7 +42,7 @@ async fn propose(shard: &Shard, lake: &Lake) -> Option<Proposal> {
         return Some((leaving.entry(files), contents));
     }
     let kept = shard.state.history_files().iter().find(|kept| !kept.is_stored())?.clone();
-    lake.put(&kept.file, kept.content()?.clone(), None).await.ok()?;
+    lake.put(&kept.file, kept.content()?, None).await.ok()?;
     let what = Move::Store { name: kept.file.name.clone(), class: None };
     Some((HistoryEntry { number: shard.state.moves(), what }, Vec::new()))
 }

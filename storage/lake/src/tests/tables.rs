@@ -42,7 +42,7 @@ impl Copied {
         }
         let mut counts = Counts::new();
         let kept = held.files("default");
-        let kept = kept.iter().map(|kept| kept.content().expect("it is here").clone());
+        let kept = kept.iter().map(|kept| kept.content().expect("it is here"));
         let copied = self.copies.files().map(|file| self.contents[&file.name].clone().into());
         for content in kept.chain(copied) {
             let file = ParquetHistory::open("a file", content).expect("opens");

@@ -49,11 +49,10 @@ pub struct Store(RefCell<BTreeMap<String, Arc<Listed>>>);
 
 impl Store {
     pub fn open(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
-        assert!(
-            kept.is_stored()
-                || kept.content().is_some_and(|content| **content == *kept.file.name.as_bytes()),
-            "its content is its name"
-        );
+        // A real reader refuses a damaged file, too.
+        if !kept.is_stored() && kept.content().expect("it is here") != kept.file.name {
+            return None;
+        }
         self.0.borrow().get(&kept.file.name).map(|file| file.clone() as Arc<dyn OpenHistory>)
     }
 

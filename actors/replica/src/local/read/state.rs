@@ -58,6 +58,12 @@ impl LocalShards {
         self.look_as(cluster, shard, deadline, cluster.is_led_elsewhere(shard), look).await
     }
 
+    /// Reads the state of a replica on this node as it is, however far it lags. This needs no
+    /// leader. `None` if the node has no running replica of the shard.
+    pub fn glance<T>(&self, shard: ShardId, look: impl FnOnce(&ShardState) -> T) -> Option<T> {
+        Some(look(&self.shard(shard)?.parts.state.read().state))
+    }
+
     async fn look_as<T: Send + 'static>(
         &self,
         cluster: &dyn ClusterContext,

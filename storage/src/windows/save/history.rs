@@ -1,0 +1,175 @@
+//! History files in a snapshot. The manifest lists all of them, and each one that is not in the
+//! object store is a file of the snapshot.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tallymesh_protocol::history::HistoryFile;
+
+use super::WindowsSave;
+use crate::files::{FileRef, ImmutableFiles};
+use crate::windows::history::{Content, History, KeptFile, OwnGone, Superseded};
+use crate::{StorageError, checksum};
+
+/// History files in the manifest; see [`crate::windows::history`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryManifest {
+    /// Number of history changes (moves) applied so far.
+    pub number: u64,
+    pub files: Vec<HistoryRef>,
+    #[serde(default, rename = "given_up")]
+    pub evicted: u64,
+    #[serde(default, skip_serializing_if = "OwnGone::is_empty")]
+    pub own_gone: OwnGone,
+    /// Superseded windows. Files refer to them by position.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub superseded: Vec<Arc<Superseded>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryRef {
+    pub file: HistoryFile,
+    /// The snapshot file with the content. `None` if it is in the object store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub here: Option<FileRef>,
+    /// Storage class in the object store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub superseded: Vec<u32>,
+}
+
+impl HistoryManifest {
+    /// Whether nothing was ever moved to history. Older builds write no such section.
+    pub fn is_none(&self) -> bool {
+        self.number == 0
+    }
+}
+
+/// The files are not opened here, so one that cannot be read does not stop the shard from counting.
+pub(super) fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFiles) -> History {
+    let HistoryManifest { number, files: refs, evicted, own_gone, superseded: all } = manifest;
+    let kept = |HistoryRef { file, here, class, superseded }: &HistoryRef| {
+        let content = match here {
+            Some(here) => Content::Saved(files.on_demand(here)),
+            None => Content::Stored(class.clone()),
+        };
+        let superseded =
+            superseded.iter().filter_map(|place| all.get(*place as usize)).cloned().collect();
+        Arc::new(KeptFile { file: file.clone(), content, superseded })
+    };
+    let (raw, files): (Vec<_>, Vec<_>) = refs.iter().map(kept).partition(|kept| kept.file.is_raw());
+    History {
+        number: *number,
+        files: files.into(),
+        raw: raw.into(),
+        evicted: *evicted,
+        own_gone: own_gone.clone().into(),
+        ..History::default()
+    }
+}
+
+impl History {
+    /// Writes the files that are only in memory. Returns where they are now, by name.
+    pub(super) fn write(
+        &self,
+        files: &mut dyn ImmutableFiles,
+    ) -> Result<BTreeMap<String, Content>, StorageError> {
+        let mut left = BTreeMap::new();
+        for kept in self.all() {
+            if let Content::New(bytes) = &kept.content {
+                let here = files.write("rollups", bytes)?;
+                left.insert(kept.file.name.clone(), Content::Saved(files.on_demand(&here)));
+            }
+        }
+        Ok(left)
+    }
+
+    /// Reads the files that [`Self::write`] wrote from the disk from now on.
+    pub(super) fn mark_saved(&mut self, left: &BTreeMap<String, Content>) {
+        if left.is_empty() {
+            return;
+        }
+        let all = self.files.iter_mut().chain(&mut self.raw);
+        for kept in all.filter(|kept| matches!(kept.content, Content::New(_))) {
+            if let Some(content) = left.get(&kept.file.name) {
+                Arc::make_mut(kept).content = content.clone();
+            }
+        }
+    }
+
+    /// What the checksum of the state covers of the history.
+    pub(super) fn checksum_words(&self) -> impl Iterator<Item = u64> {
+        let left = self.all().flat_map(|kept| {
+            let class = kept.class().map_or(0, |class| crc32fast::hash(class.as_bytes()));
+            let words = [
+                u64::from(crc32fast::hash(kept.file.sha256.as_bytes())),
+                u64::from(kept.is_stored()),
+                u64::from(class),
+            ];
+            words.into_iter().chain(kept.superseded.iter().map(|superseded| superseded.checksum()))
+        });
+        // Omitted if nothing was ever moved, so that the checksum matches that of older builds.
+        left.chain((self.number > 0).then_some(self.number))
+    }
+
+    pub(super) fn manifest(&self, left: &BTreeMap<String, Content>) -> HistoryManifest {
+        let mut superseded: Vec<Arc<Superseded>> = Vec::new();
+        let mut place_of = |of: &Arc<Superseded>| {
+            let known = superseded.iter().position(|known| Arc::ptr_eq(known, of));
+            known.unwrap_or_else(|| {
+                superseded.push(of.clone());
+                superseded.len() - 1
+            }) as u32
+        };
+        let kept = self.all().map(|kept| {
+            let here = match left.get(&kept.file.name).unwrap_or(&kept.content) {
+                Content::Saved(here) => Some(here.file().clone()),
+                Content::New(_) | Content::Stored(_) => None,
+            };
+            let superseded = kept.superseded.iter().map(&mut place_of).collect();
+            HistoryRef {
+                file: kept.file.clone(),
+                here,
+                class: kept.class().map(str::to_owned),
+                superseded,
+            }
+        });
+        let kept: Vec<HistoryRef> = kept.collect();
+        let History { number, evicted, ref own_gone, .. } = *self;
+        HistoryManifest {
+            number,
+            files: kept,
+            evicted,
+            own_gone: OwnGone::clone(own_gone),
+            superseded,
+        }
+    }
+}
+
+impl WindowsSave {
+    /// The history files of windows.
+    pub fn history_files(&self) -> &[Arc<KeptFile>] {
+        &self.history.files
+    }
+
+    /// The history files of raw events.
+    pub fn raw_files(&self) -> &[Arc<KeptFile>] {
+        &self.history.raw
+    }
+
+    /// Checksum of the content of all history files, which are read for it. `None` if there are
+    /// none.
+    pub fn history_checksum(&self) -> Option<u64> {
+        let contents = self.history.all().filter_map(|kept| match &kept.content {
+            Content::New(bytes) => Some(u64::from(crc32fast::hash(bytes))),
+            Content::Saved(saved) => Some(saved.crc32().map_or(u64::MAX, u64::from)),
+            Content::Stored(_) => None,
+        });
+        contents.fold(None, |sum, crc| Some(checksum::add(sum.unwrap_or(0), crc)))
+    }
+}

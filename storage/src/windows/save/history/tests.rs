@@ -1,0 +1,114 @@
+use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::history::{HistoryEntry, Move};
+use tallymesh_protocol::time::{DAY_MS, Grain};
+
+use super::*;
+use crate::disk::{PARTS_MAPPED_BYTES_ABOVE, RealDisk};
+use crate::files::ShardFiles;
+use crate::shard::{ShardOptions, ShardState};
+
+const NOW_MS: i64 = 1_767_225_600_000;
+const OPTIONS: ShardOptions = ShardOptions { dedup_memory_bytes_max: 1 << 20 };
+
+fn file(name: &str, bytes: u64) -> HistoryFile {
+    HistoryFile {
+        tenant: "default".to_owned(),
+        grain: Grain::Day,
+        from_ms: NOW_MS,
+        to_ms: NOW_MS + DAY_MS,
+        name: name.to_owned(),
+        bytes,
+        sha256: "ab".repeat(32),
+        windows: 1,
+        events: 64_000,
+        merges: 0,
+        arrived_ms: None,
+    }
+}
+
+fn apply(state: &mut ShardState, what: Move, contents: &[Vec<u8>]) {
+    let entry = HistoryEntry { number: state.moves(), what };
+    state.apply(entry.number + 1, &encode_history(NOW_MS, &entry, contents)).expect("applies");
+    assert_eq!(state.moves(), entry.number + 1);
+}
+
+fn add(state: &mut ShardState, name: &str, content: &[u8]) {
+    let file = file(name, content.len() as u64);
+    apply(state, Move::Merge { names: Vec::new(), file }, &[content.to_vec()]);
+}
+
+fn save(state: &mut ShardState, files: &ShardFiles) {
+    let saved = state.save_plan().write(files, b"").expect("saves");
+    state.mark_saved(&saved);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_history_file_is_mapped_only_while_it_is_read_and_outlives_its_deletion() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
+    let mappings = || {
+        let all = std::fs::read_to_string("/proc/self/maps").expect("reads");
+        all.matches(dir.path().join("rollups").to_str().expect("is text")).count()
+    };
+    let content = vec![7; PARTS_MAPPED_BYTES_ABOVE as usize + 1];
+    let mut state = ShardState::new(OPTIONS);
+    add(&mut state, "default/1d/0-1.parquet", &content);
+    add(&mut state, "default/1d/0-2.parquet", &content);
+    let checksum = state.save_plan().checksum_of_all();
+    save(&mut state, &files);
+    assert_eq!(mappings(), 0, "after a snapshot");
+    drop(state);
+    let (mut state, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
+    assert_eq!(state.save_plan().checksum_of_all(), checksum);
+    assert_eq!(mappings(), 0, "after a start");
+
+    let kept = state.history_files()[0].clone();
+    let readers = [kept.content(), kept.content()];
+    assert_eq!(mappings(), 1, "readers share a mapping");
+    drop(readers);
+    assert_eq!(mappings(), 0, "after reading");
+
+    let path = dir.path().join(kept.saved_as().expect("was saved"));
+    for name in ["default/1d/0-1.parquet", "default/1d/0-2.parquet"] {
+        apply(&mut state, Move::Store { name: name.to_owned(), class: None }, &[]);
+    }
+    save(&mut state, &files);
+    assert!(!path.exists());
+    assert_eq!(mappings(), 1, "only the file that somebody holds");
+    assert!(kept.content().is_some_and(|bytes| bytes == content));
+    drop(kept);
+    assert_eq!(mappings(), 0, "after the last holder");
+}
+
+#[test]
+fn totals_of_history_files_follow_every_change() {
+    let mut state = ShardState::new(OPTIONS);
+    let bytes = |state: &ShardState| {
+        let stats = state.stats().windows;
+        (stats.here.bytes, stats.stored.bytes)
+    };
+    assert_eq!(bytes(&state), (0, 0));
+    let [one, other] = ["default/1d/0-1.parquet", "default/1d/0-2.parquet"];
+    add(&mut state, one, b"1");
+    add(&mut state, other, b"22");
+    assert_eq!(bytes(&state), (3, 0));
+    let before = state.save_plan();
+    let checksum = before.checksum();
+    apply(&mut state, Move::Store { name: one.to_owned(), class: None }, &[]);
+    assert_eq!(bytes(&state), (2, 1));
+    apply(&mut state, Move::Rewrite { name: other.to_owned(), file: None }, &[]);
+    assert_eq!(bytes(&state), (0, 1));
+    assert_eq!(before.checksum(), checksum, "a copy does not change");
+}
+
+/// The documented limit on the files of a shard follows from this size.
+#[test]
+fn a_history_file_takes_about_390_bytes_of_the_manifest() {
+    let name = "default/events/data/month=2026-01/10-12345678-0123456789abcdef.parquet";
+    let file = HistoryFile { arrived_ms: Some(NOW_MS), ..file(name, 2_800_000) };
+    let here = FileRef { name: format!("rollups-{:016x}", 1), bytes: file.bytes, crc32: u32::MAX };
+    let entry = HistoryRef { file, here: Some(here), class: None, superseded: Vec::new() };
+    let bytes = serde_json::to_vec(&entry).expect("encodes").len();
+    assert!((380..=400).contains(&bytes), "{bytes} bytes");
+}
