@@ -5,7 +5,9 @@
 //! delete files: only the list of current files changes.
 
 mod avro;
+mod changes;
 mod columns;
+mod groups;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +21,7 @@ use tallymesh_storage::shard::held::TableOf;
 use crate::events::columns::PropertyColumns;
 use crate::{digest, events, schema};
 use avro::Record;
+pub use changes::PartChanges;
 
 /// Time for which old snapshots of a table stay readable, in milliseconds.
 pub const SNAPSHOTS_KEPT_MS: i64 = 3_600_000;
@@ -109,7 +112,7 @@ pub struct ShardPart {
     pub own_columns: usize,
 }
 
-/// The list of a shard's files, as it was written.
+/// A list of some of a shard's files, as it was written.
 struct Manifest {
     files: Vec<DataFile>,
     name: String,
@@ -127,7 +130,9 @@ pub struct Table {
     /// the number of property columns.
     columns: Value,
     own_columns: usize,
-    manifests: BTreeMap<u16, Manifest>,
+    /// The manifests of the newest snapshot, by shard. Only these are used again: older ones may
+    /// have been deleted.
+    manifests: BTreeMap<u16, Vec<Manifest>>,
     /// Snapshots with their time in UTC milliseconds, oldest first.
     snapshots: Vec<(i64, Value)>,
     version: i64,
@@ -184,32 +189,38 @@ impl Table {
     ) -> Option<Publication> {
         // Another node may have used new columns before this one heard of them.
         let is_wider = self.widen(own);
-        let has_same = |part: &ShardPart| {
-            self.manifests.get(&part.shard).is_some_and(|manifest| manifest.files == part.files)
-        };
-        if !is_wider && parts.len() == self.manifests.len() && parts.iter().all(has_same) {
-            return None;
-        }
         // Derived from the clock, so that file names stay unique whichever node publishes.
         let version = (now_ms / 1_000).max(self.version + 1);
+        let mut before = std::mem::take(&mut self.manifests);
+        let mut has_changed = is_wider || parts.len() != before.len();
         let mut files = Vec::new();
-        for part in parts.iter().filter(|part| !has_same(part)).collect::<Vec<_>>() {
-            let bytes = self.manifest(&part.files, version);
-            let name = format!("metadata/m{}-{}.avro", part.shard, &digest(&bytes)[..16]);
-            let manifest = Manifest {
-                files: part.files.clone(),
-                name: name.clone(),
-                bytes: bytes.len(),
-                version,
-            };
-            self.manifests.insert(part.shard, manifest);
-            files.push((name, bytes));
+        for part in parts {
+            has_changed |= !before.contains_key(&part.shard);
+            let mut unused = before.remove(&part.shard).unwrap_or_default();
+            let mut manifests = Vec::new();
+            for group in groups::groups(&part.files) {
+                let has_same = |old: &Manifest| old.files.iter().eq(group.iter().copied());
+                if let Some(position) = unused.iter().position(has_same) {
+                    manifests.push(unused.swap_remove(position));
+                    continue;
+                }
+                let group: Vec<DataFile> = group.into_iter().cloned().collect();
+                let content = self.manifest(&group, version);
+                let name = format!("metadata/m{}-{}.avro", part.shard, &digest(&content)[..16]);
+                let bytes = content.len();
+                manifests.push(Manifest { files: group, name: name.clone(), bytes, version });
+                files.push((name, content));
+            }
+            has_changed |= !unused.is_empty();
+            self.manifests.insert(part.shard, manifests);
         }
-        self.manifests.retain(|shard, _| parts.iter().any(|part| part.shard == *shard));
+        if !has_changed && files.is_empty() {
+            return None;
+        }
         let list = self.list(version);
         let list_name = format!("metadata/snap-{version}-{}.avro", &digest(&list)[..16]);
         files.push((list_name.clone(), list));
-        let all = || self.manifests.values().flat_map(|manifest| &manifest.files);
+        let all = || self.manifests.values().flatten().flat_map(|manifest| &manifest.files);
         let (rows, data_files) = (all().map(|file| file.rows).sum(), all().count() as u64);
         let now_ms = now_ms.saturating_sub(SAID_OLDER_MS);
         let time_ms = self.snapshots.last().map_or(now_ms, |(last_ms, _)| now_ms.max(last_ms + 1));
@@ -223,7 +234,7 @@ impl Table {
         self.snapshots.push((time_ms, snapshot));
         self.version = version;
         let metadata_name = format!("metadata/v{version}.metadata.json");
-        let manifests = self.manifests.values().map(|manifest| manifest.name.clone());
+        let manifests = self.manifests.values().flatten().map(|manifest| manifest.name.clone());
         let needs = manifests.chain([list_name, metadata_name.clone()]).collect();
         Some(Publication {
             version,
@@ -294,12 +305,7 @@ impl Table {
             record.number(0);
             record
         };
-        let records: Vec<Record> = self
-            .manifests
-            .values()
-            .filter(|manifest| !manifest.files.is_empty())
-            .map(entry)
-            .collect();
+        let records: Vec<Record> = self.manifests.values().flatten().map(entry).collect();
         let version = version.to_string();
         avro::file(
             MANIFEST,

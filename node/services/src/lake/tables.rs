@@ -7,17 +7,20 @@
 //! first shard combines them.
 
 mod audit;
+mod busy;
 pub(super) mod part;
 mod shared;
 pub mod storage;
 mod sweep;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -32,6 +35,8 @@ use tokio::time::Instant;
 
 use super::{History, led};
 use crate::config::tables::TableName;
+use busy::Pulse;
+use shared::FileList;
 use storage::TableStorage;
 use sweep::Sweeper;
 
@@ -39,8 +44,13 @@ use sweep::Sweeper;
 const TICK: Duration = Duration::from_secs(1);
 /// How often a table is updated.
 const PUBLISH_EVERY_MS: i64 = 60_000;
-/// Updates may take at most 1/N of the time, where N is this value.
+/// Updates are spaced out to take 1/N of the time, where N is this value.
 const WORK_SHARE: i64 = 20;
+/// Maximum time between the starts of two updates. An update copies what has arrived since the last
+/// one, so at high rates a longer pause saves nothing, and only leads to a still longer one.
+const PUBLISH_EVERY_MS_MAX: i64 = 2 * PUBLISH_EVERY_MS;
+/// Maximum number of metadata files that are written at the same time.
+const WRITES_MAX: usize = 8;
 /// A table is kept up to date for this long after the last request.
 const ASKED_MS: i64 = 3_600_000;
 /// Pause after a failure.
@@ -68,6 +78,9 @@ pub struct Published {
     pub rows: u64,
     /// When the table was last confirmed to be up to date, UTC milliseconds.
     pub checked_ms: i64,
+    /// The member that combined the parts. Only builds that accept parts as changes write this.
+    #[serde(default)]
+    pub combiner: Option<u64>,
 }
 
 /// State of a table, for operators.
@@ -119,11 +132,18 @@ impl PublishError {
     }
 }
 
+/// Time from the start of an update that took `work_ms` to the start of the next.
+fn interval_ms(work_ms: i64) -> i64 {
+    work_ms.saturating_mul(WORK_SHARE).clamp(PUBLISH_EVERY_MS, PUBLISH_EVERY_MS_MAX)
+}
+
 /// State of the publisher. All of it can be rebuilt after a failure.
 #[derive(Default)]
 struct PublisherState {
     copies: BTreeMap<(TableName, ShardId), Copies>,
     tables: BTreeMap<TableName, Table>,
+    /// The list that each shard's part was last written or read as a change to.
+    lists: BTreeMap<(TableName, ShardId), FileList>,
     /// Files that belong to each table at present.
     needed: BTreeMap<TableName, BTreeSet<String>>,
     /// Whether a client is waiting for the table that is being written. If so, the publisher does
@@ -280,6 +300,7 @@ impl Tables {
     /// Keeps tables up to date until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let (mut work, mut sweeper) = (PublisherState::default(), Sweeper::default());
+        let mut pulse = Pulse::default();
         loop {
             let pause = async {
                 tokio::select! {
@@ -293,17 +314,23 @@ impl Tables {
                 return;
             }
             while let Some(audit) = self.next_audit() {
-                if context.wait(self.run_audit(&mut work, audit)).await.is_none() {
+                let audit = Box::pin(self.run_audit(&mut work, audit));
+                if context.wait(self.busy_with(&mut pulse, audit)).await.is_none() {
                     return;
                 }
             }
-            while let Some(name) = self.next_due(&mut work) {
+            // One table at a time: at high rates there may always be one that is due, and requests
+            // and sweeps need their turn.
+            if let Some(name) = self.next_due(&mut work) {
                 let (began_ms, began) = (self.router.clock().wall_ms(), Instant::now());
-                let Some(outcome) = context.wait(self.update(&mut work, &name, began_ms)).await
-                else {
+                let update = Box::pin(self.update(&mut work, &name, began_ms));
+                let Some(outcome) = context.wait(self.busy_with(&mut pulse, update)).await else {
                     return;
                 };
                 self.record_outcome(&name, began_ms, began.elapsed(), outcome);
+                self.wake.notify_one();
+            } else {
+                pulse.rest();
             }
             if context.wait(self.sweep(&mut sweeper, &work)).await.is_none() {
                 return;
@@ -322,11 +349,16 @@ impl Tables {
         work.copies.retain(|(name, _), _| all.contains_key(name));
         work.tables.retain(|name, _| all.contains_key(name));
         work.needed.retain(|name, _| all.contains_key(name));
-        // Tables that clients wait for come first.
+        work.lists.retain(|(name, _), _| all.contains_key(name));
+        let is_awaited = |known: &TableState| {
+            now_ms.saturating_sub(known.awaited_ms) < LOAD_TIME_MAX.as_millis() as i64
+        };
+        // Tables that clients wait for come first, then the one that has been due for longest.
         let due = all.iter().filter(|(_, known)| known.next_ms <= now_ms);
-        let (name, known) = due.max_by_key(|(_, known)| known.awaited_ms)?;
-        work.is_awaited =
-            now_ms.saturating_sub(known.awaited_ms) < LOAD_TIME_MAX.as_millis() as i64;
+        let (name, known) = due.max_by_key(|(_, known)| {
+            (is_awaited(known).then_some(known.awaited_ms), Reverse(known.next_ms))
+        })?;
+        work.is_awaited = is_awaited(known);
         Some(name.clone())
     }
 
@@ -345,7 +377,7 @@ impl Tables {
                     // duration of the first is ignored.
                     let work_ms =
                         if known.published.is_some() { took.as_millis() as i64 } else { 0 };
-                    let wait_ms = PUBLISH_EVERY_MS.max(work_ms * WORK_SHARE);
+                    let wait_ms = interval_ms(work_ms);
                     known.next_ms =
                         began_ms.saturating_add(wait_ms).max(now_ms + TICK.as_millis() as i64);
                     known.good_until_ms =
@@ -402,6 +434,11 @@ impl Tables {
         // If another node led the shard for a while, it made copies of its own, and the older ones
         // may be deleted.
         work.copies.retain(|(_, shard), _| !is_shared || led.contains(shard));
+        let is_combined_elsewhere = is_shared && !led.contains(&ShardId(0));
+        if is_combined_elsewhere {
+            // The other node deletes the manifests of this one, so they cannot be used again.
+            work.tables.clear();
+        }
         let (mut parts, mut elsewhere) = (Vec::new(), Vec::new());
         for shard in (0..self.router.shards()).map(ShardId) {
             if is_shared && !led.contains(&shard) {
@@ -410,12 +447,18 @@ impl Tables {
                 parts.push(self.part(work, name, shard).await?);
             }
         }
-        if is_shared && !led.contains(&ShardId(0)) {
-            self.submit_parts(name, &parts, now_ms).await?;
-            return self.published_elsewhere(name, now_ms).await;
+        if is_combined_elsewhere {
+            let published = self.published_elsewhere(name, now_ms).await;
+            // A node of an older build, which needs whole parts, may have taken over since.
+            let combiner = published.as_ref().ok().and_then(|published| published.combiner);
+            let accepts_changes = combiner.is_some() && combiner == self.combiner();
+            for part in parts {
+                self.submit_part(work, name, part, now_ms, accepts_changes).await?;
+            }
+            return published;
         }
         for shard in elsewhere {
-            parts.push(self.submitted_part(name, shard, now_ms).await?);
+            parts.push(self.submitted_part(work, name, shard, now_ms).await?);
         }
         parts.sort_unstable_by_key(|part| part.shard);
         // Clients refuse files with columns that the table does not have.
@@ -450,6 +493,7 @@ impl Tables {
                 location: last.location.clone(),
                 metadata: last.metadata.clone(),
                 checked_ms: now_ms,
+                combiner: self.router.cluster().map(|cluster| cluster.me()),
                 ..*last
             };
             if self.is_shared() {
@@ -485,8 +529,14 @@ impl Tables {
     ) -> Result<(Published, Vec<String>), String> {
         let folder = name.folder();
         let place = |file: &str| format!("{folder}/{file}");
-        for (file, bytes) in next.files {
-            self.place.write(&place(&file), bytes).await?;
+        let mut files = next.files;
+        while !files.is_empty() {
+            let mut writes = Vec::new();
+            for (file, bytes) in files.split_off(files.len().saturating_sub(WRITES_MAX)) {
+                let file = place(&file);
+                writes.push(async move { self.place.write(&file, bytes).await });
+            }
+            try_join_all(writes).await?;
         }
         self.place
             .write(&place(&next.metadata_name), next.metadata.to_string().into_bytes())
@@ -499,8 +549,24 @@ impl Tables {
             files: next.data_files,
             rows: next.rows,
             checked_ms: now_ms,
+            combiner: self.router.cluster().map(|cluster| cluster.me()),
         };
         self.announce(name, &published).await?;
         Ok((published, next.needs.iter().map(String::as_str).chain([HINT]).map(place).collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn updates_stay_frequent_when_their_work_grows_with_the_pause() {
+        let mut pause_ms = PUBLISH_EVERY_MS;
+        for _ in 0..20 {
+            pause_ms = interval_ms(pause_ms / 5);
+            assert!(pause_ms < busy::OLD_MS / 2, "{pause_ms}");
+        }
+        assert_eq!([0, 4_000].map(interval_ms), [PUBLISH_EVERY_MS, 80_000]);
     }
 }

@@ -36,8 +36,8 @@ fn only_lists_of_shards_that_changed_are_written() {
         table.next(&[part(0, &["a", "b"]), part(1, &[])], &none, NOW_MS).expect("there was none");
     assert_eq!(
         (first.files.len(), first.rows, first.data_files),
-        (3, 14, 2),
-        "two manifests and their list"
+        (2, 14, 2),
+        "one manifest and the list"
     );
     assert!(
         table.next(&[part(0, &["a", "b"]), part(1, &[])], &none, NOW_MS + 60_000).is_none(),
@@ -61,6 +61,76 @@ fn only_lists_of_shards_that_changed_are_written() {
         "id_sum": "00000000000000ff"
     });
     assert_eq!((shard, &summary["total-records"]), (right, &json!("21")));
+}
+
+/// A shard with a file for each of these minutes, and a copy of the newest data.
+fn long_part(minutes: std::ops::Range<i64>, copy: &str) -> ShardPart {
+    let mut part = part(0, &[&format!("events/recent/{copy}")]);
+    let like = part.files[0].clone();
+    part.files.extend(minutes.map(|minute| {
+        let from_ms = NOW_MS + minute * 60_000;
+        let path = format!("file:///events/data/{minute}.parquet");
+        DataFile { path, from_ms, to_ms: from_ms + 60_000, ..like }
+    }));
+    part.files.sort_by(|one, other| one.path.cmp(&other.path));
+    part
+}
+
+#[test]
+fn a_large_shard_rewrites_only_the_manifests_of_files_that_changed() {
+    let (mut table, none) = (table(), PropertyColumns::default());
+    let mut written = BTreeMap::new();
+    // The copy changes, a file is added, one expires, and most of them expire.
+    let steps = [(0..5_000, "a", 7..=12), (0..5_000, "b", 1..=1), (0..5_001, "c", 2..=3)];
+    let steps = steps.into_iter().chain([(1..5_001, "c", 1..=1), (4_990..5_001, "c", 1..=1)]);
+    for (minutes, copy, manifests) in steps {
+        let parts = [long_part(minutes, copy)];
+        let next = table.next(&parts, &none, NOW_MS).expect("it changed");
+        assert!(manifests.contains(&(next.files.len() - 1)), "{copy}: {}", next.files.len());
+        let list = String::from_utf8_lossy(&next.files.last().expect("the list").1).into_owned();
+        written.extend(next.files);
+        let needed = next.needs.iter().filter(|name| name.starts_with("metadata/m0-"));
+        assert_eq!(list.matches("metadata/m0-").count(), needed.clone().count());
+        let mut entries = 0;
+        for name in needed {
+            assert!(list.contains(name.as_str()), "the sweep keeps what the list names");
+            entries += String::from_utf8_lossy(&written[name]).matches("file:///").count();
+        }
+        let mut listed: Vec<_> = table.manifests[&0].iter().flat_map(|one| &one.files).collect();
+        listed.sort_by_key(|file| &file.path);
+        assert!(listed.into_iter().eq(&parts[0].files), "each file is listed once");
+        assert_eq!((entries, next.data_files as usize), (parts[0].files.len(), entries));
+        assert!(table.next(&parts, &none, NOW_MS).is_none(), "nothing changed");
+    }
+    assert_eq!(table.manifests[&0].len(), 1, "a small shard has one manifest");
+    let emptied = table.next(&[part(0, &[])], &none, NOW_MS).expect("the files are gone");
+    assert_eq!((emptied.files.len(), emptied.data_files), (1, 0));
+}
+
+#[test]
+fn a_table_without_files_is_published() {
+    assert!(table().next(&[part(0, &[])], &PropertyColumns::default(), NOW_MS).is_some());
+}
+
+#[test]
+fn manifests_are_bounded_whatever_the_times_of_files() {
+    for times in [[5, 5, 5], [i64::MIN, -1, i64::MAX], [-2, 0, 1]] {
+        let mut files = long_part(0..3_500, "a").files;
+        files.iter_mut().zip(times.iter().cycle()).for_each(|(file, ms)| file.from_ms = *ms);
+        let sizes: Vec<usize> = groups::groups(&files).iter().map(Vec::len).collect();
+        assert!(sizes.iter().all(|size| (1..=groups::MANIFEST_FILES_MAX).contains(size)));
+        assert_eq!(sizes.iter().sum::<usize>(), files.len());
+    }
+}
+
+#[test]
+fn a_part_is_restored_from_its_changes() {
+    let (list, mut part) = (long_part(0..500, "a").files, long_part(2..503, "b"));
+    part.files[7].rows += 1;
+    let changes = PartChanges::between(&list, &part);
+    assert_eq!(changes.files(), 2 + 3 + 2 + 2, "expired, new, the copy, and the one that differs");
+    let text = serde_json::to_string(&changes).expect("JSON");
+    assert_eq!(serde_json::from_str::<PartChanges>(&text).expect("JSON").apply(&list), part);
 }
 
 #[test]

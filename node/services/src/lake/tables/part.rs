@@ -66,9 +66,7 @@ impl Tables {
         if copies.is_rest_due(mark) {
             copies.set_rest(mark, self.copy(&held, shard, name, None, rests).await?);
         }
-        for kept in &kept {
-            self.place.publish_file(&self.router, shard, kept).await?;
-        }
+        self.place.publish_files(&self.router, shard, &kept).await?;
         let files = kept.iter().map(|kept| &kept.file).chain(copies.files()).cloned().collect();
         Ok(ShardFiles { held, files })
     }

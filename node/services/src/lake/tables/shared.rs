@@ -5,15 +5,20 @@
 //! _tables/default/rollups_1h/asked      written by the node that is asked
 //!                            part-7     by the leader of shard 7
 //!                            current    by the leader of the first shard, from all parts
+//! _tables/busy-7                        by the leader of shard 7, during long updates
 //! ```
+//!
+//! A part with many files only says how it differs from a list of files in the table's `metadata`
+//! folder, which is written far less often.
 
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_lake::iceberg::ShardPart;
+use tallymesh_lake::digest;
+use tallymesh_lake::iceberg::{DataFile, PartChanges, SNAPSHOTS_KEPT_MS, ShardPart};
 use tallymesh_protocol::hash::ShardId;
 
-use super::{ASKED_MS, PUBLISH_EVERY_MS, PublishError, Published, TableState, Tables};
+use super::{ASKED_MS, PublishError, Published, PublisherState, TableState, Tables};
 use crate::config::tables::TableName;
 
 pub const FOLDER: &str = "_tables";
@@ -21,13 +26,43 @@ const ASKED: &str = "asked";
 const CURRENT: &str = "current";
 /// How often a node reads the other nodes' requests.
 const EXCHANGE_EVERY_MS: i64 = 15_000;
-/// A part or table is outdated if it was not confirmed for this long.
-const OLD_MS: i64 = 5 * PUBLISH_EVERY_MS;
+/// A part with at most this many files is written whole. A larger one gets a new list when more
+/// files than this have changed.
+const PART_FILES_MAX: usize = 500;
+/// A list of files is used for this long. No snapshot needs it, so the sweep deletes it when it is
+/// twice as old.
+const LIST_USED_MS: i64 = SNAPSHOTS_KEPT_MS;
 
 #[derive(Serialize, Deserialize)]
 struct SubmittedPart {
     at_ms: i64,
     part: ShardPart,
+}
+
+/// A part as changes to a list of files. Older builds take it for a missing part.
+#[derive(Serialize, Deserialize)]
+struct SubmittedChanges {
+    at_ms: i64,
+    /// Name of the list in the store.
+    list: String,
+    changes: PartChanges,
+}
+
+/// The files that a shard had at one time.
+#[derive(Serialize, Deserialize)]
+pub(super) struct FileList {
+    name: String,
+    at_ms: i64,
+    files: Vec<DataFile>,
+}
+
+impl FileList {
+    /// Describes a part by this list, unless it is time for a new one.
+    fn describe(&self, part: &ShardPart, at_ms: i64) -> Option<SubmittedChanges> {
+        let changes = PartChanges::between(&self.files, part);
+        (at_ms.saturating_sub(self.at_ms) < LIST_USED_MS && changes.files() <= PART_FILES_MAX)
+            .then(|| SubmittedChanges { at_ms, list: self.name.clone(), changes })
+    }
 }
 
 fn place_of(name: &TableName, what: &str) -> String {
@@ -103,31 +138,82 @@ impl Tables {
         }
     }
 
-    /// Hands this node's parts to the node that combines them.
-    pub(super) async fn submit_parts(
+    /// The member that combines the parts: the leader of the first shard.
+    pub(super) fn combiner(&self) -> Option<u64> {
+        self.router.status().iter().find(|status| status.shard == 0)?.leader
+    }
+
+    /// Hands one of this node's parts to the node that combines them.
+    pub(super) async fn submit_part(
         &self,
+        work: &mut PublisherState,
         name: &TableName,
-        parts: &[ShardPart],
+        part: ShardPart,
         at_ms: i64,
+        accepts_changes: bool,
     ) -> Result<(), String> {
-        for part in parts {
-            let text = serde_json::to_vec(&SubmittedPart { at_ms, part: part.clone() })
-                .unwrap_or_default();
-            self.place.write(&place_of(name, &part_of(ShardId(part.shard))), text).await?;
+        let shard = ShardId(part.shard);
+        let text = if accepts_changes && part.files.len() > PART_FILES_MAX {
+            serde_json::to_vec(&self.as_changes(work, name, &part, at_ms).await?)
+        } else {
+            serde_json::to_vec(&SubmittedPart { at_ms, part })
+        };
+        self.place.write(&place_of(name, &part_of(shard)), text.unwrap_or_default()).await
+    }
+
+    /// Describes a part as changes to a list of files, which is written first if necessary.
+    async fn as_changes(
+        &self,
+        work: &mut PublisherState,
+        name: &TableName,
+        part: &ShardPart,
+        at_ms: i64,
+    ) -> Result<SubmittedChanges, String> {
+        let key = (name.clone(), ShardId(part.shard));
+        let described = work.lists.get(&key).and_then(|list| list.describe(part, at_ms));
+        if let Some(described) = described
+            && self.place.has(&described.list).await?
+        {
+            return Ok(described);
         }
-        Ok(())
+        // A former leader may write a list at the same time.
+        let id = digest(&serde_json::to_vec(&part.files).unwrap_or_default());
+        let place = format!("{}/metadata/files-{}-{at_ms}-{id:.16}", name.folder(), part.shard);
+        let list = FileList { name: place.clone(), at_ms, files: part.files.clone() };
+        self.place.write(&place, serde_json::to_vec(&list).unwrap_or_default()).await?;
+        let changes = PartChanges::between(&list.files, part);
+        work.lists.insert(key, list);
+        Ok(SubmittedChanges { at_ms, list: place, changes })
     }
 
     pub(super) async fn submitted_part(
         &self,
+        work: &mut PublisherState,
         name: &TableName,
         shard: ShardId,
         now_ms: i64,
     ) -> Result<ShardPart, PublishError> {
-        let read = self.place.read(&place_of(name, &part_of(shard))).await?;
-        let part: Option<SubmittedPart> = read.and_then(|text| serde_json::from_slice(&text).ok());
-        let fresh = part.filter(|part| now_ms.saturating_sub(part.at_ms) < OLD_MS);
-        fresh.map(|part| part.part).ok_or_else(|| old(name, &format!("shard {shard}")))
+        let late = || old(name, &format!("shard {shard}"));
+        let text = self.place.read(&place_of(name, &part_of(shard))).await?.ok_or_else(late)?;
+        if let Ok(SubmittedPart { at_ms, part }) = serde_json::from_slice(&text) {
+            let is_recent = self.is_recent(shard, at_ms, now_ms).await?;
+            return is_recent.then_some(part).ok_or_else(late);
+        }
+        let submitted: SubmittedChanges = serde_json::from_slice(&text).map_err(|_| late())?;
+        if !self.is_recent(shard, submitted.at_ms, now_ms).await? {
+            return Err(late());
+        }
+        let key = (name.clone(), shard);
+        let list = match work.lists.remove(&key).filter(|list| list.name == submitted.list) {
+            Some(list) => list,
+            None => {
+                let text = self.place.read(&submitted.list).await?.ok_or_else(late)?;
+                serde_json::from_slice::<FileList>(&text).map_err(|_| late())?
+            }
+        };
+        let part = submitted.changes.apply(&list.files);
+        work.lists.insert(key, list);
+        Ok(part)
     }
 
     /// Announces a published table to the catalogues of other nodes.
@@ -151,8 +237,54 @@ impl Tables {
     ) -> Result<Published, PublishError> {
         let read = self.place.read(&place_of(name, CURRENT)).await?;
         let published: Option<Published> = read.and_then(|text| serde_json::from_slice(&text).ok());
-        published
-            .filter(|published| now_ms.saturating_sub(published.checked_ms) < OLD_MS)
-            .ok_or_else(|| old(name, "the first shard"))
+        let late = || old(name, "the first shard");
+        let published = published.ok_or_else(late)?;
+        let is_recent = self.is_recent(ShardId(0), published.checked_ms, now_ms).await?;
+        is_recent.then_some(published).ok_or_else(late)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn part(files: std::ops::Range<usize>) -> ShardPart {
+        let file = |number: usize| DataFile {
+            path: format!("{number:05}"),
+            bytes: 1,
+            rows: 1,
+            from_ms: 0,
+            to_ms: 1,
+        };
+        ShardPart {
+            shard: 1,
+            applied_index: 1,
+            watermark_ms: 0,
+            events: 1,
+            id_sum: 1,
+            files: files.map(file).collect(),
+            own_columns: 0,
+        }
+    }
+
+    #[test]
+    fn a_large_part_is_sent_as_changes_to_a_recent_and_similar_list() {
+        let list = FileList { name: "list".to_owned(), at_ms: 0, files: part(0..2_000).files };
+        let text = serde_json::to_vec(&list.describe(&part(1..2_001), 1).unwrap()).unwrap();
+        assert!(text.len() < 500, "{}", text.len());
+        assert!(
+            serde_json::from_slice::<SubmittedPart>(&text).is_err(),
+            "older builds must not take the changes for all files"
+        );
+        let read: SubmittedChanges = serde_json::from_slice(&text).unwrap();
+        assert_eq!(read.changes.apply(&list.files), part(1..2_001));
+        assert!(list.describe(&part(1..2_001), LIST_USED_MS).is_none(), "it will be swept");
+        assert!(list.describe(&part(0..2_001 + PART_FILES_MAX), 1).is_none());
+    }
+
+    #[test]
+    fn a_table_of_an_older_build_names_no_combiner() {
+        let text = r#"{"location":"","metadata":{},"files":0,"rows":0,"checked_ms":0}"#;
+        assert_eq!(serde_json::from_str::<Published>(text).unwrap().combiner, None);
     }
 }

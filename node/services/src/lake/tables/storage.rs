@@ -60,8 +60,28 @@ impl TableStorage {
         }
     }
 
-    /// Makes a file of history available to clients.
-    pub async fn publish_file(
+    /// Makes files of history available to clients.
+    pub async fn publish_files(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        kept: &[Arc<KeptFile>],
+    ) -> Result<(), String> {
+        let positions: Vec<usize> = if self.is_here() {
+            // Looked up each time, because sweeps, the disk budget and people delete these files.
+            let names: Vec<String> = kept.iter().map(|kept| kept.file.name.clone()).collect();
+            let all = folder(&self.data_dir);
+            on_disk(move || Ok(missing(&all, &names))).await?
+        } else {
+            (0..kept.len()).collect()
+        };
+        for position in positions {
+            self.publish_file(router, shard, &kept[position]).await?;
+        }
+        Ok(())
+    }
+
+    async fn publish_file(
         &self,
         router: &ShardRouter,
         shard: ShardId,
@@ -82,14 +102,10 @@ impl TableStorage {
             return Ok(());
         }
         let target = folder(&self.data_dir).join(name);
-        let existing = target.clone();
-        if on_disk(move || Ok(existing.exists())).await? {
-            return Ok(());
-        }
         let content = self.history.whole_content(router, kept).await?;
         // If the local file is damaged, it is not linked; the content from another replica is
         // written instead.
-        let saved = kept.saved_as().filter(|_| kept.content() == Some(&content));
+        let saved = kept.saved_as().filter(|_| kept.content().as_ref() == Some(&content));
         let source =
             saved.map(|saved| self.data_dir.join("shards").join(shard.to_string()).join(saved));
         on_disk(move || {
@@ -180,6 +196,11 @@ impl TableStorage {
     }
 }
 
+/// Positions of the names that do not exist in a folder.
+fn missing(folder: &Path, names: &[String]) -> Vec<usize> {
+    (0..names.len()).filter(|position| !folder.join(&names[*position]).exists()).collect()
+}
+
 /// Writes a file atomically.
 fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut partial = path.as_os_str().to_owned();
@@ -193,4 +214,16 @@ async fn on_disk<T: Send + 'static>(
 ) -> Result<T, String> {
     let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
     done.map_err(|error| format!("files of tables on this machine: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_that_are_not_there_are_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        write(&dir.path().join("b"), b"").unwrap();
+        assert_eq!(missing(dir.path(), &["a", "b", "c"].map(str::to_owned)), [0, 2]);
+    }
 }

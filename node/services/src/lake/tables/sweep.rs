@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_lake::iceberg::SNAPSHOTS_KEPT_MS;
 use tallymesh_protocol::hash::ShardId;
 
+use super::busy::BUSY;
 use super::shared::FOLDER;
 use super::{PublisherState, Tables};
-use crate::config::tables::TableName;
 use crate::lake::led;
 
 /// How often to search for such files.
@@ -46,9 +46,12 @@ impl Sweeper {
 impl Tables {
     pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &PublisherState) {
         let now_ms = self.router.clock().wall_ms();
-        if now_ms < sweeper.next_ms
-            || (self.is_shared() && !led(&self.router).contains(&ShardId(0)))
-        {
+        if self.is_shared() && !led(&self.router).contains(&ShardId(0)) {
+            // The node that publishes now may go on using files that this one did not need.
+            sweeper.unneeded.clear();
+            return;
+        }
+        if now_ms < sweeper.next_ms {
             return;
         }
         sweeper.next_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
@@ -88,14 +91,16 @@ impl Tables {
             all.extend(told);
         }
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
-        let told: Vec<String> = self
-            .known
-            .lock()
-            .keys()
-            .map(|name: &TableName| format!("{FOLDER}/{}/", name.folder()))
-            .collect();
+        let mut kept = vec![BUSY.to_owned()];
+        for (name, known) in self.known.lock().iter() {
+            kept.push(format!("{FOLDER}/{}/", name.folder()));
+            // Failed attempts make copies too, which the first one that succeeds will name.
+            if known.failure.is_some() || !work.needed.contains_key(name) {
+                kept.push(format!("{}/", name.folder()));
+            }
+        }
         let is_needed = |name: &str| {
-            needed.contains(name) || told.iter().any(|folder| name.starts_with(folder.as_str()))
+            needed.contains(name) || kept.iter().any(|start| name.starts_with(start.as_str()))
         };
         for name in sweeper.gone(all, is_needed, now_ms) {
             self.place.delete(&name).await?;
