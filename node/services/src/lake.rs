@@ -197,6 +197,7 @@ impl History {
             };
             let Some(inputs) = context.wait(next).await else { return };
             let (mut tiering, now_ms) = (self.tiering.lock(), clock.wall_ms());
+            tiering.hurry(self.disk_budget.is_store_short());
             let effects = inputs.into_iter().flat_map(|input| tiering.step(input, now_ms));
             running.extend(effects.map(|effect| self.perform(router, effect, now_ms)));
             if tiering.status().failure != failure {
@@ -432,8 +433,10 @@ impl History {
 
     /// Reads a file from this node's disk or from the store.
     async fn content(&self, kept: &KeptFile) -> Result<Bytes, Unread> {
-        match (kept.content(), &self.store) {
-            (Some(content), _) => Ok(content.clone()),
+        let own = kept.clone();
+        let here = tokio::task::spawn_blocking(move || own.content()).await.ok().flatten();
+        match (here, &self.store) {
+            (Some(content), _) => Ok(content),
             (None, Some(store)) if kept.is_stored() => store.fetch(&kept.file).await,
             (None, None) if kept.is_stored() => Err(format!(
                 "{} is in a store that is not configured on this node: set `lake.url` as on the \
@@ -521,7 +524,7 @@ impl HistoryReader for History {
         if let Some(open) = self.open.get(&kept.file.name) {
             return Some(open);
         }
-        let bytes = kept.content().cloned().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
+        let bytes = kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
         match self.open.open(&kept.file, bytes) {
             Ok(open) => Some(open),
             Err(error) => {
@@ -544,7 +547,7 @@ impl HistoryReader for History {
         if let Some(open) = self.open_events.get(&kept.file.name) {
             return Some(open);
         }
-        let bytes = kept.content().cloned().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
+        let bytes = kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
         match self.open_events.open(&kept.file, bytes) {
             Ok(open) => Some(open),
             Err(error) => {

@@ -8,13 +8,20 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
 use tallymesh_protocol::time::DAY_MS;
 
 /// Time after which an orphan is deleted. Until then a query may still read a file that was
 /// replaced, or a log entry that refers to it may be on its way.
 pub const GRACE_MS: i64 = DAY_MS;
+/// The same while the disk of the store is nearly full. It lets queries end. Backups and readers of
+/// open tables that take longer may fail, but the alternative is to refuse events, or to delete
+/// history that is in use.
+pub const SHORT_GRACE_MS: i64 = QUERY_TIMEOUT_MS_MAX as i64;
+/// Time that other nodes get to delete the orphans of their shards from a nearly full disk.
+const OTHERS_SWEEP_MS: i64 = 2 * SHORT_GRACE_MS;
 /// Maximum number of orphans that are remembered per shard. Others wait for a later sweep.
-const ORPHANS_MAX: usize = 10_000;
+pub const ORPHANS_MAX: usize = 100_000;
 
 /// The orphans of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,11 +59,12 @@ impl Orphans {
         Self { since_ms: all.into_iter().take(ORPHANS_MAX).collect() }
     }
 
-    /// The files that may be deleted now.
-    pub fn due(&self, now_ms: i64) -> Vec<String> {
-        let is_due = |since_ms: i64| now_ms.saturating_sub(since_ms) >= GRACE_MS;
-        let due = self.since_ms.iter().filter(|(_, since_ms)| is_due(**since_ms));
-        due.map(|(name, _)| name.clone()).collect()
+    /// The files that have been orphans for `grace_ms`, oldest first.
+    pub fn due(&self, now_ms: i64, grace_ms: i64) -> Vec<String> {
+        let is_due = |since_ms: i64| now_ms.saturating_sub(since_ms) >= grace_ms;
+        let mut due: Vec<_> = self.since_ms.iter().filter(|(_, at_ms)| is_due(**at_ms)).collect();
+        due.sort_by_key(|(_, since_ms)| **since_ms);
+        due.into_iter().map(|(name, _)| name.clone()).collect()
     }
 
     /// The list without files that were deleted.
@@ -66,6 +74,37 @@ impl Orphans {
             self.since_ms.remove(name);
         }
         self
+    }
+}
+
+/// The wait for orphans to leave a nearly full disk. Until they have, it is not known whether any
+/// history has to be deleted: what was deleted last has only become orphans, and freed nothing.
+#[derive(Debug)]
+pub struct Clearing {
+    began_ms: i64,
+    /// For each shard, when it was first swept since, and whether all that was found then is gone.
+    /// Later orphans are not waited for, because merges make new ones all the time.
+    shards: BTreeMap<ShardId, (i64, bool)>,
+}
+
+impl Clearing {
+    pub fn new(now_ms: i64) -> Self {
+        Self { began_ms: now_ms, shards: BTreeMap::new() }
+    }
+
+    /// Records the orphans that were found by a listing that began at `listed_ms`.
+    pub fn note(&mut self, shard: ShardId, listed_ms: i64, orphans: &Orphans) {
+        if listed_ms >= self.began_ms {
+            let (first_ms, is_clear) = self.shards.entry(shard).or_insert((listed_ms, false));
+            *is_clear = orphans.since_ms.values().all(|since_ms| *since_ms > *first_ms);
+        }
+    }
+
+    /// Whether the wait is over for a node that leads `led`, in a cluster of `shards` shards.
+    pub fn is_done(&self, led: &[ShardId], shards: usize, now_ms: i64) -> bool {
+        let is_clear = |shard| self.shards.get(shard).is_some_and(|(_, is_clear)| *is_clear);
+        led.iter().all(is_clear)
+            && (led.len() == shards || now_ms.saturating_sub(self.began_ms) >= OTHERS_SWEEP_MS)
     }
 }
 
@@ -84,10 +123,10 @@ mod tests {
         let first = sweep(&Orphans::default(), &["a", "b"], 0);
         // `b` is referenced for a while.
         let third = sweep(&sweep(&first, &["a"], 10), &["a", "b"], 20);
-        assert_eq!(third.due(GRACE_MS - 1), [""; 0]);
-        assert_eq!(third.due(GRACE_MS + 19), ["a"]);
-        assert_eq!(third.due(GRACE_MS + 20), ["a", "b"]);
-        assert_eq!(sweep(&third, &[], 2 * GRACE_MS).due(2 * GRACE_MS), [""; 0]);
+        assert_eq!(third.due(GRACE_MS - 1, GRACE_MS), [""; 0]);
+        assert_eq!(third.due(GRACE_MS + 19, GRACE_MS), ["a"]);
+        assert_eq!(third.due(GRACE_MS + 20, GRACE_MS), ["a", "b"]);
+        assert_eq!(sweep(&third, &[], 2 * GRACE_MS).due(2 * GRACE_MS, GRACE_MS), [""; 0]);
     }
 
     #[test]
@@ -95,7 +134,35 @@ mod tests {
         let ahead = sweep(&Orphans::default(), &["a"], 1_000 * GRACE_MS);
         for before in [Orphans::from_json(b"{\"since_ms\":{\"a\":"), ahead] {
             let after = sweep(&before, &["a"], 5);
-            assert_eq!((after.due(GRACE_MS + 4).len(), after.due(GRACE_MS + 5).len()), (0, 1));
+            assert_eq!(
+                (after.due(GRACE_MS + 4, GRACE_MS).len(), after.due(GRACE_MS + 5, GRACE_MS).len()),
+                (0, 1)
+            );
+        }
+    }
+
+    #[test]
+    fn on_a_full_disk_the_oldest_orphans_go_first_and_the_newest_stay_for_queries() {
+        let second = sweep(&sweep(&Orphans::default(), &["z"], 0), &["a", "z"], 1);
+        let third = sweep(&second, &["a", "b", "z"], 2);
+        assert_eq!(third.due(SHORT_GRACE_MS + 1, SHORT_GRACE_MS), ["z", "a"]);
+    }
+
+    #[test]
+    fn a_full_disk_waits_for_the_orphans_that_it_had_but_not_for_later_ones() {
+        let (led, none, mut clearing) = ([ShardId(0)], Orphans::default(), Clearing::new(10));
+        clearing.note(led[0], 9, &none);
+        assert!(!clearing.is_done(&led, 1, 20), "that listing was too early");
+        let first = sweep(&none, &["a"], 20);
+        clearing.note(led[0], 20, &first);
+        let second = sweep(&first, &["a", "b"], 30);
+        clearing.note(led[0], 30, &second);
+        assert!(!clearing.is_done(&led, 1, DAY_MS));
+        clearing.note(led[0], 40, &sweep(&second, &["b"], 40));
+        assert!(clearing.is_done(&led, 1, 40));
+        for led in [&led[..], &[]] {
+            let is_done = |after_ms| clearing.is_done(led, 2, 10 + after_ms);
+            assert_eq!([OTHERS_SWEEP_MS - 1, OTHERS_SWEEP_MS].map(is_done), [false, true]);
         }
     }
 
@@ -104,6 +171,9 @@ mod tests {
         let before = sweep(&Orphans::default(), &["z"], 0);
         let found = (0..ORPHANS_MAX).map(|n| n.to_string()).chain(["z".to_owned()]).collect();
         let after = before.after_sweep(found, GRACE_MS);
-        assert_eq!((after.since_ms.len(), after.due(GRACE_MS)), (ORPHANS_MAX, vec!["z".into()]));
+        assert_eq!(
+            (after.since_ms.len(), after.due(GRACE_MS, GRACE_MS)),
+            (ORPHANS_MAX, vec!["z".into()])
+        );
     }
 }

@@ -6,6 +6,7 @@
 //! download, never to a wrong number.
 
 mod error;
+mod listing;
 
 use std::collections::HashMap;
 use std::path::{Path as DiskPath, PathBuf};
@@ -22,7 +23,6 @@ use object_store::{
     RetryConfig,
 };
 use parking_lot::Mutex;
-use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::disk::Disk;
 use tokio::sync::Semaphore;
@@ -37,7 +37,7 @@ const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of parallel downloads. Each of them holds a file in memory.
 const FETCHES_MAX: usize = 4;
-/// Maximum number of names returned by one listing of a shard's files.
+/// Maximum number of names returned by one listing of a folder.
 pub const LISTED_MAX: usize = 100_000;
 /// Suffix of cache files that are being written.
 const PARTIAL: &str = ".part";
@@ -541,36 +541,6 @@ impl Lake {
 
     fn path_of_node(&self, node: u64) -> Path {
         self.path(&format!("{SIGNED}/{node:016x}"))
-    }
-
-    /// Names of a shard's files in the store, current or not.
-    ///
-    /// # Errors
-    /// Errors of the store.
-    pub async fn list(&self, shard: ShardId) -> Result<Vec<String>, LakeError> {
-        let mut names = Vec::new();
-        let listing = self.store.list(Some(&self.prefix));
-        let mut listing = std::pin::pin!(listing);
-        let own = format!("{}-", shard.0);
-        while let Some(object) = self.call(listing.try_next()).await? {
-            if !object
-                .location
-                .filename()
-                .is_some_and(|name| name.starts_with(&own) && name.ends_with(".parquet"))
-            {
-                continue;
-            }
-            let name = object
-                .location
-                .as_ref()
-                .strip_prefix(self.prefix.as_ref())
-                .map(|name| name.trim_start_matches('/').to_owned());
-            names.extend(name);
-            if names.len() >= LISTED_MAX {
-                break;
-            }
-        }
-        Ok(names)
     }
 
     /// Deletes a file that no shard refers to. It is not an error if the file does not exist.

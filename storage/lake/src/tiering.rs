@@ -3,7 +3,8 @@
 //! [`Tiering::step`] takes an `Input` and returns the `Effect`s to start.
 //!
 //! Several shards are worked on at once, but each by one action at a time: its moves are numbered,
-//! so of two that began together, the second would be refused.
+//! so of two that began together, the second would be refused. Only a sweep, which moves
+//! nothing and may take long, runs beside them.
 //!
 //! Nothing here has to survive a restart. The state of each shard records what was moved, and the
 //! store is searched regularly for files that no shard refers to ([`crate::orphans`]).
@@ -19,9 +20,13 @@ const TEND_EVERY_MS: i64 = 10_000;
 const FIRST_PATIENCE_MS: i64 = 10_000;
 /// Interval at which the store is searched for files that a shard does not refer to.
 const SWEEP_EVERY_MS: i64 = 6 * 3_600_000;
+/// The interval while the disk of the store is nearly full.
+const HURRIED_SWEEP_EVERY_MS: i64 = 60_000;
 /// Delay of the first search after this node became a shard's leader. It is long enough to notice
 /// a copy of this node that uses the same store, in which case nothing may be deleted.
 const FIRST_SWEEP_MS: i64 = 600_000;
+/// The same while the disk of the store is nearly full. A copy is noticed within two minutes.
+const FIRST_HURRIED_SWEEP_MS: i64 = 180_000;
 /// Delay after a failure of the store. It doubles with each further failure.
 const RETRY_MS: i64 = 1_000;
 const RETRY_MAX_MS: i64 = 300_000;
@@ -50,7 +55,7 @@ pub enum Effect {
     Tend(ShardId),
     /// Upload a file that should be in the store.
     Store(ShardId),
-    /// Search for files that the shard does not refer to, and delete those that are due.
+    /// Search for files that the shard does not refer to, or delete some that are due.
     Sweep(ShardId),
 }
 
@@ -58,6 +63,16 @@ impl Effect {
     fn shard(self) -> ShardId {
         let (Self::Tend(shard) | Self::Store(shard) | Self::Sweep(shard)) = self;
         shard
+    }
+
+    /// Whether the two cannot run at once. Each sweep lists the whole store, and several of them
+    /// would leave no turn for uploads.
+    fn excludes(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Sweep(_), Self::Sweep(_)) => true,
+            (Self::Sweep(_), _) | (_, Self::Sweep(_)) => false,
+            _ => self.shard() == other.shard(),
+        }
     }
 }
 
@@ -82,12 +97,15 @@ struct Shard {
     /// long as that took, or else data would leave memory only at the pace of a slow store.
     patience_ms: i64,
     sweep_ms: i64,
+    hurried_sweep_ms: i64,
 }
 
 /// The state machine; see the module documentation.
 #[derive(Debug, Default)]
 pub struct Tiering {
     has_store: bool,
+    /// Whether the disk of the store is nearly full.
+    is_hurried: bool,
     shards: BTreeMap<ShardId, Shard>,
     /// Number of shards that may be tended at once.
     writers_max: usize,
@@ -119,13 +137,19 @@ impl Tiering {
         *self = Self { has_store, writers_max, status, ..Self::default() };
     }
 
+    /// Sweeps far more often for as long as the disk of the store is nearly full.
+    pub fn hurry(&mut self, is_hurried: bool) {
+        self.is_hurried = is_hurried;
+    }
+
     pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
-        if let Input::Tended { shard, .. }
-        | Input::Stored { shard, .. }
-        | Input::Swept { shard, .. } = input
-        {
-            self.running.retain(|effect| effect.shard() != shard);
-        }
+        let ended = match input {
+            Input::LedShards(_) => None,
+            Input::Tended { shard, .. } => Some(Effect::Tend(shard)),
+            Input::Stored { shard, .. } => Some(Effect::Store(shard)),
+            Input::Swept { shard, .. } => Some(Effect::Sweep(shard)),
+        };
+        self.running.retain(|effect| Some(*effect) != ended);
         match input {
             Input::LedShards(shards) => {
                 self.shards.retain(|shard, _| shards.binary_search(shard).is_ok());
@@ -134,6 +158,7 @@ impl Tiering {
                         store_ms: now_ms,
                         patience_ms: FIRST_PATIENCE_MS,
                         sweep_ms: now_ms.saturating_add(FIRST_SWEEP_MS),
+                        hurried_sweep_ms: now_ms.saturating_add(FIRST_HURRIED_SWEEP_MS),
                         ..Shard::default()
                     };
                     self.shards.entry(shard).or_insert_with(new);
@@ -168,13 +193,17 @@ impl Tiering {
                 }
             }
             Input::Swept { shard, deleted } => {
+                // A sweep that deletes does nothing else, and may have left some.
+                let goes_on = deleted.as_ref().is_ok_and(|files| *files > 0);
                 match deleted {
                     // A full bucket allows deletions, so success does not end a failure of uploads.
                     Ok(files) => self.status.deleted += files,
                     Err(failure) => self.fail(shard, failure, now_ms),
                 }
                 if let Some(shard) = self.shards.get_mut(&shard) {
-                    shard.sweep_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
+                    let after = |ms| if goes_on { now_ms } else { now_ms.saturating_add(ms) };
+                    shard.sweep_ms = after(SWEEP_EVERY_MS);
+                    shard.hurried_sweep_ms = after(HURRIED_SWEEP_EVERY_MS);
                 }
             }
         }
@@ -224,16 +253,23 @@ impl Tiering {
         let (_, effect) = self
             .shards
             .iter()
-            .filter(|(id, _)| self.running.iter().all(|effect| effect.shard() != **id))
             .flat_map(|(id, shard)| {
                 let turn_ms = shard.store_ms.saturating_add(shard.patience_ms);
+                let sweep_ms =
+                    if self.is_hurried { shard.hurried_sweep_ms } else { shard.sweep_ms };
                 [
                     (may_write && shard.tend_ms <= now_ms, shard.tend_ms, Effect::Tend(*id)),
                     (may_ask && shard.store_ms <= now_ms, turn_ms, Effect::Store(*id)),
-                    (may_ask && shard.sweep_ms <= now_ms, shard.sweep_ms, Effect::Sweep(*id)),
+                    // Uploads to a full disk fail, and must not hold up what would make room.
+                    (
+                        (may_ask || self.is_hurried) && sweep_ms <= now_ms,
+                        sweep_ms,
+                        Effect::Sweep(*id),
+                    ),
                 ]
             })
             .filter_map(|(can_start, since_ms, effect)| can_start.then_some((since_ms, effect)))
+            .filter(|(_, effect)| !self.running.iter().any(|other| effect.excludes(*other)))
             .min_by_key(|(since_ms, _)| *since_ms)?;
         if let Effect::Store(shard) = effect {
             self.shards.get_mut(&shard)?.upload_began_ms = now_ms;

@@ -57,7 +57,9 @@ impl History {
                     .to_owned(),
             );
         };
-        let listed: BTreeSet<String> = match store.list(shard).await {
+        let named: BTreeSet<String> = stored.iter().map(|kept| kept.file.name.clone()).collect();
+        let is_named = |name: &str| named.contains(name);
+        let listed: BTreeSet<String> = match store.list_where(shard, &is_named, named.len()).await {
             Ok(names) => names.into_iter().collect(),
             Err(why) => return unknown(why),
         };

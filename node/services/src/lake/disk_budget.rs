@@ -7,13 +7,19 @@
 //! node's disk is short while a store has room, years in the store must not be lost for it. Data
 //! then moves to the store sooner, and nothing is deleted.
 //!
+//! What is deleted from a store stays there for a while as orphans. If its disk is nearly full,
+//! they go first (`store_disk`).
+//!
 //! Journey rows never leave the node, and have a share of their own (`lake.journeys_max`).
+
+mod store_disk;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
@@ -23,6 +29,8 @@ use tallymesh_storage::space::SpaceThresholds;
 
 use super::tables;
 use crate::config::Config;
+pub(super) use store_disk::has_evicted;
+use store_disk::{Shortage, followers_have_evicted, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
@@ -59,6 +67,8 @@ pub struct DiskBudget {
     has_store: bool,
     /// Directory of the store, if it is not a bucket.
     store_dir: Option<PathBuf>,
+    /// Set while the disk of that directory is nearly full.
+    shortage: Mutex<Option<Shortage>>,
     /// Fraction of a disk that history may use.
     share: f64,
     /// The same for journey rows, and the time before which this node had them deleted.
@@ -91,6 +101,7 @@ impl DiskBudget {
             data_dir: data_dir.into(),
             has_store: !url.is_empty(),
             store_dir,
+            shortage: Mutex::default(),
             share,
             journeys_share: config.lake.journeys_max.0,
             rows_evicted_ms: AtomicI64::new(i64::MIN),
@@ -146,10 +157,11 @@ impl DiskBudget {
 
     /// Whether the disk is nearly full, for whatever reason.
     fn is_nearly_full(&self) -> bool {
-        let is_nearly_full = |space: Space| {
-            space.free_bytes < self.thresholds.read_only_below(space.total_bytes).saturating_mul(2)
-        };
-        self.disk.space(&self.data_dir).is_ok_and(is_nearly_full)
+        self.disk.space(&self.data_dir).is_ok_and(|space| self.is_short(space))
+    }
+
+    fn is_short(&self, space: Space) -> bool {
+        space.free_bytes < self.thresholds.read_only_below(space.total_bytes).saturating_mul(2)
     }
 
     /// Bytes that open tables take on this disk. Hard links to history files are not counted.
@@ -183,6 +195,7 @@ impl DiskBudget {
         if now_ms < self.next_ms.load(Ordering::Relaxed) {
             return;
         }
+        let awaits_sweep = self.awaits_sweep(router, now_ms);
         // Waits until previously deleted data is gone from the disk: only then is it known whether
         // more has to be deleted.
         if router.local().makes_room() {
@@ -198,18 +211,25 @@ impl DiskBudget {
             return;
         }
         let shards = router.status();
-        if self.drop_journey_rows(router, &shards, now_ms).await {
+        if self.drop_journey_rows(router, &shards, awaits_sweep, now_ms).await {
             return;
         }
-        let over = self.over(&shards, 0);
-        self.is_over.store(over.is_some(), Ordering::Relaxed);
+        self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
+        let over = self.over_while(&shards, 0, awaits_sweep);
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && self.has_store {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
+        // A replica that lags still counts what has been deleted, and would ask for more and more.
+        if with_stored
+            && !(followers_have_evicted(router, &shards)
+                && self.over_while(&router.status(), 0, awaits_sweep) == Some(Over::Store))
+        {
+            return;
+        }
         if self.drop_raw_events(router, with_stored, now_ms).await {
             return;
         }
@@ -249,11 +269,12 @@ impl DiskBudget {
         &self,
         router: &ShardRouter,
         shards: &[ShardStatus],
+        awaits_sweep: bool,
         now_ms: i64,
     ) -> bool {
         let rows = || shards.iter().map(|shard| shard.journeys);
         let is_over = self.disk.space(&self.data_dir).is_ok_and(|space| {
-            let read_only_below = self.thresholds.read_only_below(space.total_bytes);
+            let read_only_below = self.reserve_bytes(space, awaits_sweep);
             exceeds_budget(
                 rows().map(|own| own.bytes).sum(),
                 space,
@@ -344,39 +365,43 @@ impl DiskBudget {
 
     /// Where history exceeds its share of a disk, if anywhere, with `more_bytes` on this node's.
     fn over(&self, shards: &[ShardStatus], more_bytes: u64) -> Option<Over> {
+        self.over_while(shards, more_bytes, false)
+    }
+
+    /// Like [`Self::over`]. A disk that `awaits_sweep` does not count as nearly full.
+    fn over_while(
+        &self,
+        shards: &[ShardStatus],
+        more_bytes: u64,
+        awaits_sweep: bool,
+    ) -> Option<Over> {
         let open = shards.iter().filter(|shard| shard.is_open);
         let here = more_bytes.saturating_add(open.map(|shard| usage_of(shard).1).sum());
         let own_space = self.disk.space(&self.data_dir).ok();
         let exceeds_own = |bytes: u64| {
             own_space.is_some_and(|space| {
-                let read_only_below = self.thresholds.read_only_below(space.total_bytes);
-                exceeds_budget(bytes, space, self.share, read_only_below)
+                exceeds_budget(bytes, space, self.share, self.reserve_bytes(space, awaits_sweep))
             })
         };
-        if let Some(dir) = &self.store_dir
-            && let Ok(space) = self.disk.space(dir)
-        {
-            // Each node is responsible for the shards that it leads.
-            let led = || shards.iter().filter(|shard| shard.leads);
-            let stored: u64 = led()
-                .map(|shard| shard.history.stored.bytes + shard.history.raw_stored.bytes)
-                .sum();
-            let part = led().count() as f64 / shards.len().max(1) as f64;
-            // With quotas, folders of one device have different sizes.
-            let is_own_disk = device_of(dir) == device_of(&self.data_dir)
-                && own_space.is_some_and(|own| own.total_bytes == space.total_bytes);
-            if stored as f64 > space.total_bytes as f64 * self.share * part
-                || (is_own_disk && exceeds_own(here.saturating_add(stored)))
+        if let Some(space) = self.store_space() {
+            let stored = stored_bytes(shards, space, self.is_short(space) && !awaits_sweep);
+            if stored as f64 > space.total_bytes as f64 * self.share
+                || (self.holds_store() && exceeds_own(here.saturating_add(stored)))
             {
                 return Some(Over::Store);
             }
         }
         exceeds_own(here).then_some(Over::Node)
     }
-}
 
-fn device_of(dir: &Path) -> Option<u64> {
-    std::fs::metadata(dir).ok().map(|about| about.dev())
+    /// The free bytes below which this node refuses events, or zero while orphans on its disk have
+    /// yet to be deleted.
+    fn reserve_bytes(&self, space: Space, awaits_sweep: bool) -> u64 {
+        if awaits_sweep && self.holds_store() {
+            return 0;
+        }
+        self.thresholds.read_only_below(space.total_bytes)
+    }
 }
 
 /// Total size in bytes of the files in a folder that have no other hard link.

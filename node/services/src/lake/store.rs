@@ -97,8 +97,13 @@ impl Store {
         self.0.signed_by(node).await.map_err(|error| error.to_string())
     }
 
-    pub async fn list(&self, shard: ShardId) -> Result<Vec<String>, String> {
-        self.0.list(shard).await.map_err(|error| error.to_string())
+    pub async fn list_where(
+        &self,
+        shard: ShardId,
+        is_wanted: &(dyn Fn(&str) -> bool + Sync),
+        names_max: usize,
+    ) -> Result<Vec<String>, String> {
+        self.0.list_where(shard, is_wanted, names_max).await.map_err(|error| error.to_string())
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), String> {

@@ -2,13 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::join_all;
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::orphans::Orphans;
+use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, SHORT_GRACE_MS};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
+use super::disk_budget::has_evicted;
 use super::{History, MOVE_BYTES_MAX, apply, look};
+
+/// Maximum number of files that one sweep deletes. The next one follows at once.
+const SWEPT_FILES_MAX: usize = 4_096;
+/// Maximum number of requests to delete a file that run at once.
+const DELETIONS_MAX: usize = 16;
 
 impl History {
     /// Uploads one file that is not in the store yet, or not in the storage class for its age.
@@ -84,8 +92,8 @@ impl History {
         Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
     }
 
-    /// Deletes the shard's files in the store that it has not referred to for a day. Returns their
-    /// number.
+    /// Deletes some of the shard's files in the store that it has not referred to for long enough,
+    /// and returns their number. If none is due, searches the store for more.
     pub(super) async fn sweep(
         &self,
         router: &ShardRouter,
@@ -96,32 +104,57 @@ impl History {
         if self.users.have_duplicate() {
             return Ok(0);
         }
-        let mut found = store.list(shard).await?;
-        // Read the shard's file names after listing the store, so that files added in between are
-        // never deleted.
-        let named = look(router, shard, |state| {
-            state.kept_files().map(|kept| kept.file.name.clone()).collect::<BTreeSet<String>>()
-        });
-        let Some(named) = named.await else { return Ok(0) };
-        found.retain(|name| !named.contains(name));
-
         let list = Orphans::object_name(shard);
         let before = store.read(&list).await?.map(|json| Orphans::from_json(&json));
         let before = before.unwrap_or_default();
-        let orphans = before.after_sweep(found, now_ms);
-        let due = orphans.due(now_ms);
-        // Delete before writing, because a full store takes no writes.
-        for name in &due {
-            self.open.forget(name);
-            self.open_events.forget(name);
-            store.delete(name).await?;
+        let is_current = has_evicted(router);
+        let seen = look(router, shard, move |state| (names_of(state), is_current(state)));
+        let Some((named, is_current)) = seen.await else { return Ok(0) };
+
+        let grace_ms = if self.disk_budget.is_store_short() { SHORT_GRACE_MS } else { GRACE_MS };
+        let mut due = before.due(now_ms, grace_ms);
+        due.retain(|name| !named.contains(name));
+        due.truncate(SWEPT_FILES_MAX);
+        if !due.is_empty() {
+            // Delete before writing, because a full store takes no writes.
+            let (mut deleted, mut failure) = (0, None);
+            for names in due.chunks(DELETIONS_MAX) {
+                let mut deletions = Vec::with_capacity(names.len());
+                for name in names {
+                    self.open.forget(name);
+                    self.open_events.forget(name);
+                    deletions.push(store.delete(name));
+                }
+                // One file that cannot be deleted must not keep the others. It is found again.
+                let outcomes = join_all(deletions).await;
+                let done = outcomes.iter().flatten().count() as u64;
+                (deleted, failure) = (deleted + done, outcomes.into_iter().find_map(Result::err));
+                if done == 0 {
+                    break;
+                }
+            }
+            store.write(&list, before.without(&due).to_json().into()).await?;
+            return failure.filter(|_| deleted == 0).map_or(Ok(deleted), Err);
         }
-        let orphans = orphans.without(&due);
+
+        let is_orphan = |name: &str| !named.contains(name);
+        let mut found = store.list_where(shard, &is_orphan, ORPHANS_MAX).await?;
+        // Read the shard's file names again, so that files added in between are never deleted.
+        let Some(named_now) = look(router, shard, names_of).await else { return Ok(0) };
+        found.retain(|name| !named_now.contains(name));
+        let orphans = before.after_sweep(found, now_ms);
         if orphans != before {
             store.write(&list, orphans.to_json().into()).await?;
         }
-        Ok(due.len() as u64)
+        if is_current {
+            self.disk_budget.note_orphans(shard, now_ms, &orphans);
+        }
+        Ok(0)
     }
+}
+
+fn names_of(state: &ShardState) -> BTreeSet<String> {
+    state.kept_files().map(|kept| kept.file.name.clone()).collect()
 }
 
 /// The storage class for a file's age.

@@ -60,7 +60,12 @@ impl Store {
         match *self {}
     }
 
-    pub async fn list(&self, _: ShardId) -> Result<Vec<String>, String> {
+    pub async fn list_where(
+        &self,
+        _: ShardId,
+        _: &(dyn Fn(&str) -> bool + Sync),
+        _: usize,
+    ) -> Result<Vec<String>, String> {
         match *self {}
     }
 

@@ -10,7 +10,7 @@ use tallymesh_protocol::hash::text_hash;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 
-use super::{NEW_YEAR_MS, crowded, numbers, roomy, send};
+use super::{NEW_YEAR_MS, crowded, files, numbers, roomy, send};
 use crate::http::harness::{ForwardClock, ON_A_HUGE_DISK, TestNode, TightDisk, in_time};
 
 const LARGE_EVENTS: i64 = 3_000;
@@ -145,6 +145,37 @@ async fn a_backlog_is_never_deleted_and_only_a_full_disk_refuses_events() {
     node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
     node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
     assert_eq!(raw_count(&node).await, LARGE_EVENTS + 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_a_full_disk_orphans_go_before_any_history() {
+    let (clock, free_bytes) = (ForwardClock::new(), Arc::new(AtomicU64::new(1 << 39)));
+    let disk = Arc::new(TightDisk { free_bytes: free_bytes.clone() });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.counts().1, LARGE_EVENTS as u64);
+    let lake = node.dir().join("lake");
+    node.restart_with(|config| {
+        (config.lake.raw, config.lake.url) = (ByteSize::mib(1), lake.display().to_string());
+        config.disk.readonly_below = ByteSize::mib(1);
+    })
+    .await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+    let stored = files(&lake).into_iter().find(|path| path.to_string_lossy().contains("/events/"));
+    let orphan = stored.expect("a file was stored").with_file_name("0-orphan.parquet");
+    std::fs::write(&orphan, "left by a crash").expect("writes");
+
+    // That is nearly full, and less than history takes.
+    free_bytes.store((1 << 20) + 1, Ordering::Relaxed);
+    let began_ms = clock.wall_ms();
+    let is_evicted = || node.node().app().router.agreed().state().evicted_raw_ms.is_some();
+    // A second passes with each look.
+    node.until("tallymesh_history_up", |_| {
+        clock.advance(1_000);
+        is_evicted()
+    })
+    .await;
+    assert!(!orphan.exists() && clock.wall_ms() - began_ms < DAY_MS);
+    free_bytes.store(1 << 39, Ordering::Relaxed);
 }
 
 /// The number of page views, counted from raw events.

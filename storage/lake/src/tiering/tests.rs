@@ -27,7 +27,7 @@ fn run(
             (tick_ms - TICK_MS, Input::LedShards((0..shards).map(ShardId).collect()))
         };
         for effect in tiering.step(input, now_ms) {
-            assert!(running.iter().all(|(_, other, _)| other.shard() != effect.shard()));
+            assert!(running.iter().all(|(_, other, _)| !effect.excludes(*other)));
             let (input, took_ms) = perform(effect, now_ms, tiering.status());
             running.push((now_ms + took_ms, effect, input));
         }
@@ -186,11 +186,60 @@ fn a_node_that_is_restarted_every_hour_still_sweeps() {
         run(&mut tiering, 1, times_ms, |effect, now_ms, _| match effect {
             Effect::Sweep(shard) => {
                 sweeps_ms.push(now_ms - FIRST_SWEEP_MS);
-                (Input::Swept { shard, deleted: Ok(2) }, 0)
+                (Input::Swept { shard, deleted: Ok(0) }, 0)
             }
             other => nothing(other),
         });
     }
     assert_eq!(sweeps_ms, [0, HOUR_MS, 2 * HOUR_MS, 2 * HOUR_MS + SWEEP_EVERY_MS]);
-    assert_eq!(tiering.status().deleted, 8);
+}
+
+#[test]
+fn a_full_disk_is_swept_soon_and_until_nothing_is_due() {
+    let (mut tiering, mut sweeps_ms) = (Tiering::new(true, 2), Vec::new());
+    tiering.hurry(true);
+    let end_ms = FIRST_HURRIED_SWEEP_MS + HURRIED_SWEEP_EVERY_MS * 3 / 2;
+    run(&mut tiering, 1, 0..end_ms, |effect, now_ms, _| match effect {
+        Effect::Sweep(shard) => {
+            sweeps_ms.push(now_ms - FIRST_HURRIED_SWEEP_MS);
+            (Input::Swept { shard, deleted: Ok(u64::from(sweeps_ms.len() < 3)) }, TICK_MS)
+        }
+        other => nothing(other),
+    });
+    assert_eq!(sweeps_ms, [0, TICK_MS, 2 * TICK_MS, 3 * TICK_MS + HURRIED_SWEEP_EVERY_MS]);
+    tiering.begin_again();
+    assert_eq!(tiering.status().deleted, 2);
+}
+
+#[test]
+fn a_slow_sweep_holds_up_only_other_sweeps() {
+    let (mut tiering, mut sweeps, mut last_ms) = (Tiering::new(true, 2), 0, [0; 2]);
+    run(&mut tiering, 8, 0..2 * FIRST_SWEEP_MS, |effect, now_ms, _| {
+        match effect {
+            Effect::Sweep(_) => {
+                sweeps += 1;
+                return (nothing(effect).0, HOUR_MS);
+            }
+            Effect::Tend(A) => last_ms[0] = now_ms,
+            Effect::Store(A) => last_ms[1] = now_ms,
+            Effect::Tend(_) | Effect::Store(_) => {}
+        }
+        nothing(effect)
+    });
+    assert_eq!(sweeps, 1);
+    assert!(last_ms.iter().all(|ms| *ms > 2 * (FIRST_SWEEP_MS - TEND_EVERY_MS)), "{last_ms:?}");
+}
+
+#[test]
+fn a_full_store_is_swept_every_minute_although_uploads_fail() {
+    let (mut tiering, mut sweeps) = (Tiering::new(true, 2), 0);
+    tiering.hurry(true);
+    run(&mut tiering, 16, 0..HOUR_MS, |effect, _, _| match effect {
+        Effect::Store(shard) => (away(shard), 0),
+        other => {
+            sweeps += i64::from(other == Effect::Sweep(A));
+            nothing(other)
+        }
+    });
+    assert_eq!(sweeps, (HOUR_MS - FIRST_HURRIED_SWEEP_MS) / HURRIED_SWEEP_EVERY_MS);
 }

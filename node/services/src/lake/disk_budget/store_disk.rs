@@ -1,0 +1,133 @@
+//! The disk of a store that is a directory: how much history it holds, and when deleting more of
+//! that can help.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use tallymesh_actors::ShardRouter;
+use tallymesh_lake::orphans::{Clearing, Orphans};
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::time::Grain;
+use tallymesh_replica::ShardStatus;
+use tallymesh_storage::disk::Space;
+use tallymesh_storage::shard::ShardState;
+
+use super::DiskBudget;
+use crate::lake::led;
+
+/// A time in which the disk is nearly full, and no further history is deleted.
+pub(super) struct Shortage {
+    /// The times before which minutes, hours and raw events had been deleted when it began.
+    evicted_ms: [Option<i64>; 3],
+    clearing: Clearing,
+}
+
+impl DiskBudget {
+    /// Whether the disk of the store was nearly full at the last check.
+    pub fn is_store_short(&self) -> bool {
+        self.shortage.lock().is_some()
+    }
+
+    /// Records the orphans that were found by a listing that began at `listed_ms`.
+    pub fn note_orphans(&self, shard: ShardId, listed_ms: i64, orphans: &Orphans) {
+        if let Some(shortage) = self.shortage.lock().as_mut() {
+            shortage.clearing.note(shard, listed_ms, orphans);
+        }
+    }
+
+    /// Checks the disk of the store. Returns whether it is nearly full, and may have orphans from
+    /// before it was, or from the last time that any node had history deleted.
+    pub(super) fn awaits_sweep(&self, router: &ShardRouter, now_ms: i64) -> bool {
+        if !self.store_space().is_some_and(|space| self.is_short(space)) {
+            *self.shortage.lock() = None;
+            return false;
+        }
+        let (agreed, led) = (router.agreed(), led(router));
+        let (windows, raw_ms) = (agreed.state().evicted, agreed.state().evicted_raw_ms);
+        let evicted_ms = [windows.of(Grain::Minute), windows.of(Grain::Hour), raw_ms];
+        let mut shortage = self.shortage.lock();
+        shortage.take_if(|shortage| shortage.evicted_ms != evicted_ms);
+        let new = || Shortage { evicted_ms, clearing: Clearing::new(now_ms) };
+        let clearing = &shortage.get_or_insert_with(new).clearing;
+        !clearing.is_done(&led, usize::from(router.shards()), now_ms)
+    }
+
+    pub(super) fn store_space(&self) -> Option<Space> {
+        self.disk.space(self.store_dir.as_ref()?).ok()
+    }
+
+    /// Whether the store is on the disk of this node.
+    pub(super) fn holds_store(&self) -> bool {
+        let about = |dir: &Path| {
+            let device = std::fs::metadata(dir).ok().map(|about| about.dev());
+            // With quotas, folders of one device have different sizes.
+            Some((device, self.disk.space(dir).ok()?.total_bytes))
+        };
+        self.store_dir
+            .as_deref()
+            .and_then(about)
+            .is_some_and(|store| about(&self.data_dir) == Some(store))
+    }
+}
+
+/// Returns a test of whether a shard has deleted all that the cluster has agreed to delete by now.
+pub fn has_evicted(router: &ShardRouter) -> impl FnOnce(&ShardState) -> bool + Send + use<> {
+    let agreed = router.agreed();
+    let (windows, raw_ms) = (agreed.state().evicted, agreed.state().evicted_raw_ms);
+    move |state: &ShardState| {
+        state.evicting(&windows).is_none()
+            && raw_ms.is_none_or(|before_ms| state.evicting_raw(before_ms).is_none())
+    }
+}
+
+/// Whether [`has_evicted`] holds for the replicas on this node that follow another.
+pub(super) fn followers_have_evicted(router: &ShardRouter, shards: &[ShardStatus]) -> bool {
+    let mut followers = shards.iter().filter(|shard| is_running(shard) && !shard.leads);
+    followers.all(|shard| {
+        router.local().glance(ShardId(shard.shard), has_evicted(router)) != Some(false)
+    })
+}
+
+fn is_running(shard: &ShardStatus) -> bool {
+    shard.is_open && shard.stopped.is_none()
+}
+
+/// Bytes that all shards have in the store. Shards differ greatly in size, and too high a guess
+/// deletes history for good. So each shard that this node lacks counts like the smallest that it
+/// has, or like their average if the disk `is_full`, and never for more than is in use there.
+pub(super) fn stored_bytes(shards: &[ShardStatus], space: Space, is_full: bool) -> u64 {
+    let sizes: Vec<u64> = shards
+        .iter()
+        .filter(|shard| is_running(shard))
+        .map(|shard| shard.history.stored.bytes + shard.history.raw_stored.bytes)
+        .collect();
+    let Some(smallest) = sizes.iter().copied().min() else { return 0 };
+    let known: u64 = sizes.iter().sum();
+    let each = if is_full { known / sizes.len() as u64 } else { smallest };
+    let guessed = each.saturating_mul((shards.len() - sizes.len()) as u64);
+    let used = space.total_bytes.saturating_sub(space.free_bytes);
+    known + guessed.min(used.saturating_sub(known))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_large_shard_does_not_stand_for_all() {
+        let stored = |sizes: [Option<u64>; 4], free_bytes, is_full| {
+            let mut shards = sizes.map(|bytes| {
+                let mut shard = ShardStatus { is_open: bytes.is_some(), ..ShardStatus::default() };
+                shard.history.raw_stored.bytes = bytes.unwrap_or(0);
+                shard
+            });
+            shards[0].leads = true;
+            stored_bytes(&shards, Space { free_bytes, total_bytes: 1_000 }, is_full)
+        };
+        assert_eq!(stored([200, 10, 10, 20].map(Some), 0, false), 240);
+        assert_eq!(stored([Some(200), Some(10), None, None], 0, false), 230);
+        assert_eq!(stored([Some(200), Some(10), None, None], 0, true), 420);
+        assert_eq!(stored([Some(200), None, None, None], 750, false), 250);
+        assert_eq!(stored([None; 4], 0, true), 0);
+    }
+}
