@@ -6,6 +6,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh rows         # the same with journey rows and without, and their bytes
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
@@ -164,19 +165,24 @@ def asked(program, directory, events=3_000_000, times=20):
     node = Node(program, directory, Lake("directory", directory))
     questions = [("by page", "page", "*"), ("page views by page", "page", "page_view"), ("by page and referrer", "page,referrer", "*")]
 
-    def ask_all(place):
-        for name, by, metric in questions:
-            rows = node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)["data"]
-            seen = sum(row["values"]["count"] for row in rows)
-            ask = lambda: node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)
-            print(f"Tallymesh, {place}, {name} ({seen:.0f} events): {percentiles(ask, times)}")
+    def measure(place, name, by, metric):
+        ask = lambda: node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)
+        took = percentiles(ask, times)
+        print(f"Tallymesh, {place}, {name} ({sum(row['values']['count'] for row in ask()['data']):.0f} events): {took}")
 
-    with node.start():
-        sent(program, node, events)
-        ask_all("as they came")
+    # Shards remember what they have read of a property, so each question gets a node that has not been asked yet.
+    for question in questions:
+        shutil.rmtree(node.data, ignore_errors=True)
+        with node.start():
+            sent(program, node, events)
+            until("all rows are delivered", lambda: node.gauge("tallymesh_shard_journey_rows_waiting") == 0)
+            # ClickHouse has its table in the page cache, too.
+            measure("as they came", "another property, to read the files", "ab_bucket", "*")
+            measure("as they came", *question)
     with node.start("lake.raw=1MiB"):
         leave(node)
-        ask_all("in Parquet")
+        for question in questions:
+            measure("in Parquet", *question)
     shutil.rmtree(node.data)
     path = stream(program, directory, events)
     with ClickHouse(directory) as server:
@@ -191,6 +197,20 @@ def asked(program, directory, events=3_000_000, times=20):
                 where = "" if metric == "*" else f"WHERE event = '{metric}'"
                 sql = f"SELECT {columns}, count() FROM bench.{kind} {where} GROUP BY ALL FORMAT Null"
                 print(f"ClickHouse, properties as {'JSON text' if kind == 'texts' else 'type JSON'}, {name}: {percentiles(lambda: server.ask(sql), times)}")
+
+
+def steady(program, directory, events=18_000_000, rate=300_000):
+    node = Node(program, directory, Lake("directory", directory))
+    names = ("shard_raw_bytes", "shard_window_bytes", "shard_raw_file_bytes", "shard_file_bytes")
+    with node.start("lake.raw=256MiB", "lake.hot=128MiB", "windows.lateness=1s"):
+        command = [program, "bench", "ingest", "--url", node.url, "--events", str(events), "--offer", str(rate)]
+        sending, began = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL), time.monotonic()
+        print("seconds; MiB of raw events and of windows, and of their files that wait for the store; files uploaded")
+        while sending.poll() is None:
+            time.sleep(10)
+            sizes = (f"{node.gauge(f'tallymesh_{name}') / 2**20:6.0f}" for name in names)
+            print(f"{time.monotonic() - began:4.0f}", *sizes, f"{node.gauge('tallymesh_history_files_stored_total'):6.0f}")
+        print(json.load(urllib.request.urlopen(f"{node.url}/health")).get("warnings", "no warnings"))
 
 
 def cold(program, directory, events=2_000_000, times=20):
@@ -225,7 +245,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "property": asked, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "property": asked, "steady": steady, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()
