@@ -78,7 +78,11 @@ class Server:
 
     def __init__(self, command, ready, log=subprocess.DEVNULL, **environment):
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, env={**os.environ, **environment})
-        until(f"{command[0]} is ready", lambda: self.process.poll() is not None or answers(ready), 60)
+        try:
+            until(f"{command[0]} is ready", lambda: self.process.poll() is not None or answers(ready), 300)
+        except BaseException:
+            self.process.kill()
+            raise
         if self.process.poll() is not None:
             sys.exit(f"{command[0]} ended with {self.process.returncode}")
 
