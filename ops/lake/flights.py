@@ -30,8 +30,6 @@ CLICKHOUSE = os.environ.get("TALLYMESH_CLICKHOUSE", CACHE / "tallymesh-clickhous
 MOTO = os.environ.get("TALLYMESH_MOTO", CACHE / "tallymesh-moto/bin/moto_server")
 RANGE = {"from": "2013-01-01", "to": "2014-01-03"}
 OBJECTS_MAX = 1_000
-# Rollups have 32-bit hashes of users, keyed anew for each node. Among 4 043 users, two share one in 4 runs of 100.
-COLLISIONS_MAX = 2
 PAGE_EVENTS = 1_000
 # The figures that the data's publisher gives for the whole year.
 YEAR = {
@@ -292,8 +290,9 @@ def run(program, file, kind, facts, directory):
         print(f"{name:20} " + " ".join(f"{figure:>22}" for figure in row))
         wrong += [name] if any(figure != row[0] for figure in row) else []
     counted = (facts["events"], facts["values"], facts["sum of values"], facts["users"])
-    is_right = lambda row: row[:-1] == counted[:-1] and 0 <= counted[-1] - row[-1] <= COLLISIONS_MAX
-    wrong += [f"rollups: {row}, not {counted}" for row in by_duckdb + by_clickhouse if not is_right(row)]
+    # Rollups have 32-bit hashes of users, keyed anew for each node. Among 4 043 users, two share one in about 4 runs of 100.
+    # That makes one user too few in a single run; if it happens again, users are being lost.
+    wrong += [f"rollups: {row}, not {counted}" for row in by_duckdb + by_clickhouse if row != counted]
     # Metadata counts, too, and so do files that were merged and wait a day to be deleted.
     kinds = collections.Counter(pathlib.PurePath(name).suffix or "other" for name in objects)
     by_kind = ", ".join(f"{number} {suffix}" for suffix, number in kinds.most_common())
