@@ -1,4 +1,4 @@
-//! Memory for buffers of medium size, which all threads share.
+//! Memory for buffers, which all threads share.
 //!
 //! Batches, blocks, rows and parts of tables have tens to hundreds of kilobytes, and one thread
 //! frees what another has allocated. For each of these sizes, mimalloc gives each thread 4 MiB, and
@@ -6,7 +6,8 @@
 //! several times what is in use, and further with each new thread.
 //!
 //! Here each buffer is a mapping of its own, so it can be returned by itself. A limited number of
-//! freed ones is kept for reuse, because getting fresh pages costs more than writing to them.
+//! freed ones is kept for reuse, because getting fresh pages costs more than writing to them. If
+//! none of them has the right size, a similar one is resized, which keeps its pages.
 
 #![expect(unsafe_code, reason = "an allocator hands out raw memory")]
 
@@ -21,13 +22,15 @@ use memmap2::{MmapMut, MmapRaw};
 
 /// Sizes of the buffers that come from the pool, in bytes.
 const BUFFER_BYTES_MIN: usize = 20 << 10;
-const BUFFER_BYTES_MAX: usize = 2 << 20;
+const BUFFER_BYTES_MAX: usize = 32 << 20;
 /// Limits of the freed buffers that are kept: their size together in bytes, and their number.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 const SPARE_BUFFERS_MAX: usize = 1_024;
 /// Maximum number of mappings: a quarter of what Linux allows a process by default, because files
 /// are mapped too. Further buffers come from the other allocator.
 const MAPPINGS_MAX: usize = if cfg!(test) { 2_048 } else { 16_384 };
+/// The largest size of a page of memory on common systems, in bytes.
+const PAGE_BYTES_MAX: usize = 64 << 10;
 /// Room for the [`Header`] before each buffer, in bytes. It is also the greatest alignment.
 const HEADER_BYTES: usize = 64;
 
@@ -35,6 +38,7 @@ const HEADER_BYTES: usize = 64;
 type Header = Option<MmapRaw>;
 
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES);
+const _: () = assert!(roomy(HEADER_BYTES + BUFFER_BYTES_MAX) <= SPARE_BYTES_MAX);
 const _: () = assert!(
     SPARE_BUFFERS_MAX.next_power_of_two() * size_of::<MmapRaw>() < BUFFER_BYTES_MIN,
     "the list grows under the pool's lock, so it must not come from the pool"
@@ -72,6 +76,13 @@ impl State {
         Some(map)
     }
 
+    /// The position of the spare mapping that is closest to `bytes`, within a factor of two.
+    fn most_similar(&self, bytes: usize) -> Option<usize> {
+        let lengths = self.spare.iter().map(MmapRaw::len).enumerate();
+        let similar = lengths.filter(|(_, len)| (bytes / 2..=bytes * 2).contains(len));
+        similar.min_by_key(|(_, len)| len.abs_diff(bytes)).map(|(at, _)| at)
+    }
+
     fn count_used(&mut self, bytes: usize) {
         self.used_bytes += bytes;
         self.used_mappings += 1;
@@ -107,23 +118,31 @@ impl Pool {
         }
     }
 
-    /// Returns a mapping of at least `bytes`, and whether it is fresh and so has only zeroes.
-    fn take(&self, bytes: usize) -> Option<(MmapRaw, bool)> {
+    /// Returns a mapping of at least `bytes`, and the offset from which it has only zeroes.
+    fn take(&self, bytes: usize) -> Option<(MmapRaw, usize)> {
         let mut state = self.lock();
         // All pages of a used mapping may be resident, so it must not be much too large.
         let fits = |map: &MmapRaw| (bytes..=bytes + bytes / 8).contains(&map.len());
         if let Some(map) = state.spare.iter().rposition(fits).and_then(|at| state.remove(at)) {
             state.count_used(map.len());
-            return Some((map, false));
+            return Some((map, bytes));
         }
-        if state.used_mappings + state.spare.len() >= MAPPINGS_MAX {
+        let similar = state.most_similar(bytes).and_then(|at| state.remove(at));
+        if similar.is_none() && state.used_mappings + state.spare.len() >= MAPPINGS_MAX {
             return None;
         }
         drop(state);
-        // The next buffer of this kind may be a little longer.
-        let map = MmapRaw::from(MmapMut::map_anon(bytes + bytes / 16).ok()?);
+        let resized = similar.and_then(|mut map| {
+            // If it was shortened before, its last page has old bytes beyond its length.
+            let used = map.len().next_multiple_of(PAGE_BYTES_MAX);
+            resize(&mut map, roomy(bytes)).then_some((map, used))
+        });
+        let (map, used) = match resized {
+            Some(resized) => resized,
+            None => (MmapMut::map_anon(roomy(bytes)).ok()?.into(), 0),
+        };
         self.lock().count_used(map.len());
-        Some((map, true))
+        Some((map, used))
     }
 
     /// Keeps a mapping for reuse. The oldest ones make room for it.
@@ -145,7 +164,25 @@ impl Pool {
     }
 }
 
-/// An allocator that takes buffers of medium size from a pool, and all else from `other`.
+/// The length of a new mapping for `bytes`. The next buffer of this kind may be a little longer.
+const fn roomy(bytes: usize) -> usize {
+    bytes + bytes / 16
+}
+
+/// Changes the length of a mapping and keeps its pages. It may get another address. If that is not
+/// possible, it stays as it was and the result is `false`.
+#[cfg(target_os = "linux")]
+fn resize(map: &mut MmapRaw, bytes: usize) -> bool {
+    // SAFETY: the mapping is anonymous, so there is no end of a file to reach beyond.
+    unsafe { map.remap(bytes, memmap2::RemapOptions::new().may_move(true)) }.is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn resize(_: &mut MmapRaw, _: usize) -> bool {
+    false
+}
+
+/// An allocator that takes buffers from a pool, and all else from `other`.
 pub struct Allocator<A> {
     pub pool: &'static Pool,
     pub other: A,
@@ -171,9 +208,9 @@ impl<A: GlobalAlloc> Allocator<A> {
     /// `bytes` is a size that [`is_pooled`].
     #[inline(never)]
     unsafe fn alloc_buffer(&self, bytes: usize, needs_zeroes: bool) -> *mut u8 {
-        let (header, is_zeroed): (Header, _) = match self.pool.take(HEADER_BYTES + bytes) {
-            Some((map, is_fresh)) => (Some(map), is_fresh),
-            None => (None, false),
+        let (header, zeroes_from): (Header, _) = match self.pool.take(HEADER_BYTES + bytes) {
+            Some((map, zeroes_from)) => (Some(map), zeroes_from),
+            None => (None, bytes),
         };
         // SAFETY: either way `start` is aligned to `HEADER_BYTES`, has room for the header and the
         // buffer, and belongs to nobody else. The mapping lives until the header is read again.
@@ -187,8 +224,8 @@ impl<A: GlobalAlloc> Allocator<A> {
             }
             start.cast::<Header>().write(header);
             let buffer = start.add(HEADER_BYTES);
-            if needs_zeroes && !is_zeroed {
-                buffer.write_bytes(0, bytes);
+            if needs_zeroes {
+                buffer.write_bytes(0, bytes.min(zeroes_from));
             }
             buffer
         }

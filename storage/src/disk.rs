@@ -118,6 +118,11 @@ impl ReadAt for Bytes {
 pub trait DiskFile: Send {
     /// If this fails, some of the bytes may be in the file. The next call writes over them.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
+    /// Like [`Self::append`], for bytes that are not expected to be read soon. If they are many,
+    /// they bypass the page cache, which halves the CPU that they and their sync take.
+    fn append_cold(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.append(bytes)
+    }
     /// Extends the file by zeroes that later appends overwrite. A sync is much cheaper while a file
     /// does not grow, because only data has to be written and no metadata.
     fn write_ahead(&mut self, zeroes: usize) -> io::Result<()>;

@@ -55,11 +55,25 @@ fn a_buffer_that_one_thread_frees_is_reused_by_another_and_zeroed() {
     first.bytes().fill(7);
     let start = first.start;
     std::thread::scope(|scope| drop(scope.spawn(move || drop(first))));
-    let [smaller, larger] = [80_000, 120_000].map(|bytes| Held::new(&allocator, bytes));
+    let [smaller, larger] = [40_000, 240_000].map(|bytes| Held::new(&allocator, bytes));
     assert!(smaller.start != start && larger.start != start, "it fits neither");
     let mut second = Held::new(&allocator, 101_000);
     assert_eq!((second.start, allocator.pool.stats().spare_bytes), (start, 0));
     assert!(second.bytes() == vec![0; 101_000]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_buffer_of_a_similar_size_is_resized_and_zeroed() {
+    let allocator = allocator();
+    // Growing after shrinking uncovers the rest of a page.
+    for bytes in [100_000, 70_001, 130_000, 230_000, 150_003, 290_000] {
+        let mut held = Held::new(&allocator, bytes);
+        let BufferStats { used_bytes, spare_bytes } = allocator.pool.stats();
+        assert_eq!((used_bytes as usize, spare_bytes), (roomy(HEADER_BYTES + bytes), 0));
+        assert!(held.bytes() == vec![0; bytes], "{bytes} bytes");
+        held.bytes().fill(7);
+    }
 }
 
 #[test]

@@ -28,6 +28,9 @@ static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 /// file that the kernel demands for it. In bytes.
 const DIRECT_BYTES: usize = 1 << 20;
 const DIRECT_ALIGN: usize = 4 << 10;
+/// Minimum size of a direct write, in bytes. It waits for the disk, and for fewer bytes that costs
+/// as much as their pages in the cache.
+const DIRECT_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of buffers for direct I/O that are kept for reuse.
 const DIRECT_BUFFERS_MAX: usize = 2;
 /// Synced bytes leave the page cache in steps of this many, so small appends rarely pay for it.
@@ -39,8 +42,16 @@ static DIRECT_BUFFERS: Mutex<Vec<AlignedVec<DIRECT_ALIGN>>> = Mutex::new(Vec::ne
 /// The mappings that [`Disk::read_parts`] has made, by directory.
 static MAPS: Mutex<BTreeMap<PathBuf, Vec<Weak<Mmap>>>> = Mutex::new(BTreeMap::new());
 
+/// A second handle of a file, for direct I/O.
+enum Direct {
+    Unopened,
+    Open(File),
+    Impossible,
+}
+
 struct RealFile {
     file: File,
+    direct: Direct,
     /// Offset at which the next bytes are appended.
     end: u64,
     /// Current length of the file, including zeroes written ahead.
@@ -52,9 +63,59 @@ struct RealFile {
 }
 
 impl RealFile {
+    fn new(file: File, len: u64) -> Self {
+        Self { file, direct: Direct::Unopened, end: len, len, synced: 0, released: 0 }
+    }
+
     fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        Ok(Self { file, end: 0, len: 0, synced: 0, released: 0 })
+        Ok(Self::new(OpenOptions::new().write(true).create_new(true).open(path)?, 0))
+    }
+
+    /// Appends pieces, bypassing the page cache where possible. `end` must be aligned for that.
+    fn append_direct(&mut self, pieces: &mut dyn Iterator<Item = &[u8]>) -> io::Result<()> {
+        let spare = DIRECT_BUFFERS.lock().pop();
+        let mut buffer = spare.unwrap_or_else(|| AlignedVec::with_capacity(DIRECT_BYTES));
+        for mut piece in pieces {
+            while let Some((now, later)) = piece.split_at_checked(DIRECT_BYTES - buffer.len()) {
+                buffer.extend_from_slice(now);
+                self.append_aligned(&buffer)?;
+                buffer.clear();
+                piece = later;
+            }
+            buffer.extend_from_slice(piece);
+        }
+        self.append_aligned(&buffer)?;
+        buffer.clear();
+        let mut spare = DIRECT_BUFFERS.lock();
+        if spare.len() < DIRECT_BUFFERS_MAX {
+            spare.push(buffer);
+        }
+        Ok(())
+    }
+
+    /// Appends bytes that begin at a multiple of [`DIRECT_ALIGN`], in memory and in the file.
+    fn append_aligned(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        let (pages, rest) = bytes.split_at(bytes.len() / DIRECT_ALIGN * DIRECT_ALIGN);
+        if pages.len() >= DIRECT_BYTES_MIN && self.write_direct(pages) {
+            self.end += pages.len() as u64;
+            bytes = rest;
+        }
+        self.append(bytes)
+    }
+
+    /// Whether the pages were written at `end`. If not, the caller writes all of them again in the
+    /// usual way, which reports a full or broken disk.
+    fn write_direct(&mut self, pages: &[u8]) -> bool {
+        if matches!(self.direct, Direct::Unopened) {
+            self.direct = open_direct(&self.file).map_or(Direct::Impossible, Direct::Open);
+        }
+        let Direct::Open(direct) = &self.direct else { return false };
+        // A file system that does not support direct I/O only reports that on the first write.
+        let is_written = direct.write_all_at(pages, self.end).is_ok();
+        if !is_written {
+            self.direct = Direct::Impossible;
+        }
+        is_written
     }
 
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -65,19 +126,21 @@ impl RealFile {
     }
 }
 
-/// Opens the same file for direct I/O. `None` if the system does not support it.
+/// Opens the same file for direct I/O, even if it has been renamed. `None` if the system does not
+/// support it.
 #[cfg(target_os = "linux")]
-fn open_direct(path: &Path) -> Option<File> {
+fn open_direct(file: &File) -> Option<File> {
+    use std::os::fd::AsRawFd;
     use std::os::unix::fs::OpenOptionsExt;
     OpenOptions::new()
         .write(true)
         .custom_flags(rustix::fs::OFlags::DIRECT.bits() as i32)
-        .open(path)
+        .open(format!("/proc/self/fd/{}", file.as_raw_fd()))
         .ok()
 }
 
 #[cfg(not(target_os = "linux"))]
-fn open_direct(_: &Path) -> Option<File> {
+fn open_direct(_: &File) -> Option<File> {
     None
 }
 
@@ -120,44 +183,14 @@ impl Disk for RealDisk {
         pieces: &mut dyn Iterator<Item = &[u8]>,
     ) -> io::Result<Box<dyn DiskFile>> {
         let mut file = RealFile::create(path)?;
-        let mut direct = open_direct(path);
-        let spare = DIRECT_BUFFERS.lock().pop();
-        let mut buffer = spare.unwrap_or_else(|| AlignedVec::with_capacity(DIRECT_BYTES));
-        let mut end = 0;
-        for mut piece in pieces {
-            while !piece.is_empty() {
-                let (now, later) = piece.split_at(piece.len().min(DIRECT_BYTES - buffer.len()));
-                buffer.extend_from_slice(now);
-                piece = later;
-                if buffer.len() < DIRECT_BYTES {
-                    continue;
-                }
-                // A file system that does not support direct I/O only reports that on the first
-                // write.
-                if direct.as_ref().is_some_and(|direct| direct.write_all_at(&buffer, end).is_err())
-                {
-                    direct = None;
-                }
-                if direct.is_none() {
-                    file.write_at(&buffer, end)?;
-                }
-                end += DIRECT_BYTES as u64;
-                buffer.clear();
-            }
-        }
-        file.write_at(&buffer, end)?;
-        buffer.clear();
-        let mut spare = DIRECT_BUFFERS.lock();
-        if spare.len() < DIRECT_BUFFERS_MAX {
-            spare.push(buffer);
-        }
+        file.append_direct(pieces)?;
         Ok(Box::new(file))
     }
 
     fn append(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = OpenOptions::new().write(true).open(path)?;
         let len = file.metadata()?.len();
-        Ok(Box::new(RealFile { file, end: len, len, synced: 0, released: 0 }))
+        Ok(Box::new(RealFile::new(file, len)))
     }
 
     fn read(&self, path: &Path) -> io::Result<Bytes> {
@@ -256,6 +289,20 @@ impl ReadAt for File {
 impl DiskFile for RealFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.write_at(bytes, self.end)
+    }
+
+    fn append_cold(&mut self, bytes: &[u8]) -> io::Result<()> {
+        // Only pages beyond the file's length are written directly. Others may be in the cache,
+        // or get there through a reader while the write is under way.
+        let begin = self.end;
+        let cached = self.len.next_multiple_of(DIRECT_ALIGN as u64) - begin;
+        match bytes.split_at_checked(cached as usize) {
+            Some((head, rest)) if rest.len() >= DIRECT_BYTES_MIN => self
+                .append(head)
+                .and_then(|()| self.append_direct(&mut std::iter::once(rest)))
+                .inspect_err(|_| self.end = begin),
+            _ => self.append(bytes),
+        }
     }
 
     fn write_ahead(&mut self, zeroes: usize) -> io::Result<()> {

@@ -53,6 +53,29 @@ fn cold_files_contain_all_their_pieces() {
 }
 
 #[test]
+fn cold_appends_of_any_size_follow_each_other_also_over_zeroes_and_after_a_rename() {
+    each(|disk, dir| {
+        let (path, mut wanted) = (dir.join("b"), Vec::new());
+        let mut file = disk.create(&dir.join("a")).unwrap();
+        disk.rename(&dir.join("a"), &path).unwrap();
+        let (page, mib) = (4 << 10, 1 << 20);
+        let sizes = [mib, 5, 300_000, 7, 2 * mib + 3 * page + 1, 9, 100_000, 700_000, 0, 3];
+        for (bytes, round) in sizes.into_iter().zip(1..) {
+            let batch: Vec<u8> = (0..bytes).map(|at| (at % 251 + round) as u8).collect();
+            file.append_cold(&batch).unwrap();
+            if bytes == 9 {
+                file.write_ahead(300_000).unwrap();
+            }
+            file.sync().unwrap();
+            let read = disk.read_at(&path, wanted.len() as u64, bytes).unwrap();
+            assert!(read == batch, "{bytes} bytes");
+            wanted.extend(batch);
+        }
+        assert!(disk.read(&path).unwrap() == wanted);
+    });
+}
+
+#[test]
 fn preallocated_zeroes_are_overwritten_and_truncated() {
     each(|disk, dir| {
         let path = dir.join("a");

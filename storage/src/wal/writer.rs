@@ -326,7 +326,12 @@ impl WalWriter {
         if !self.buffer.is_empty() {
             // The buffer has all that is not synced yet, so a repeated attempt relies on nothing
             // that the failed one left in the page cache.
-            self.room.retry(|| self.open.file.append(&self.buffer)).map_err(|e| {
+            let (is_read_back, file) = (self.is_read_back(), &mut self.open.file);
+            let append = || match is_read_back {
+                true => file.append(&self.buffer),
+                false => file.append_cold(&self.buffer),
+            };
+            self.room.retry(append).map_err(|e| {
                 StorageError::io("append to", segment::path(&self.dir, self.number), e)
             })?;
             self.open.len = self.end;
@@ -376,10 +381,15 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Lets the system write the next batches into the same pages, unless other nodes may ask for
-    /// the entries. Fresh pages cost more than writing to them, above all in a virtual machine.
+    /// Whether other nodes may ask for the entries, so that they should stay in the page cache.
+    fn is_read_back(&self) -> bool {
+        self.options.cache_bytes_max >= self.options.batch_bytes_max
+    }
+
+    /// Lets the system write the next batches into the same pages. Fresh pages cost more than
+    /// writing to them, above all in a virtual machine.
     fn release_synced(&mut self) {
-        if self.options.cache_bytes_max < self.options.batch_bytes_max {
+        if !self.is_read_back() {
             self.open.file.release_synced();
         }
     }

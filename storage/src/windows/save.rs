@@ -429,7 +429,7 @@ impl WindowsSave {
         let open = if self.open.is_empty() {
             None
         } else {
-            Some(files.write("open", &encode_open(&self.open))?)
+            Some(files.write_cold("open", &mut std::iter::once(&encode_open(&self.open)[..]))?)
         };
         let left = self.history.write(files)?;
         let manifest = self.manifest(&places, open, &left);

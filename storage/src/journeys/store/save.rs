@@ -1,6 +1,7 @@
 //! Journey rows in a snapshot: the files of blocks, one file with the kinds, and one with the
 //! outbox. The last two begin with a magic number (`TMJK`, `TMJO`) and a version `u8`.
 
+use std::iter::once;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -171,12 +172,12 @@ impl JourneysSave {
         let blocks = compaction.run(files)?;
         let kinds = match &self.saved_kinds {
             Some(SavedKinds(tables, file)) if *tables == self.tables => file.clone(),
-            _ => files.write("kinds", &self.encoded_kinds())?,
+            _ => files.write_cold("kinds", &mut once(&self.encoded_kinds()[..]))?,
         };
         let encoded = self.encoded_outbox();
         let outbox = match (self.saved_outbox, key_hash(&encoded)) {
             (Some(saved), hash) if saved.0 == hash => saved,
-            (_, hash) => SavedOutbox(hash, files.write("outbox", &encoded)?),
+            (_, hash) => SavedOutbox(hash, files.write_cold("outbox", &mut once(&encoded[..]))?),
         };
         let manifest = JourneysManifest {
             outbox: outbox.1.clone(),
