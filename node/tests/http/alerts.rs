@@ -1,6 +1,8 @@
 //! Alert rules are evaluated by the clock, regardless of late events, and each channel is notified
 //! once.
 
+mod rules;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::Period;
@@ -383,84 +385,6 @@ async fn mail_is_tried_out_and_one_who_has_left_does_not_keep_others_from_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_unusual_is_told_without_a_number_to_compare_with() {
-    let (node, receiver) = (node().await, Receiver::new().await);
-    assert!(
-        node.put_json("/v1/channels/ops", &json!({"kind": "webhook", "url": receiver.url()}))
-            .await
-            .is_ok()
-    );
-    // 1 800 events in the last day make 75 per hour, but none arrived in the last hour.
-    send(&node, "purchase", 70..130, 30).await;
-    let rule = json!({
-        "query": {"metric": "purchase", "tz": "Europe/Berlin"}, "when": "unusual", "to": "ops"
-    });
-    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
-    assert_eq!(
-        (&tried.body["messages"], tried.body["incidents"].as_array().map(Vec::len)),
-        (&json!(1), Some(1)),
-        "{tried:?}"
-    );
-    save(&node, "purchases", rule).await;
-    let message = receiver.next(200).await;
-    assert_eq!(
-        message["tallymesh"]["says"],
-        json!(["purchase is 0, 100% less than the expected 6"]),
-        "{message}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn formulas_and_promql_are_judged_as_well() {
-    let (node, receiver) = (node().await, Receiver::new().await);
-    assert!(
-        node.put_json("/v1/channels/ops", &json!({"kind": "webhook", "url": receiver.url()}))
-            .await
-            .is_ok()
-    );
-    for (event, each) in [("purchase", 30), ("refund", 10), ("chargeback", 10)] {
-        send(&node, event, 0..30, each).await;
-    }
-    let formula = json!({"formula": "(refund + chargeback) / purchase", "name": "money back"});
-    save(&node, "money_back", json!({"query": formula, "when": "> 20%", "to": "ops"})).await;
-    let message = receiver.next(200).await;
-    let said = message["tallymesh"]["says"][0].as_str().unwrap_or_default();
-    assert!(said.starts_with("money back is ") && said.ends_with('%'), "{message}");
-
-    // As in Prometheus, there is one incident for each matching series.
-    let expression = "sum by (country_code) (increase(refund[5m])) > 20";
-    save(&node, "refunds", json!({"query": {"promql": expression}, "to": "ops"})).await;
-    let message = receiver.next(200).await;
-    assert_eq!(
-        (&message["alerts"][0]["labels"]["country_code"], &message["tallymesh"]["when"]),
-        (&json!("DE"), &json!(expression))
-    );
-    let rules = node.get("/prometheus/api/v1/rules").await.body;
-    assert_eq!(rules["data"]["groups"][0]["rules"][1]["query"], expression, "{rules}");
-    let incidents = node.get("/v1/incidents").await.body;
-    let metrics: Vec<&Value> =
-        incidents["data"].as_array().expect("a list").iter().map(|of| &of["metrics"]).collect();
-    assert!(
-        metrics.contains(&&json!(["refund"]))
-            && metrics.contains(&&json!(["refund", "chargeback", "purchase"])),
-        "{incidents}"
-    );
-
-    let slip =
-        save(&node, "slip", json!({"query": {"promql": "sum(rate(refnd[5m]))"}, "when": "> 1"}))
-            .await;
-    assert!(slip["warnings"].to_string().contains("did you mean `refund`"), "{slip}");
-    let broken = node
-        .put_json("/v1/alerts/x", &json!({"query": {"promql": "sum(refund"}, "when": "> 1"}))
-        .await;
-    assert_eq!(
-        (broken.problem(), broken.body["field"].as_str()),
-        ((422, "bad_parameter"), Some("promql")),
-        "{broken:?}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_channel_that_refused_is_told_when_it_was_mended() {
     let (node, receiver) = (node().await, Receiver::new().await);
     let channel = json!({"kind": "webhook", "url": receiver.url()});
@@ -502,72 +426,6 @@ async fn a_channel_that_refused_is_told_when_it_was_mended() {
     .await;
     assert_eq!(other.next(200).await["tallymesh"]["incident"], first["tallymesh"]["incident"]);
     assert!(!receiver.is_called().await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_judged_yet_says_until_when_and_is_not_well() {
-    let node = node().await;
-    send(&node, "page_view", 0..180, 5).await;
-    let rule = json!({"query": {"metric": "page_view"}, "when": "dropped > 20% hour"});
-    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
-    assert_eq!(tried.body["young"]["needs"], "a day", "{tried:?}");
-    let saved = save(&node, "dropped", rule).await;
-    assert!(saved["warnings"].to_string().contains("it needs a day of history"), "{saved}");
-    let alert = until(&node, "dropped", "unknown").await;
-    assert_eq!(alert["judged_from"], tried.body["young"]["judged_from"], "{alert}");
-    // The rule is first judged one day and two hours after the first events.
-    let from: jiff::Timestamp =
-        alert["judged_from"].as_str().expect("a time").parse().expect("a time");
-    let hours = (from.as_millisecond() - node.node().app().now_ms()) as f64 / 3_600_000.0;
-    assert!((22.9..23.1).contains(&hours), "{hours}: {alert}");
-    save(&node, "new", json!({"query": {"metric": "nothing_yet"}, "when": "dropped > 20% hour"}))
-        .await;
-    assert!(until(&node, "new", "unknown").await["judged_from"].is_null());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
-    let (node, receiver) = (node().await, Receiver::new().await);
-    assert!(
-        node.put_json("/v1/channels/ops", &json!({"kind": "webhook", "url": receiver.url()}))
-            .await
-            .is_ok()
-    );
-    let now_ms = node.node().app().now_ms();
-    // One attempt starts every minute. Until three hours ago all of them were completed; those of
-    // the last hour still have time.
-    let line = |event: &str, ago: i64, at_ms: i64| {
-        format!(
-            "{{\"event\":\"{event}\",\"event_id\":\"{event}-{ago}\",\"timestamp\":{at_ms},\"\
-             user_id\":\"u{ago}\"}}\n"
-        )
-    };
-    let mut lines = String::new();
-    for ago in 0..400 {
-        let at_ms = now_ms - ago * MINUTE_MS;
-        lines += &line("begun", ago, at_ms);
-        if ago > 180 {
-            lines += &line("done", ago, at_ms + MINUTE_MS / 2);
-        }
-    }
-    assert!(node.post_ndjson(lines).await.is_ok());
-    let rule = json!({
-        "query": {"funnel": "begun,done", "window": "1h", "over": "1h"},
-        "when": "< 50%",
-        "to": "ops"
-    });
-    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
-    assert_eq!(
-        (&tried.body["messages"], tried.body["incidents"].as_array().map(Vec::len)),
-        (&json!(1), Some(1)),
-        "{tried:?}"
-    );
-    save(&node, "signing_up", rule).await;
-    let message = receiver.next(200).await;
-    assert_eq!(message["tallymesh"]["says"], json!(["begun → done is 0%"]), "{message}");
-    let slip =
-        save(&node, "slip", json!({"query": {"funnel": "begun,dne"}, "when": "< 50%"})).await;
-    assert!(slip["warnings"].to_string().contains("did you mean `done`"), "{slip}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
 use super::*;
+use crate::limits::AGGREGATES_MAX;
 
 fn parse(pairs: &[(&str, &str)]) -> Result<MetricQuery, Problem> {
     let params = QueryParams::from_pairs(

@@ -1,0 +1,230 @@
+//! Snapshots for followers that are too far behind: how they are sent and installed.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_that_needs_truncated_entries_gets_a_snapshot() {
+    let nodes = cluster().await;
+    let all: Vec<&Node> = nodes.iter().collect();
+    write(&all, &encode_tick(1)).await;
+    let led_by = leader(all.iter().copied()).await.id;
+    let behind = nodes.iter().find(|node| node.id != led_by).expect("a follower");
+    let rest = cut_off(&nodes, behind);
+    let mut last = 0;
+    for at in 2..=10 {
+        last = write(&rest, &encode_tick(at)).await.index;
+    }
+    for node in &rest {
+        reach(node, last).await;
+        node.replica.trigger_snapshot();
+        tokio::time::timeout(TIMEOUT, node.replica.wait_for_snapshot())
+            .await
+            .expect("written in time");
+        node.replica
+            .raft()
+            .wait(Some(TIMEOUT))
+            .metrics(|m| m.purged.is_some_and(|id| id.index >= last), "purged")
+            .await
+            .expect("in time");
+    }
+    assert!(behind.applied() < last);
+    meet(&nodes);
+    reach(behind, last).await;
+    assert!(behind.replica.status().snapshot_index >= last, "not by entries: there are none left");
+    assert_eq!(behind.state.read().state.log_time_ms(), 10);
+    for node in &nodes {
+        node.end().await;
+    }
+}
+
+/// Simulates the receiver of a snapshot: fetches one byte of its files at each interval, and
+/// answers after `answers_after`, if at all.
+struct Receiver {
+    began: Instant,
+    byte_every: Duration,
+    answers_after: Option<Duration>,
+    deadlines: parking_lot::Mutex<Vec<Duration>>,
+}
+
+impl ReplicaChannel for Receiver {
+    fn call(
+        &self,
+        _member: u64,
+        rpc: Rpc,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        assert_eq!(rpc.kind, RpcKind::InstallSnapshot);
+        self.deadlines.lock().push(deadline - Instant::now());
+        let answers_after = self.answers_after;
+        async move {
+            match answers_after {
+                Some(after) => tokio::time::sleep(after).await,
+                None => futures::future::pending().await,
+            }
+            Ok(message::encode_snapshot_answer(&SnapshotResponse {
+                vote: Vote::new_committed(1, 1),
+            })
+            .expect("encodes"))
+        }
+        .boxed()
+    }
+
+    fn given_bytes(&self, _member: u64, _shard: ShardId) -> u64 {
+        (self.began.elapsed().as_millis() / self.byte_every.as_millis()) as u64
+    }
+}
+
+/// Sends a snapshot to a `Receiver`. Returns whether the transfer succeeded, and how long it took.
+async fn send_snapshot(byte_every: Duration, answers_after: Option<Duration>) -> (bool, Duration) {
+    let receiver = Arc::new(Receiver {
+        began: Instant::now(),
+        byte_every,
+        answers_after,
+        deadlines: Default::default(),
+    });
+    let mut network =
+        PeerNetworks::new(receiver.clone(), SHARD).new_client(2, &Peer::default()).await;
+    let snapshot = Snapshot { meta: Default::default(), snapshot: Box::default() };
+    let ttl = RPCOption::new(Duration::from_millis(250));
+    let sent = network
+        .full_snapshot(Vote::new_committed(1, 1), snapshot, futures::future::pending(), ttl)
+        .await;
+    assert_eq!(
+        *receiver.deadlines.lock(),
+        [SNAPSHOT_TIME_MAX],
+        "asked once, for as long as it may take at all"
+    );
+    (sent.is_ok(), receiver.began.elapsed())
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_transfer_is_repeated_without_progress_but_not_while_it_is_slow() {
+    let second = Duration::from_secs(1);
+    let never = 10 * SNAPSHOT_TIME_MAX;
+    let (is_done, took) = send_snapshot(never, None).await;
+    assert!(
+        !is_done
+            && took >= SNAPSHOT_STALL_MAX
+            && took <= SNAPSHOT_STALL_MAX + 2 * SNAPSHOT_LOOK_INTERVAL,
+        "{took:?}"
+    );
+    assert!(took < 60 * second, "a cluster has other followers to lose meanwhile");
+    let (is_done, took) = send_snapshot(SNAPSHOT_STALL_MAX - second, Some(1_800 * second)).await;
+    assert!(is_done && took == 1_800 * second, "slow as it is, it moves: {took:?}");
+    let (is_done, _) = send_snapshot(never, Some(SNAPSHOT_STALL_MAX - second)).await;
+    assert!(is_done, "installing takes time too");
+}
+
+/// Answers a snapshot request like a server that could not fetch the files.
+struct Refuses(NotFetched);
+
+impl ReplicaChannel for Refuses {
+    fn call(
+        &self,
+        member: u64,
+        _rpc: Rpc,
+        _deadline: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let error = PeerError::Refused {
+            node: NodeId::from_member(member, 0),
+            refusal: self.0.clone().into(),
+        };
+        async { Err(error) }.boxed()
+    }
+
+    fn given_bytes(&self, _member: u64, _shard: ShardId) -> u64 {
+        0
+    }
+}
+
+#[tokio::test]
+async fn leader_learns_that_its_snapshot_files_are_damaged() {
+    for (why, is_damaged) in [
+        (NotFetched::Damaged("other checksum".into()), true),
+        (NotFetched::Failed("it went away".into()), false),
+    ] {
+        let networks = PeerNetworks::new(Arc::new(Refuses(why)), SHARD);
+        let snapshot = Snapshot { meta: Default::default(), snapshot: Box::default() };
+        let (mut network, ttl) =
+            (networks.clone().new_client(2, &Peer::default()).await, RPCOption::new(TIMEOUT));
+        let sent = network
+            .full_snapshot(Vote::new_committed(1, 1), snapshot, futures::future::pending(), ttl)
+            .await;
+        assert!(sent.is_err());
+        assert_eq!(
+            [networks.gave_damaged().take(), networks.gave_damaged().take()],
+            [is_damaged, false]
+        );
+    }
+}
+
+/// Counts the calls.
+struct Counts(tokio::sync::watch::Sender<u32>);
+
+impl SnapshotFetch for Counts {
+    fn fetch(
+        &self,
+        _from: NodeId,
+        _shard: ShardId,
+        _manifest: Bytes,
+    ) -> BoxFuture<'static, Result<(), NotFetched>> {
+        self.0.send_modify(|count| *count += 1);
+        async { Ok(()) }.boxed()
+    }
+}
+
+/// How long to wait for something that must not happen.
+const A_WHILE: Duration = Duration::from_millis(300);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_waits() {
+    let (leader_node, node) = (Node::start(1).await, Node::start(2).await);
+    leader_node.replica.initialize(BTreeMap::from([(1, Peer::default())])).await.expect("founded");
+    let last = write(&[&leader_node], &encode_tick(7)).await.index;
+    reach(&leader_node, last).await;
+    leader_node.replica.trigger_snapshot();
+    tokio::time::timeout(TIMEOUT, leader_node.replica.wait_for_snapshot())
+        .await
+        .expect("written in time");
+    let snapshot =
+        leader_node.replica.raft().get_snapshot().await.expect("runs").expect("a snapshot");
+    let vote = leader_node.replica.raft().metrics().borrow().vote;
+    let notice = message::encode_snapshot(vote, &snapshot).expect("encodes");
+
+    let (fetches, mut fetched) = tokio::sync::watch::channel(0);
+    let counts = Arc::new(Counts(fetches));
+    let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
+    // A reader of the state blocks the installation of the snapshot.
+    let (state, (looks, looking), (end, ended)) =
+        (node.state.clone(), std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    let looker = std::thread::spawn(move || {
+        let _state = state.read();
+        looks.send(()).expect("awaited");
+        // Dropping the sender also ends the wait.
+        let _ = ended.recv();
+    });
+    looking.recv().expect("it looks");
+    let first = tokio::spawn({
+        let (server, counts, notice) = (server.clone(), counts.clone(), notice.clone());
+        async move { asked_with(&server, &*counts, RpcKind::InstallSnapshot, notice).await }
+    });
+    tokio::time::timeout(TIMEOUT, fetched.wait_for(|count| *count == 1))
+        .await
+        .expect("in time")
+        .expect("runs");
+    first.abort();
+    assert!(first.await.is_err_and(|e| e.is_cancelled()), "its asker has gone");
+
+    let second = asked_with(&server, &*counts, RpcKind::InstallSnapshot, notice);
+    tokio::pin!(second);
+    assert!(tokio::time::timeout(A_WHILE, &mut second).await.is_err(), "nothing is installed yet");
+    assert_eq!(*fetched.borrow(), 1, "another snapshot's files do not come in between");
+    end.send(()).expect("it waits");
+    looker.join().expect("ended");
+    tokio::time::timeout(TIMEOUT, second).await.expect("in time").expect("installed");
+    assert_eq!(*fetched.borrow(), 2);
+    let applied = node.state.read().last_log_id.map(|id| id.index);
+    assert_eq!(applied, Some(last), "when it is answered it is done");
+    leader_node.end().await;
+    node.end().await;
+}
