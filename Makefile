@@ -110,12 +110,13 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls under_faults --ignored --nocapture
 
-chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgrades from that build: make chaos-history MINUTES=10 OLD=./tallymesh-old
+# An upgrade has no full disks, because older builds stay stopped after one.
+chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgrades from that build instead: make chaos-history MINUTES=10 OLD=./tallymesh-old
 	@ops/setup.sh --seaweedfs
 	@ops/setup.sh --duckdb
-	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) --store seaweedfs --small-disks \
-		$(if $(OLD),--upgrade-from $(abspath $(OLD)) --faults upgrade) \
-		--faults disk-full,damage,kill-leader,store-errors,store-slow,store-lost-answers,store-denied,store-away
+	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) --store seaweedfs \
+		$(if $(OLD),--upgrade-from $(abspath $(OLD)) --faults upgrade,--small-disks --faults disk-full) \
+		--faults damage,kill-leader,store-errors,store-slow,store-lost-answers,store-denied,store-away
 
 chaos-figures: build ## Failover figures; the machine must do nothing else: make chaos-figures TIMES=60
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh $(if $(TIMES),TALLYMESH_CHAOS_TIMES=$(TIMES)) \

@@ -54,8 +54,8 @@ def children_cpu_s():
 
 
 def leave(node):
-    """Waits until all eligible data is in files and nothing is waiting for the store. The days of
-    this month and the last stay in memory."""
+    """Waits until all eligible data is in files and nothing is waiting for the store. The hours of
+    today and the days of this month stay in memory, up to 4 MiB in each shard."""
     seen = []
 
     def is_over():
@@ -201,14 +201,15 @@ def asked(program, directory, events=3_000_000, times=20):
 
 def steady(program, directory, events=18_000_000, rate=300_000):
     node = Node(program, directory, Lake("directory", directory))
-    names = ("shard_raw_bytes", "shard_window_bytes", "shard_raw_file_bytes", "shard_file_bytes")
+    names = ("shard_raw_bytes", "shard_window_bytes", "shard_window_staying_bytes", "shard_raw_file_bytes", "shard_file_bytes")
     with node.start("lake.raw=256MiB", "lake.hot=128MiB", "windows.lateness=1s"):
         command = [program, "bench", "ingest", "--url", node.url, "--events", str(events), "--offer", str(rate)]
         sending, began = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL), time.monotonic()
-        print("seconds; MiB of raw events and of windows, and of their files that wait for the store; files uploaded")
+        print("seconds; MiB of raw events, of windows that can leave and that cannot yet, of files of events and of windows that wait for the store; files uploaded")
         while sending.poll() is None:
             time.sleep(10)
-            sizes = (f"{node.gauge(f'tallymesh_{name}') / 2**20:6.0f}" for name in names)
+            raw, windows, staying, *files = (node.gauge(f"tallymesh_{name}") / 2**20 for name in names)
+            sizes = (f"{size:6.0f}" for size in (raw, windows - staying, staying, *files))
             print(f"{time.monotonic() - began:4.0f}", *sizes, f"{node.gauge('tallymesh_history_files_stored_total'):6.0f}")
         print(json.load(urllib.request.urlopen(f"{node.url}/health")).get("warnings", "no warnings"))
 

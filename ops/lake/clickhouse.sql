@@ -3,10 +3,24 @@
 --   SELECT country_code, sum(events), tm_distinct(users, users_hll) AS users, tm_quantile(bins, bin_counts, 0.95) AS p95
 --   FROM tallymesh.`default.rollups_1h` WHERE metric = 'page_view' AND time >= '2026-01-01' GROUP BY country_code;
 
--- A property of raw events, from its column or from the JSON: tm_text(page, properties, 'page').
-CREATE OR REPLACE FUNCTION tm_text AS (own, properties, name) -> coalesce(toString(own), if(JSONHas(ifNull(properties, ''), name),
-  if(JSONType(ifNull(properties, ''), name) = 'String', JSONExtractString(ifNull(properties, ''), name), JSONExtractRaw(ifNull(properties, ''), name)), NULL));
-CREATE OR REPLACE FUNCTION tm_number AS (own, properties, name) -> coalesce(toFloat64OrNull(toString(own)), toFloat64OrNull(trim(BOTH '"' FROM JSONExtractRaw(ifNull(properties, ''), name))));
+-- A property of raw events as the API has it, from the JSON or else from its column:
+-- tm_text(page, properties, 'page'). If it has no column, pass NULL for that.
+-- The JSON comes first, because it has the exact text of numbers that a column rounds. Its numbers
+-- are put in quotes so that they are not parsed. Of equal names, the last one counts.
+CREATE OR REPLACE FUNCTION tm_scalar AS json -> multiIf(
+  startsWith(json, '"'), JSONExtractString(json), json IN ('true', 'false'), json, NULL);
+CREATE OR REPLACE FUNCTION tm_sent AS (properties, name) -> tm_scalar(
+  arrayLast(member -> member.1 = name, JSONExtractKeysAndValuesRaw(replaceRegexpAll(
+    ifNull(properties, ''), '"((?:[^"\\\\]|\\\\.)*)"|(-?\\d[\\d.eE+-]*)', '"\\1\\2"'))).2);
+-- A number that is only in its column was sent without an exponent.
+CREATE OR REPLACE FUNCTION tm_text AS (own, properties, name) -> coalesce(tm_sent(properties, name),
+  if(toTypeName(own) LIKE '%Float64%' AND toString(own) LIKE '%e%',
+    toString(toDecimal128OrNull(toString(own), 15)), toString(own)));
+-- Only finite numbers count, with or without quotes: not "NaN", "1_000" or true.
+CREATE OR REPLACE FUNCTION tm_number AS (own, properties, name) -> ifNotFinite(coalesce(
+  if(toTypeName(own) LIKE '%Float64%', accurateCastOrNull(own, 'Float64'), NULL),
+  toFloat64OrNull(extract(coalesce(toString(own), tm_sent(properties, name), ''),
+    '^\\s*([+-]?(?:\\d+\\.?\\d*|\\.\\d+)(?:[eE][+-]?\\d+)?)\\s*$'))), NULL);
 
 -- The value that a bin stands for, within 1 % of every value in it.
 CREATE OR REPLACE FUNCTION tm_value AS bin -> sign(bin) * pow(1.01 / 0.99, abs(bin) - 1 - 1037) * 1.01;

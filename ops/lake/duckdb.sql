@@ -3,9 +3,28 @@
 --   SELECT country_code, sum(events), tm_distinct(users, users_hll) AS users, tm_quantile(bins, bin_counts, 0.95) AS p95
 --   FROM tallymesh.default.rollups_1h WHERE metric = 'page_view' AND time >= '2026-01-01' GROUP BY 1;
 
--- A property of raw events, from its column or from the JSON: tm_text(page, properties, 'page').
-CREATE OR REPLACE MACRO tm_text(own, properties, name) AS coalesce(own::VARCHAR, properties->>('$."' || name || '"'));
-CREATE OR REPLACE MACRO tm_number(own, properties, name) AS coalesce(try_cast(own AS DOUBLE), try_cast(properties->>('$."' || name || '"') AS DOUBLE));
+-- A property of raw events as the API has it, from the JSON or else from its column:
+-- tm_text(page, properties, 'page'). If it has no column, pass NULL for that.
+-- The JSON comes first, because it has the exact text of numbers that a column rounds. Its numbers
+-- are put in quotes so that they are not parsed. Of equal names, the last one counts.
+CREATE OR REPLACE MACRO tm_scalar(value) AS
+  CASE WHEN json_type(value) IN ('VARCHAR', 'BOOLEAN') THEN value->>'$' END;
+CREATE OR REPLACE MACRO tm_sent(properties, name) AS CASE
+  WHEN contains(properties, '"' || name || '"') OR contains(properties, '\') THEN list_transform(
+    [regexp_replace(properties, '"((?:[^"\\]|\\.)*)"|(-?\d[\d.eE+-]*)', '"\1\2"', 'g')],
+    lambda tm_json: tm_scalar(list_reverse(json_extract(tm_json, '$.*'))[
+      list_position(list_reverse(json_keys(tm_json)), name)]))[1] END;
+-- A number that is only in its column was sent without an exponent and without zeros at the end.
+CREATE OR REPLACE MACRO tm_text(own, properties, name) AS coalesce(tm_sent(properties, name), CASE
+  WHEN typeof(own) <> 'DOUBLE' THEN own::VARCHAR
+  ELSE rtrim(rtrim(CASE WHEN contains(own::VARCHAR, 'e')
+    THEN try_cast(own::VARCHAR AS DECIMAL(38, 15))::VARCHAR ELSE own::VARCHAR END, '0'), '.') END);
+-- Only finite numbers count, with or without quotes: not "NaN", "1_000" or true.
+CREATE OR REPLACE MACRO tm_finite(number) AS CASE WHEN isfinite(number) THEN number END;
+CREATE OR REPLACE MACRO tm_number(own, properties, name) AS tm_finite(coalesce(
+  CASE WHEN typeof(own) = 'DOUBLE' THEN try_cast(own AS DOUBLE) END,
+  try_cast(regexp_extract(coalesce(own::VARCHAR, tm_sent(properties, name)),
+    '^\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*$', 1) AS DOUBLE)));
 
 -- The value that a bin stands for, within 1 % of every value in it.
 CREATE OR REPLACE MACRO tm_value(bin) AS sign(bin) * pow(1.01 / 0.99, abs(bin) - 1 - 1037) * 1.01;

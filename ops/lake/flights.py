@@ -24,6 +24,8 @@ import urllib.parse
 import urllib.request
 from xml.etree import ElementTree
 
+from coupons import users_by_coupon
+
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache"))
 CLICKHOUSE = os.environ.get("TALLYMESH_CLICKHOUSE", CACHE / "tallymesh-clickhouse/clickhouse")
@@ -47,14 +49,15 @@ YEAR = {
 
 
 def count(path):
-    """Computes the same figures for any file, the slow and obvious way."""
+    """Computes the same figures for any file, the slow and obvious way. Also returns the ids of its users."""
     events = [json.loads(line) for line in gzip.open(path)]
     departed = [event for event in events if event["event"] == "flight_departed"]
     values = [event["value"] for event in events if event.get("value") is not None]
-    users = lambda of: len({event["user_id"] for event in of if event.get("user_id")})
+    users = lambda of: {event["user_id"] for event in of if event.get("user_id")}
     times = [event["timestamp"] for event in events]
     figures = [len(events), len({event["event_id"] for event in events}), len(departed), len(events) - len(departed)]
-    return dict(zip(YEAR, [*figures, len(values), round(sum(values)), users(events), users(departed), min(times), max(times)]))
+    figures += [len(values), round(sum(values)), len(users(events)), len(users(departed)), min(times), max(times)]
+    return dict(zip(YEAR, figures)), users(events)
 
 
 def free_port():
@@ -190,6 +193,11 @@ class Node:
         """Files of history on this machine's disk."""
         return [path for path in self.data.rglob("*.parquet") if path.is_file()]
 
+    def secret(self):
+        """The key of the default tenant's hashes. No answer has it, but the node's own directory does."""
+        state = json.loads((self.data / "metadata.json").read_text())["state"]
+        return bytes.fromhex(state["tenants"]["default"]["identity_secret"])
+
     def event_ids(self):
         """How many different ids the raw events have, read page by page."""
         ids, asked = set(), {"limit": PAGE_EVENTS}
@@ -241,7 +249,9 @@ def duckdb_figures(lines):
     rollups = """SELECT sum(events)::BIGINT, sum(value_count)::BIGINT, sum(value_sum), tm_distinct(users, users_hll)::BIGINT
         FROM tallymesh.default.{table} WHERE NOT defined"""
     counted = [connection.execute(rollups.format(table=f"rollups_{grain}")).fetchone() for grain in ("1m", "1h", "1d")]
-    return [*figures[:8], *map(moment, figures[8:])], counted
+    listed = "SELECT DISTINCT unnest(users)::BIGINT & 4294967295 FROM tallymesh.default.rollups_{grain} WHERE NOT defined"
+    coupons = {grain: {row[0] for row in connection.execute(listed.format(grain=grain)).fetchall()} for grain in ("1m", "1h", "1d")}
+    return [*figures[:8], *map(moment, figures[8:])], counted, coupons
 
 
 def clickhouse_figures(lines, directory):
@@ -259,7 +269,7 @@ def clickhouse_figures(lines, directory):
     return [*figures[:8], *map(moment, figures[8:])], [tuple(row) for row in counted]
 
 
-def run(program, file, kind, facts, directory):
+def run(program, file, kind, facts, users, directory):
     lake = Lake(kind, directory)
     node = Node(program, directory, lake, "--config", ROOT / "ops/examples/flights.toml")
     try:
@@ -278,7 +288,7 @@ def run(program, file, kind, facts, directory):
             lines = dict(line.split(None, 1) for line in node.tell("lake", "url").splitlines())
             lines = {name: line.replace("ACCESS_KEY", "key").replace("SECRET_KEY", "secret") for name, line in lines.items()}
             ours = node.figures()
-            (duckdb, by_duckdb), (clickhouse, by_clickhouse) = duckdb_figures(lines), clickhouse_figures(lines, directory)
+            (duckdb, by_duckdb, coupons), (clickhouse, by_clickhouse) = duckdb_figures(lines), clickhouse_figures(lines, directory)
             tables = json.loads(node.tell("lake", "status", "-o", "json"))["tables"]
             objects = lake.objects()
     finally:
@@ -289,9 +299,13 @@ def run(program, file, kind, facts, directory):
     for name, row in zip(facts, zip(facts.values(), ours, duckdb, clickhouse)):
         print(f"{name:20} " + " ".join(f"{figure:>22}" for figure in row))
         wrong += [name] if any(figure != row[0] for figure in row) else []
-    counted = (facts["events"], facts["values"], facts["sum of values"], facts["users"])
-    # Rollups have 32-bit hashes of users, keyed anew for each node. Among 4 043 users, two share one in about 4 runs of 100.
-    # That makes one user too few in a single run; if it happens again, users are being lost.
+    # Rollups have 32-bit coupons of users, keyed anew for each node. Among 4 043 users, two share one in about 4 runs of 100.
+    # So rollups must have exactly the coupons that the users have with this node's secret.
+    sharing = users_by_coupon(node.secret(), users)
+    for shared in sorted(ids for ids in sharing.values() if len(ids) > 1):
+        print(f"{' and '.join(shared)} have the same coupon, and are one user in rollups")
+    wrong += [f"rollups_{grain}: {len(found ^ set(sharing))} coupons differ" for grain, found in coupons.items() if found != set(sharing)]
+    counted = (facts["events"], facts["values"], facts["sum of values"], len(sharing))
     wrong += [f"rollups: {row}, not {counted}" for row in by_duckdb + by_clickhouse if row != counted]
     # Metadata counts, too, and so do files that were merged and wait a day to be deleted.
     kinds = collections.Counter(pathlib.PurePath(name).suffix or "other" for name in objects)
@@ -307,13 +321,13 @@ def main():
     if len(sys.argv) < 3:
         sys.exit(__doc__)
     program, file = pathlib.Path(sys.argv[1]).resolve(), pathlib.Path(sys.argv[2]).resolve()
-    facts = count(file)
+    facts, users = count(file)
     if facts["events"] == YEAR["events"] and facts != YEAR:
         sys.exit(f"the file is not that of the year: {facts}")
     for kind in sys.argv[3:] or ["directory", "s3"]:
         # Use the working directory rather than memory: the history must be written to a disk.
         with tempfile.TemporaryDirectory(prefix="tallymesh-flights-", dir=".") as directory:
-            run(program, file, kind, facts, pathlib.Path(directory).resolve())
+            run(program, file, kind, facts, users, pathlib.Path(directory).resolve())
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@
 //! what "all events below this number" means. Replicas have the same events, but may divide them
 //! into files differently. A duplicate is not stored again.
 
+mod ahead;
 mod file_format;
 mod find;
 mod held;
@@ -28,6 +29,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tallymesh_protocol::event::Event;
+use tallymesh_protocol::event::batch::ArchivedShardBatch;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
@@ -35,6 +38,7 @@ pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
 pub use held::HeldRaw;
 pub use leaving::{Each, LeavingRaw, StoredEvent};
+pub use own_retention::ExpiredEarlier;
 pub use part::BatchToStore;
 pub(crate) use part::RawPart;
 pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
@@ -42,6 +46,7 @@ pub use since::RawSince;
 pub use tally::{Counted, Row, Tally, Verdict};
 
 use crate::checksum;
+use ahead::Ahead;
 pub use file_format::RawFileRef;
 use find::CodeCache;
 use own_retention::OwnRaw;
@@ -85,6 +90,7 @@ pub struct RawStore {
     gone_ms: Option<i64>,
     /// Events that arrived before this time may have been counted without being stored.
     since_ms: Option<i64>,
+    ahead: Ahead,
     /// Parts that are not in a snapshot yet, oldest first.
     recent: VecDeque<Arc<RawPart>>,
     recent_bytes: u64,
@@ -184,6 +190,19 @@ impl RawStore {
         self.since_ms = self.since_ms.max(Some(log_time_ms.saturating_add(1)));
     }
 
+    /// Records the times of a batch that was counted without being stored.
+    pub fn pass_over(&mut self, log_time_ms: i64, batch: &ArchivedShardBatch) {
+        if let Some(latest_ms) = batch.times.iter().map(|time| time.to_native()).max() {
+            self.ahead.pass_over(log_time_ms, latest_ms);
+        }
+    }
+
+    /// Records that stored events which arrived by this time are lost.
+    pub fn lose(&mut self, arrived_ms: i64) {
+        self.miss(arrived_ms);
+        self.ahead.lose(arrived_ms);
+    }
+
     /// Stores the events of a batch. `skipped` has the positions of duplicates, `counted` is the
     /// number of the other events.
     pub fn keep(
@@ -200,6 +219,7 @@ impl RawStore {
         let held =
             self.pool.store(batch.bytes).unwrap_or_else(|| batch.command.slice_ref(batch.bytes));
         let part = RawPart::new(self.next, counted, log_time_ms, skipped, batch.batch, held);
+        self.ahead.keep(log_time_ms, part.to_ms);
         self.next += u64::from(counted);
         self.recent_bytes += part.bytes();
         self.recent.push_back(Arc::new(part));
@@ -240,6 +260,9 @@ impl RawStore {
             return None;
         }
         self.went.expired += self.drop_gone();
+        if self.own.earlier.latest_ms().is_some_and(|latest_ms| latest_ms <= gone_ms) {
+            self.own.earlier = Arc::default();
+        }
         if gone_ms >= self.cut_ms.saturating_add(OVERDUE_MS)
             && self.files.iter().any(|file| file.is_overdue(gone_ms))
         {
@@ -356,6 +379,15 @@ impl RawStore {
     /// stored.
     pub fn kept_since_ms(&self) -> Option<i64> {
         self.since_ms.max(self.gone_ms.filter(|gone_ms| self.began_ms < Some(*gone_ms)))
+    }
+
+    /// Like [`Self::kept_since_ms`], for the events that match a query, and by their own time as
+    /// well as by their arrival.
+    fn whole_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
+        let gone_ms = self.gone_ms.max(self.own.since_ms(asked));
+        let gone_ms = gone_ms.filter(|gone_ms| self.began_ms < Some(*gone_ms));
+        let dated_ms = gone_ms.map(|gone_ms| self.ahead.dated_before_ms(gone_ms));
+        self.since_ms.max(dated_ms).max(self.ahead.missed_until_ms)
     }
 
     pub fn stats(&self) -> RawStats {

@@ -40,8 +40,8 @@ use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 pub use history::{
-    Departed, FileKeys, HistoryView, KeptFile, KeyUse, Leaving, LeavingFile, LeavingFiles,
-    NotCounted, OpenHistory, Opener, OwnGone, Superseded, order_of,
+    Departed, EARLY_BYTES_MIN, Early, FileKeys, HistoryView, KeptFile, KeyUse, Leaving,
+    LeavingFile, LeavingFiles, NotCounted, OpenHistory, Opener, OwnGone, Superseded, order_of,
 };
 pub use save::{BlockEntry, PartitionEntry, Replaced, SavedWindows, WindowsManifest, WindowsSave};
 pub use scan::{CellMap, KeyGroups, ScanStopped, WindowRow, WindowRows, WindowView};
@@ -123,6 +123,9 @@ pub struct WindowStats {
     pub windows: [u64; 3],
     /// Size of the blocks (including memory-mapped ones) and the open rows.
     pub bytes: u64,
+    /// The part of `bytes` that cannot move to history files yet: open rows, the minutes of the
+    /// current hour, and other open partitions while they are small.
+    pub staying_bytes: u64,
     /// Memory of data that is cached for queries: totals of blocks, and open rows as blocks.
     pub totals_bytes: u64,
     /// History files: those on this machine, and those in the object store.
@@ -427,6 +430,7 @@ impl WindowStore {
         stats.totals_bytes += cached.sum::<u64>();
         let weights: usize = self.active_hours.iter().map(|t| t.weights.len()).sum();
         stats.bytes = (self.open_rows * size_of::<OpenRow>() + weights * size_of::<u64>()) as u64;
+        stats.staying_bytes = stats.bytes + self.staying_bytes();
         for stored in self.levels.iter().flat_map(BTreeMap::values).flat_map(|p| &p.blocks) {
             stats.blocks += 1;
             stats.windows[stored.block.grain as usize] += stored.block.windows() as u64;

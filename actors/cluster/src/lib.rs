@@ -234,11 +234,16 @@ impl Cluster {
         let (hello, opened) =
             (self.inner.peers.me(), self.inner.opened.fetch_add(1, Ordering::Relaxed));
         let run = (hello.node.member() ^ hello.boot.0.rotate_left(24)).wrapping_add(opened);
+        // The replica must not hold the cluster, which holds the replica.
+        let state = self.meta().map(MetaGroup::watch);
+        let all_read =
+            move |format: u16| state.as_ref().is_some_and(|state| state.borrow().all_read(format));
         ReplicaContext {
             member: self.inner.me,
             run,
             channel: self.channel(),
             clock: Arc::new(self.time()),
+            all_read: Arc::new(all_read),
         }
     }
 

@@ -17,6 +17,7 @@ mod problems;
 pub mod read;
 mod replay;
 pub mod replicas;
+mod time;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};

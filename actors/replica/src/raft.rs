@@ -22,7 +22,8 @@ pub use replica::{Group, Leadership, OpenReplica, RaftReplica, config, lead_alon
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{
-    Deferral, OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots, StateMachine,
+    AllRead, Deferral, OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots,
+    StateMachine,
 };
 pub use stop::StopReason;
 

@@ -34,7 +34,7 @@ use crate::raft::{SharedState, Snapshots, StopReason};
 use crate::replicator::Replicator;
 use actor::{Message, Reply, ShardActor};
 use commit::Part;
-use log_clock::LogClock;
+use log_clock::SharedLogClock;
 
 /// Everything that a shard's actor works with.
 #[derive(Clone)]
@@ -46,6 +46,7 @@ pub struct ShardParts {
     pub stop: StopReason,
     /// The cluster's clock. On a single node, the clock of the machine.
     pub clock: Arc<dyn Clock>,
+    pub log_clock: SharedLogClock,
     /// Limit for queued and proposed batches, in bytes.
     pub queue_bytes_max: usize,
 }
@@ -56,9 +57,19 @@ impl ShardParts {
     /// # Errors
     /// Why it may not have been applied, as text for operators.
     pub async fn propose(&self, command: impl FnOnce(i64) -> Bytes) -> Result<(), String> {
-        let last = self.state.read().state.log_time_ms();
-        let time_ms = LogClock::new(last).next_ms(self.clock.wall_ms(), self.clock.monotonic());
+        let time_ms = self.next_log_time_ms();
         self.replica.propose(command(time_ms)).await.map(drop).map_err(|e| e.to_string())
+    }
+
+    /// The log time of the next entry, UTC milliseconds.
+    pub(crate) fn next_log_time_ms(&self) -> i64 {
+        self.enter_term(self.replica.status().term);
+        self.log_clock.next_ms(&*self.clock)
+    }
+
+    fn enter_term(&self, term: u64) {
+        let log_time_ms = self.state.read().state.log_time_ms();
+        self.log_clock.enter_term(term, log_time_ms);
     }
 
     /// Brings the shard's settings up to date, through its log.

@@ -109,6 +109,9 @@ pub struct ShardHistory {
     pub expired: u64,
     /// Start of the oldest window in memory, UTC milliseconds.
     pub oldest_ms: Option<i64>,
+    /// Size of the windows in memory that cannot move to files yet, in bytes.
+    #[serde(default)]
+    pub staying_bytes: u64,
     /// Total number of raw events ever stored. The next two fields give the number and size in
     /// bytes of those not in Parquet files yet.
     #[serde(default)]
@@ -150,6 +153,7 @@ impl From<&ShardStats> for ShardHistory {
             evicted,
             expired,
             oldest_ms,
+            staying_bytes: stats.windows.staying_bytes,
             raw_events,
             raw_held,
             raw_bytes,

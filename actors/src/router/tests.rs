@@ -65,6 +65,7 @@ fn options(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: &Path, shards: u16) 
         shard_queue_bytes_max: 8 << 20,
         tick_interval: Duration::from_secs(1),
         journey_bytes_max: 64 << 20,
+        downtime_ms_max: None,
     }
 }
 

@@ -133,7 +133,9 @@ impl Auditor {
                 state.running.map(|running| running.run),
                 state.last.as_ref().map(|last| last.run),
             );
-            running.max(last)
+            // An audit from a clock that was ahead must not hold up the next one.
+            let runs = running.into_iter().chain(last);
+            runs.filter(|run| run.saturating_sub(now_ms) < every_ms).max()
         };
         let mine = run_of(&self.router.audits().state());
         if !is_due(mine) {

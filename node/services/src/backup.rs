@@ -24,9 +24,9 @@ use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
 
-use crate::config;
 use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
+use crate::{config, pause};
 use manifest::Manifest;
 use place::Place;
 use record::{Made, Record};
@@ -51,6 +51,8 @@ pub struct Order {
     pub keep: u32,
     /// Whether to only compute the backup's size, without making it.
     pub dry_run: bool,
+    /// Whether to go on without history files that the cluster has lost.
+    pub allow_missing: bool,
 }
 
 /// The result of a request.
@@ -207,6 +209,7 @@ impl Backups {
                     url: self.config.url.clone(),
                     keep: self.config.keep,
                     dry_run: false,
+                    allow_missing: false,
                 });
             }
             let (waiting, running) = {
@@ -275,9 +278,10 @@ impl Backups {
         }
         let (record, now_ms) =
             (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
+        let lasts = |since_ms: i64, pause_ms| pause::lasts(since_ms + pause_ms, pause_ms, now_ms);
         let has_rest =
-            record.failure.is_some_and(|failure| now_ms - failure.at_ms < RETRY_MS.min(every_ms));
-        !has_rest && record.last.is_none_or(|last| now_ms - last.made_ms >= every_ms)
+            record.failure.is_some_and(|failure| lasts(failure.at_ms, RETRY_MS.min(every_ms)));
+        !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
     }
 
     /// Makes a backup. Returns it, the number of old backups that were removed, and any problem
@@ -313,6 +317,7 @@ impl Backups {
         let seal = Seal::read(&self.config.key_file)?;
         let is_encrypted = seal.is_some();
         let vault = Vault::new(&place, self.router.cluster_id()).with_key(seal);
+        let _reading = self.history.reading();
         let taken = take_all(&self.router).await?;
         let events: u64 = taken.iter().map(|(_, contents)| contents.events).sum();
         let made = |id: String, bytes: u64, new_bytes: u64| Made {
@@ -325,6 +330,7 @@ impl Backups {
             bytes,
             new_bytes,
             is_encrypted,
+            missing_files: 0,
         };
         if order.dry_run {
             let (bytes, new_bytes) =
@@ -335,6 +341,7 @@ impl Backups {
         }
         record::begin(&self.router, &self.node, began_ms).await?;
         let writer = BackupWriter::new(&self.router, &self.history, &vault, progress).await?;
+        let writer = writer.allowing_missing(order.allow_missing);
         progress.total.store(writer.sizes(&taken).0.max(1), Ordering::Relaxed);
         let mut shards = Vec::with_capacity(taken.len());
         for shard in taken {
@@ -365,7 +372,7 @@ impl Backups {
         vault.write(&manifest).await?;
         let (removed, warning) = match order.keep {
             0 => (0, None),
-            keep => match vault.prune(keep as usize).await {
+            keep => match vault.prune(keep as usize, &manifest.id).await {
                 Ok(removed) => (removed, None),
                 Err(why) => (0, Some(format!("old backups could not be deleted: {why}"))),
             },
@@ -373,6 +380,7 @@ impl Backups {
         Ok((
             Made {
                 events: manifest.events(),
+                missing_files: manifest.missing().count() as u64,
                 ..made(manifest.id.clone(), manifest.bytes(), manifest.new_bytes)
             },
             removed,
@@ -392,14 +400,20 @@ impl Backups {
             ));
         }
         let every_ms = self.config.every.as_ms() as i64;
-        let last_ms = record.last.map(|last| last.made_ms);
+        let last_ms = record.last.as_ref().map(|last| last.made_ms);
         let is_late =
             every_ms > 0 && last_ms.is_some_and(|last_ms| now_ms - last_ms > 2 * every_ms);
-        is_late.then(|| {
-            format!(
+        if is_late {
+            return Some(format!(
                 "the last backup is from {}, but one is due every {}",
                 rfc3339(last_ms.unwrap_or_default()),
                 self.config.every
+            ));
+        }
+        record.last.filter(|last| last.missing_files > 0).map(|last| {
+            format!(
+                "the last backup lacks {} history files that the cluster has lost",
+                last.missing_files
             )
         })
     }
@@ -415,7 +429,8 @@ mod tests {
 
     #[test]
     fn a_request_that_was_accepted_before_the_actor_runs_is_carried_out() {
-        let order = Order { url: "/backups".to_owned(), keep: 0, dry_run: false };
+        let order =
+            Order { url: "/backups".to_owned(), keep: 0, dry_run: false, allow_missing: false };
         let running = || Running {
             number: 1,
             dry_run: false,

@@ -2,7 +2,6 @@
 //! memory to Parquet files, which may be uploaded to a store (a shared directory or a bucket).
 //! [`Tiering`] decides what to do next; this module does it, and opens files for queries.
 
-mod audit;
 pub mod columns;
 pub mod current;
 mod damage;
@@ -12,12 +11,12 @@ mod low_priority;
 mod own_retention;
 mod rewrite;
 mod small_raw;
-#[cfg_attr(not(feature = "lake"), path = "lake/without_store.rs")]
 pub(crate) mod store;
-mod store_users;
 pub mod tables;
+#[cfg(all(test, feature = "lake"))]
+mod tests;
 pub mod unreadable_files;
-mod uploads;
+mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -36,8 +35,7 @@ use tallymesh_lake::merge::merge;
 use tallymesh_lake::open::OpenFiles;
 use tallymesh_lake::read::ParquetHistory;
 use tallymesh_lake::tiering::{Effect, Input, Tiering};
-use tallymesh_lake::write::{Written, write_leaving};
-use tallymesh_protocol::definition::MetricDefinition;
+use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
 use tallymesh_replica::ShardStatus;
@@ -45,15 +43,14 @@ use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::history::LeavingShard;
+use tallymesh_storage::shard::keys::names::DimensionNames;
 use tallymesh_storage::windows::{KeptFile, OpenHistory};
 use tallymesh_supervision::Context;
 use tokio::time::Instant;
 
-use crate::config;
+use crate::{config, pause};
 use disk_budget::DiskBudget;
-use store::Store;
-use store_users::StoreUsers;
+use store::{Presence, Store, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
@@ -73,7 +70,9 @@ pub struct History {
     open: Arc<OpenFiles>,
     open_events: Arc<OpenEvents>,
     store: Option<Store>,
+    presence: Presence,
     users: StoreUsers,
+    sweeps: Sweeps,
     /// Memory for the windows of one shard, in bytes.
     shard_bytes_max: u64,
     /// Memory for the raw events of one shard, in bytes.
@@ -96,6 +95,8 @@ pub struct History {
     overdue: rewrite::RewriteSchedule,
     /// Set while far more raw events than `lake.raw` wait to be written.
     backlog: Mutex<Option<String>>,
+    /// Set while windows take far more than `lake.hot`.
+    excess: Mutex<Option<String>>,
 }
 
 struct Postponed {
@@ -132,6 +133,7 @@ impl History {
         classes.sort_unstable_by(|one, other| other.cmp(one));
         let shards = u64::from(router.shards().max(1));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let users = StoreUsers::open(disk.clone(), data_dir);
         let history = Arc::new(Self {
             open: Arc::default(),
             open_events: Arc::default(),
@@ -142,12 +144,15 @@ impl History {
             tiering: Mutex::new(Tiering::new(store.is_some(), cores)),
             writers: Arc::default(),
             store,
-            users: StoreUsers::default(),
+            presence: Presence::default(),
+            users,
+            sweeps: Sweeps::default(),
             next_checks: Mutex::default(),
             postponed: Mutex::default(),
             too_large: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
             backlog: Mutex::default(),
+            excess: Mutex::default(),
         });
         router.local().read_history_with(history.clone());
         Ok(history)
@@ -156,22 +161,19 @@ impl History {
     /// Maintains the shards that this node leads until the node stops. If work is cut off, the next
     /// leader of the shard does it.
     pub async fn run(self: Arc<Self>, router: ShardRouter, context: Context) {
-        let signing = async {
-            match &self.store {
-                Some(store) => self.users.sign_periodically(store, &router).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             () = self.run_tiering(&router, context) => {}
-            () = signing => {}
+            () = self.watch_store(&router), if self.store.is_some() => {}
         }
     }
 
     async fn run_tiering(&self, router: &ShardRouter, mut context: Context) {
         self.tiering.lock().begin_again();
+        // Files are archived and deleted by this time, so it must not jump ahead.
         let clock = router.clock();
+        let guarded_ms = || router.local().guarded_ms(&*clock);
         let mut failure: Option<String> = None;
+        let mut settings_version = router.agreed().state().settings_version;
         let (mut running, mut tick) = (FuturesUnordered::new(), Instant::now() + TICK);
         loop {
             let next = async {
@@ -181,12 +183,13 @@ impl History {
                     () = tokio::time::sleep_until(tick) => {
                         tick = Instant::now() + TICK;
                         self.note_backlog(router);
+                        self.note_excess(router);
                         inputs.push(Input::LedShards(led(router)));
                     }
                     Some(done) = running.next() => inputs.push(done),
                 }
                 // Running actions must go on meanwhile: they may hold a lock that this needs.
-                let mut enforced = pin!(self.disk_budget.enforce(router, clock.wall_ms()));
+                let mut enforced = pin!(self.enforce_disk_budget(router, guarded_ms()));
                 loop {
                     tokio::select! {
                         biased;
@@ -196,8 +199,13 @@ impl History {
                 }
             };
             let Some(inputs) = context.wait(next).await else { return };
-            let (mut tiering, now_ms) = (self.tiering.lock(), clock.wall_ms());
+            let (mut tiering, now_ms) = (self.tiering.lock(), guarded_ms());
             tiering.hurry(self.disk_budget.is_store_short());
+            // Shards learn of exceptions to the retention when they are tended.
+            let version = router.agreed().state().settings_version;
+            if std::mem::replace(&mut settings_version, version) != version {
+                tiering.tend_again(now_ms);
+            }
             let effects = inputs.into_iter().flat_map(|input| tiering.step(input, now_ms));
             running.extend(effects.map(|effect| self.perform(router, effect, now_ms)));
             if tiering.status().failure != failure {
@@ -211,6 +219,11 @@ impl History {
                 }
             }
         }
+    }
+
+    async fn enforce_disk_budget(&self, router: &ShardRouter, now_ms: i64) {
+        let sees_store = async { self.sees_store(router).await == Ok(true) };
+        self.disk_budget.enforce(router, sees_store, now_ms).await;
     }
 
     async fn perform(&self, router: &ShardRouter, effect: Effect, now_ms: i64) -> Input {
@@ -252,106 +265,38 @@ impl History {
             || self.rewrite_overdue(router, shard).await;
         (has_room() && self.relieve_memory(router, shard, now_ms).await)
             || has_moved_events
-            || (self.is_due(shard, FILES, now_ms)
-                && self.merge_small_files(router, shard, now_ms).await)
-            || self.merge_raw_files(router, shard, now_ms).await
-    }
-
-    /// Moves windows to files or frees keys, if that is due. Returns whether it did.
-    async fn relieve_memory(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        let bytes_max = self.shard_bytes_max.min(self.disk_budget.shard_bytes_max());
-        if self.offload_windows(router, shard, move |state| state.leaving(bytes_max)).await {
-            return true;
-        }
-        if self.is_due(shard, KEYS, now_ms) {
-            // Move old windows to files first, so that the search for unused keys only has to run
-            // once.
-            if self.offload_windows(router, shard, ShardState::leaving_for_keys).await {
-                self.recheck_at(shard, KEYS, 0);
-                return true;
-            }
-            match look(router, shard, ShardState::keys_in_use).await {
-                Some(Err(first)) => {
-                    self.recheck_at(shard, KEYS, 0);
-                    return apply(router, shard, &first, &[]).await;
-                }
-                Some(Ok(Some(in_use))) => {
-                    let entry =
-                        tokio::task::spawn_blocking(move || in_use.entry()).await.ok().flatten();
-                    if let Some(entry) = entry {
-                        return apply(router, shard, &entry, &[]).await;
-                    }
-                }
-                Some(Ok(None)) | None => {}
-            }
-        }
-        false
+            || (self.may_merge()
+                && self.is_due(shard, FILES, now_ms)
+                && (self.trim_file(router, shard, now_ms).await
+                    || self.merge_small_files(router, shard, now_ms).await))
+            || (self.may_merge() && self.merge_raw_files(router, shard, now_ms).await)
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.
     fn is_due(&self, shard: ShardId, what: usize, now_ms: i64) -> bool {
         let mut looks = self.next_checks.lock();
         let next_ms = &mut looks.entry(shard).or_default()[what];
-        let is_due = now_ms >= *next_ms;
+        let is_due = !pause::lasts(*next_ms, RECHECK_MS, now_ms);
         if is_due {
             *next_ms = now_ms.saturating_add(RECHECK_MS);
         }
         is_due
     }
 
-    fn next_check(&self, shard: ShardId, what: usize) -> i64 {
-        self.next_checks.lock().get(&shard).map_or(0, |looks| looks[what])
+    /// Whether work of this kind is not due yet.
+    fn is_paused(&self, shard: ShardId, what: usize, now_ms: i64) -> bool {
+        let next_ms = self.next_checks.lock().get(&shard).map_or(0, |looks| looks[what]);
+        pause::lasts(next_ms, RECHECK_MS, now_ms)
     }
 
     fn recheck_at(&self, shard: ShardId, what: usize, at_ms: i64) {
         self.next_checks.lock().entry(shard).or_default()[what] = at_ms;
     }
 
-    /// Moves the windows selected by `which` to files. Returns whether any were moved.
-    async fn offload_windows(
-        &self,
-        router: &ShardRouter,
-        shard: ShardId,
-        which: impl FnOnce(&ShardState) -> Option<LeavingShard> + Send + 'static,
-    ) -> bool {
-        let Some(mut leaving) = look(router, shard, which).await.flatten() else { return false };
-        each_tenant(router, |tenant, definitions| leaving.defined_by(tenant, definitions));
-        let written = tokio::task::spawn_blocking(move || {
-            write_leaving(&leaving, shard).map(|written| (written, leaving))
-        })
-        .await;
-        let (written, leaving) = match written {
-            Ok(Ok(written)) => written,
-            Ok(Err(error)) => {
-                tracing::error!(
-                    %shard, %error, "cannot move windows to a history file: writing failed"
-                );
-                return false;
-            }
-            // The task panicked, and the panic has been logged.
-            Err(_) => return false,
-        };
-        let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
-        if bytes > ENTRY_FILES_BYTES_MAX as u64 {
-            tracing::error!(
-                %shard, bytes, "cannot move windows to a history file: the file would be too large"
-            );
-            return false;
-        }
-        let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
-            written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
-        let windows: u64 = files.iter().map(|file| file.windows).sum();
-        let has_left = apply(router, shard, &leaving.entry(files), &contents).await;
-        if has_left {
-            tracing::info!(%shard, windows, bytes, "moved windows to a history file");
-        }
-        has_left
-    }
-
     /// Names of the files that are not to be read now.
     fn postponed(&self, now_ms: i64) -> BTreeSet<String> {
         let mut postponed = self.postponed.lock();
-        postponed.retain(|_, file| now_ms < file.until_ms);
+        postponed.retain(|_, file| pause::lasts(file.until_ms, RECHECK_STORED_MS, now_ms));
         postponed.keys().cloned().collect()
     }
 
@@ -379,7 +324,8 @@ impl History {
             )
         });
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
-        let backlog = self.backlog.lock().clone();
+        let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
+        let backlog = self.backlog.lock().clone().into_iter().chain(self.excess.lock().clone());
         duplicate.into_iter().chain(postponed).chain(backlog).chain(of_disk).collect()
     }
 
@@ -450,23 +396,6 @@ impl History {
         }
     }
 
-    /// Reads a file that only the store has, for a backup. It is not added to the local cache.
-    pub async fn stored(&self, file: &HistoryFile) -> Result<Bytes, String> {
-        let store = self.store.as_ref().ok_or(
-            "some history is in a store that is not configured on this node: set `lake.url` as on \
-             the others",
-        )?;
-        let bytes = store
-            .read(&file.name)
-            .await?
-            .ok_or_else(|| format!("{} is missing in {}", file.name, store.place()))?;
-        if damage::is_whole(file, &bytes) {
-            Ok(bytes)
-        } else {
-            Err(format!("{} in {} is damaged", file.name, store.place()))
-        }
-    }
-
     /// Opens a file of windows, from this node or from the store.
     async fn read(
         &self,
@@ -500,14 +429,17 @@ fn is_led(shard: &ShardStatus) -> bool {
     shard.leads && shard.stopped.is_none()
 }
 
-/// Calls `see` with the metric definitions of each tenant that has any. A shard knows only those of
-/// the default tenant.
-fn each_tenant(router: &ShardRouter, mut see: impl FnMut(&str, &[MetricDefinition])) {
+/// Adds the names of dimensions that a shard does not know: those of other tenants, and those that
+/// were removed. A metric that is defined again finds its old windows by these names.
+fn name_dimensions(router: &ShardRouter, dimensions: &mut DimensionNames) {
     let agreed = router.agreed();
     for (tenant, record) in &agreed.state().tenants {
-        if !record.definitions.is_empty() {
-            see(tenant.as_str(), &record.definitions);
+        for definition in &record.definitions {
+            dimensions.add(tenant.as_str(), &definition.name, &definition.dimensions);
         }
+    }
+    for (tenant, metric, names) in agreed.state().former_dimensions() {
+        dimensions.add(tenant.as_str(), metric, names);
     }
 }
 
@@ -576,7 +508,7 @@ impl HistoryReader for History {
             stored: tiering.stored,
             stored_ms: tiering.stored_ms,
             deleted: tiering.deleted,
-            failure: tiering.failure,
+            failure: self.presence.failure().or(tiering.failure),
             shelf_files,
             shelf_bytes,
         }

@@ -61,6 +61,10 @@ struct MakeArgs {
     /// Only show how much would be copied
     #[arg(long)]
     dry_run: bool,
+    /// Go on without history files that the cluster has lost; later backups then do so, too, for
+    /// the same files
+    #[arg(long)]
+    allow_missing: bool,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -173,6 +177,10 @@ pub async fn run(args: BackupArgs) -> Result<(), CliError> {
 async fn make(args: MakeArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
     let mut asked = json!({"keep": args.keep.unwrap_or(0), "dry_run": args.dry_run});
+    if args.allow_missing {
+        // Older nodes refuse a request with this field.
+        asked["allow_missing"] = json!(true);
+    }
     if let Some(url) = &args.to {
         check_url(url).map_err(CliError::Usage)?;
         // The node would resolve a relative path against a different directory.
@@ -226,9 +234,13 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
         return Ok(());
     }
     let took_s = backup["took_ms"].as_f64().unwrap_or_default() / 1e3;
+    let state = match backup["missing_files"].as_u64().unwrap_or_default() {
+        0 => "is complete".to_owned(),
+        files => format!("lacks {files} history files that the cluster has lost"),
+    };
     println!(
-        "Backup {} is complete: {events} events in {}, of which {} were new. Node {} wrote it to \
-         {} in {took_s:.1} s.",
+        "Backup {} {state}: {events} events in {}, of which {} were new. Node {} wrote it to {} in \
+         {took_s:.1} s.",
         text("id"),
         bytes("bytes"),
         bytes("new_bytes"),
@@ -273,7 +285,7 @@ async fn show(url: &str, seal: Option<Seal>, output: OutputArgs) -> Result<(), C
                 json!(manifest.events()),
                 json!(manifest.bytes()),
                 json!(manifest.new_bytes),
-                Value::Null,
+                json!(manifest.gap()),
             ]),
             Err(why) => {
                 table.row(vec![
@@ -332,6 +344,9 @@ async fn verify(
             grouped(&read.to_string()),
             size(bytes)
         );
+        if let Some(gap) = manifest.gap() {
+            println!("{gap}");
+        }
         return Ok(());
     }
     for (piece, why) in &damaged {

@@ -72,5 +72,7 @@ fn config(args: &DemoArgs) -> Result<Config, CliError> {
     sources.flags.extend(args.http.clone().map(|addr| ("http.addr", addr)));
     let mut config = configured(&sources).map_err(|e| CliError::Usage(e.to_string()))?;
     config.metrics = definitions();
+    // Sample data is not worth a refusal to start.
+    config.node.downtime_max = crate::config::units::Keep::Forever;
     Ok(config)
 }

@@ -87,11 +87,17 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let (dir, events) = (&config.node.data_dir, grouped(&manifest.events().to_string()));
     let what =
         format!("{events} events in {} shards, {}", manifest.shards.len(), size(manifest.bytes()));
+    let tell_gap = || {
+        if let Some(gap) = manifest.gap() {
+            println!("{gap}");
+        }
+    };
     if args.dry_run {
         println!(
             "Backup {} of cluster {} contains {what}. It fits into {dir}.",
             found.id, found.cluster
         );
+        tell_gap();
         return Ok(());
     }
     let (far, mut bar) = (
@@ -119,6 +125,7 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         found.id,
         took.as_secs_f64()
     );
+    tell_gap();
     println!("It is a new cluster, {}, and independent of the old one.", restored.cluster_id);
     if restored.is_silent {
         println!(

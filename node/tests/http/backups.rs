@@ -11,6 +11,11 @@ use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep};
+use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::time::{DAY_MS, Grain};
+use tallymesh_storage::shard::backup::SnapshotContents;
 
 use super::harness::{TestNode, in_time};
 use super::lake::{crowded, numbers, send};
@@ -136,6 +141,69 @@ async fn a_restored_node_answers_the_same_counts_nothing_twice_and_touches_nothi
         Value::Null,
         "those are the old cluster's"
     );
+}
+
+/// Fills shard 0 with history files of one byte each.
+async fn add_history_files(node: &TestNode, count: usize) {
+    let shard = node.node().app().router.local().shard(ShardId(0)).expect("it runs");
+    let from_ms = Grain::Day.floor(shard.parts.clock.wall_ms());
+    let stands = || {
+        let applied = shard.parts.state.read();
+        (applied.state.moves(), applied.state.history_files().len())
+    };
+    // An entry has no effect if one of the node's own comes before it.
+    loop {
+        let (number, files) = stands();
+        if files == count {
+            return;
+        }
+        let file = HistoryFile {
+            tenant: "default".to_owned(),
+            grain: Grain::Day,
+            from_ms,
+            to_ms: from_ms + DAY_MS,
+            name: format!("default/1d/0-{files}.parquet"),
+            bytes: 1,
+            sha256: format!("{files:064x}"),
+            windows: 1,
+            events: 1,
+            // So the node does not try to merge them.
+            merges: u8::MAX,
+            arrived_ms: None,
+        };
+        let entry = HistoryEntry { number, what: Move::Merge { names: Vec::new(), file } };
+        let contents = [[(files % 7) as u8]];
+        shard.parts.propose(|ms| encode_history(ms, &entry, &contents)).await.expect("applies");
+    }
+}
+
+/// The history files of shard 0 with their content. Its snapshot must have lists of them.
+fn listed_files(node: &TestNode) -> Vec<(HistoryFile, Vec<u8>)> {
+    let shard = node.node().app().router.local().shard(ShardId(0)).expect("it runs");
+    let manifest = shard.parts.snapshots.manifest().expect("a snapshot");
+    assert!(!SnapshotContents::lists(&manifest).expect("decodes").is_empty());
+    let files = shard.parts.state.read().state.history_files().to_vec();
+    files.iter().map(|kept| (kept.file.clone(), kept.content().expect("here").to_vec())).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_files_that_only_the_lists_of_a_snapshot_name_are_backed_up_and_restored() {
+    // One more than a manifest lists itself.
+    const FILES: usize = 1_025;
+    let (backups, dir) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let mut node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    in_time("adding files", add_history_files(&node, FILES)).await;
+    let made = back_up(&node, json!({"url": backups.path().display().to_string()})).await;
+    assert!(made["outcome"]["failure"].is_null(), "{made}");
+    let before = listed_files(&node);
+
+    let config = at(&node, dir.path());
+    bring(&node, backups.path(), &config).await.expect("restored");
+    node.restart_with(|own| *own = config).await;
+    let after = listed_files(&node);
+    assert!(after.len() == FILES && after == before, "{} files", after.len());
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

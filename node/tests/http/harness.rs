@@ -202,26 +202,36 @@ impl TestNode {
 /// The system's clock, moved forward by a test.
 pub struct ForwardClock {
     system: SystemClock,
-    forward_ms: AtomicI64,
+    passed_ms: AtomicU64,
+    jumped_ms: AtomicI64,
 }
 
 impl ForwardClock {
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { system: SystemClock::new(), forward_ms: AtomicI64::new(0) })
+        let (passed_ms, jumped_ms) = (AtomicU64::new(0), AtomicI64::new(0));
+        Arc::new(Self { system: SystemClock::new(), passed_ms, jumped_ms })
     }
 
+    /// Lets time pass. A negative time sets the wall clock back.
     pub fn advance(&self, by_ms: i64) {
-        self.forward_ms.fetch_add(by_ms, Ordering::Relaxed);
+        self.passed_ms.fetch_add(by_ms.max(0).unsigned_abs(), Ordering::Relaxed);
+        self.jump(by_ms.min(0));
+    }
+
+    /// Sets the wall clock, although no time passes.
+    pub fn jump(&self, by_ms: i64) {
+        self.jumped_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 }
 
 impl Clock for ForwardClock {
     fn wall_ms(&self) -> i64 {
-        self.system.wall_ms() + self.forward_ms.load(Ordering::Relaxed)
+        let passed_ms = self.passed_ms.load(Ordering::Relaxed) as i64;
+        self.system.wall_ms() + passed_ms + self.jumped_ms.load(Ordering::Relaxed)
     }
 
     fn monotonic(&self) -> Duration {
-        self.system.monotonic()
+        self.system.monotonic() + Duration::from_millis(self.passed_ms.load(Ordering::Relaxed))
     }
 }
 

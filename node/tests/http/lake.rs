@@ -2,21 +2,34 @@
 
 #[cfg(feature = "lake")]
 mod archived;
+#[cfg(feature = "lake")]
+mod backups;
+mod clocks;
+mod early;
 mod erasure;
+mod exceptions;
+mod expiry;
 mod limits;
 #[cfg(feature = "lake")]
 mod postponed;
 mod small_files;
+#[cfg(feature = "lake")]
+mod sweeps;
 mod tables;
+mod turns;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::shard::ShardState;
+use tokio::time::Instant;
 
-use super::harness::{ForwardClock, TestNode};
+use super::harness::{ForwardClock, TestNode, in_time};
 
 /// 2026-01-01T00:00:00Z.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;
@@ -101,6 +114,32 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let paths = entries.map(|entry| entry.expect("reads").path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+/// Waits until the files of raw events have these numbers of events, need no rewriting, and are in
+/// the store if the node has one. Returns their names.
+async fn until_files(node: &TestNode, events: &[u64]) -> Vec<String> {
+    let has_store = !node.config.lake.url.is_empty();
+    let look = move |state: &ShardState| {
+        let files = state.kept_files().filter(|kept| kept.file.is_raw());
+        let in_place = files.map(|kept| {
+            (kept.is_whole() && (kept.is_stored() || !has_store)).then(|| kept.file.clone())
+        });
+        in_place.collect::<Option<Vec<_>>>()
+    };
+    let router = &node.node().app().router;
+    in_time("files of raw events", async {
+        loop {
+            let deadline = Instant::now() + Duration::from_secs(10);
+            if let Ok(Some(files)) = router.look(ShardId(0), deadline, look).await
+                && files.iter().map(|file| &file.events).eq(events)
+            {
+                return files.into_iter().map(|file| file.name).collect::<Vec<String>>();
+            }
+            tokio::task::yield_now().await;
+        }
+    })
+    .await
 }
 
 /// Configures a single shard that keeps hardly anything in memory.
@@ -194,11 +233,17 @@ async fn what_no_longer_fits_leaves_and_is_answered_from_files() {
     assert!(lacks.body["detail"].to_string().contains("file"), "{lacks:?}");
     differs_in(&node, "cold").await;
     send(&node, 41_000, 41_010).await;
-    node.stop().await;
+    node.until("tallymesh_history_up", |up| up == 0.0).await;
+    let told = node.get("/health").await.body["warnings"].to_string();
+    assert!(told.contains("lacks the files") && told.contains("_accepted"), "{told}");
     std::fs::remove_dir_all(lake.path()).expect("removes what the node made");
     std::fs::rename(&hidden, lake.path()).expect("renames");
-    node.restart_with(|_| {}).await;
+    node.until("tallymesh_history_up", |up| up == 1.0).await;
     assert_eq!(count(&numbers(&node).await), 41_010);
+
+    node.restart_with(|config| config.lake.url.clear()).await;
+    let told = node.get("/health").await.body["warnings"].to_string();
+    assert!(told.contains("in a store that is not configured"), "{told}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,30 +347,4 @@ async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
     node.until("tallymesh_history_files_deleted_total", |files| passing(files >= 1.0)).await;
     assert!(!orphan.exists());
     assert_eq!(count(&numbers(&node).await), 30_000);
-}
-
-#[cfg(feature = "lake")]
-#[tokio::test(flavor = "multi_thread")]
-async fn files_with_erased_events_are_rewritten_before_they_are_uploaded() {
-    // There are more shards than files are written at once, so most have to wait for their turn.
-    const SHARDS: u16 = 8;
-    let mut node = TestNode::start_with(|config| config.cluster.shards = SHARDS).await;
-    let event = |n: i64| {
-        let (name, user) = (n / 2, n % 2);
-        format!(r#"{{"event":"e{name}","timestamp":{NEW_YEAR_MS},"user_id":"u{user}"}}"#)
-    };
-    let lines: Vec<String> = (0..200).map(event).collect();
-    assert_eq!(node.post_ndjson(lines.join("\n")).await.counts().1, 200);
-    node.save().await;
-    node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
-    node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
-    let done = node.take_back("/v1/events/forget", json!({"users": ["u0"]})).await;
-    assert_eq!(done["state"], "done", "{done}");
-
-    let lake = node.dir().join("lake");
-    node.restart_with(|config| config.lake.url = lake.display().to_string()).await;
-    node.until("tallymesh_history_files_stored_total", |files| files >= SHARDS.into()).await;
-    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes == 0.0).await;
-    let is_of_events = |path: &PathBuf| path.to_string_lossy().contains("/events/data/");
-    assert_eq!(files(&lake).into_iter().filter(is_of_events).count(), usize::from(SHARDS));
 }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::log_format::{
-    FORMAT_HISTORY, FORMAT_JOURNEYS, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW,
+    FORMAT_EARLY, FORMAT_HISTORY, FORMAT_JOURNEYS, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW,
 };
 use crate::retention::OwnRetention;
 use crate::time::Grain;
@@ -57,6 +57,9 @@ pub struct LeavingBlocks {
     pub blocks: u32,
     /// Fingerprint of the blocks, to detect that they have changed.
     pub digest: u64,
+    /// Whether the blocks leave even if later ones of the partition are not rolled up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_early: bool,
 }
 
 /// Identifies a metric, such as one with a shorter retention than others.
@@ -73,6 +76,8 @@ pub struct OfMetric {
 pub enum Move {
     /// Replaces blocks in memory by these files.
     Leave { grain: Grain, blocks: Vec<LeavingBlocks>, files: Vec<HistoryFile> },
+    /// Rolls up the next blocks of a partition before it is closed, so that they can leave memory.
+    RollUp { grain: Grain, start_ms: i64 },
     /// Replaces several files of windows, or of raw events, by a merged one.
     Merge { names: Vec<String>, file: HistoryFile },
     /// Records that a file is in the object store that all nodes share. Replicas can delete their
@@ -130,6 +135,7 @@ impl Move {
             Self::Merge { file, .. } => std::slice::from_ref(file),
             Self::Rewrite { file, .. } => file.as_slice(),
             Self::Store { .. }
+            | Self::RollUp { .. }
             | Self::EvictWindows { .. }
             | Self::Forget { .. }
             | Self::EvictRaw { .. }
@@ -149,6 +155,9 @@ impl Move {
             Self::LoseRaw { .. } => FORMAT_LOST,
             // An older build would look for the names among windows, and keep the small files.
             Self::Merge { file, .. } if file.is_raw() => FORMAT_JOURNEYS,
+            Self::RollUp { .. } => FORMAT_EARLY,
+            // An older build might keep the blocks that the others drop.
+            Self::Leave { blocks, .. } if blocks.iter().any(|of| of.is_early) => FORMAT_EARLY,
             _ => FORMAT_HISTORY,
         }
     }
@@ -157,6 +166,25 @@ impl Move {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_early_moves_need_their_format() {
+        let of = |what: Move, format, text: &str| {
+            assert_eq!(serde_json::to_string(&what).expect("writes"), text);
+            assert_eq!(serde_json::from_str::<Move>(text).expect("reads"), what);
+            assert_eq!(what.format(), format);
+        };
+        let leave = |is_early| Move::Leave {
+            grain: Grain::Hour,
+            blocks: vec![LeavingBlocks { start_ms: 0, blocks: 1, digest: 2, is_early }],
+            files: Vec::new(),
+        };
+        let head = r#"{"leave":{"grain":"1h","blocks":[{"start_ms":0,"blocks":1,"digest":2"#;
+        of(leave(false), 6, &[head, r#"}],"files":[]}}"#].concat());
+        of(leave(true), 22, &[head, r#","is_early":true}],"files":[]}}"#].concat());
+        let roll_up = Move::RollUp { grain: Grain::Hour, start_ms: 0 };
+        of(roll_up, 22, r#"{"roll_up":{"grain":"1h","start_ms":0}}"#);
+    }
 
     #[test]
     fn a_lost_file_is_read_as_the_first_build_wrote_it() {

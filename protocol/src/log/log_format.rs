@@ -56,5 +56,11 @@ pub const FORMAT_JOURNEYS: u16 = 19;
 /// 20: a deletion names the files of raw events that have to be rewritten. Only proposed if all
 /// members run a build that supports it.
 pub const FORMAT_HOLDERS: u16 = 20;
+/// 21: no new entries for shards, but a snapshot may list its history files outside its manifest.
+/// Only written if all members run a build that supports it.
+pub const FORMAT_LISTS: u16 = 21;
+/// 22: windows can be rolled up and moved to history files while their partition is still written
+/// to. Only proposed if all members run a build that supports it.
+pub const FORMAT_EARLY: u16 = 22;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_HOLDERS;
+pub const FORMAT: u16 = FORMAT_EARLY;

@@ -8,6 +8,7 @@
 
 mod cursor;
 mod matcher;
+mod search;
 
 use std::collections::BTreeSet;
 

@@ -153,6 +153,12 @@ impl OwnRetention {
             .chain([self.others.raw])
     }
 
+    /// Whether some raw events expire before the shards drop their files, which happens after the
+    /// longest retention. With an override that is longer, this is true of all other events.
+    pub fn has_shorter_raw(&self) -> bool {
+        self.raw_times().min() < self.raw_times().max()
+    }
+
     /// Returns the longest retention over the general setting and all overrides.
     pub fn longest(&self) -> Times {
         let own =

@@ -25,7 +25,7 @@ use crate::digest;
 use crate::open::OpenError;
 pub use merge::{MergedEvents, merge_events};
 pub use read::ParquetEvents;
-pub use rewrite::{first_gone, write_without};
+pub use rewrite::{first_gone, has_any, write_without};
 pub use write::write_events;
 pub(crate) use write::{About, write_some};
 

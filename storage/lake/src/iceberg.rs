@@ -192,7 +192,11 @@ impl Table {
         // Derived from the clock, so that file names stay unique whichever node publishes.
         let version = (now_ms / 1_000).max(self.version + 1);
         let mut before = std::mem::take(&mut self.manifests);
-        let mut has_changed = is_wider || parts.len() != before.len();
+        // These were made while the clock was ahead. Readers would ignore them, and all later ones.
+        let past = self.snapshots.partition_point(|(then_ms, _)| *then_ms <= now_ms);
+        let mut has_changed =
+            is_wider || parts.len() != before.len() || past < self.snapshots.len();
+        self.snapshots.truncate(past);
         let mut files = Vec::new();
         for part in parts {
             has_changed |= !before.contains_key(&part.shard);

@@ -4,22 +4,27 @@
 //! with every restart and change of leader, and a cluster that is deployed daily would never delete
 //! anything. An object's own age does not help: an old file may have been replaced just now.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::time::DAY_MS;
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
 /// Time after which an orphan is deleted. Until then a query may still read a file that was
 /// replaced, or a log entry that refers to it may be on its way.
 pub const GRACE_MS: i64 = DAY_MS;
-/// The same while the disk of the store is nearly full. It lets queries end. Backups and readers of
-/// open tables that take longer may fail, but the alternative is to refuse events, or to delete
-/// history that is in use.
+/// The same while the disk of the store is nearly full. It lets queries end. Backups and replays
+/// that take longer continue from the shard's new list of files, and readers of open tables may
+/// fail. The alternative is to refuse events, or to delete history that is in use.
 pub const SHORT_GRACE_MS: i64 = QUERY_TIMEOUT_MS_MAX as i64;
 /// Time that other nodes get to delete the orphans of their shards from a nearly full disk.
 const OTHERS_SWEEP_MS: i64 = 2 * SHORT_GRACE_MS;
+/// Longest wait for orphans to leave a nearly full disk. Sweeps that work need about ten minutes.
+pub const CLEARING_MS_MAX: i64 = 3 * SHORT_GRACE_MS;
+/// The time between two checks of the disk counts as at most this much waiting. If it was longer,
+/// the clock has jumped or the process stood still, and sweeps have not had that time either.
+const BETWEEN_CHECKS_MS_MAX: i64 = 2 * MINUTE_MS;
 /// Maximum number of orphans that are remembered per shard. Others wait for a later sweep.
 pub const ORPHANS_MAX: usize = 100_000;
 
@@ -77,19 +82,59 @@ impl Orphans {
     }
 }
 
+/// Lets one listing of the store serve all shards that a node leads. Each shard asks for a listing
+/// at regular intervals, and the first to ask in a round makes it for all.
+#[derive(Debug, Default)]
+pub struct Rounds {
+    /// Shards that have not asked since the last listing.
+    served: BTreeSet<ShardId>,
+}
+
+impl Rounds {
+    /// Whether `shard` begins a new round, and has to list the store for all of `led`.
+    pub fn begins(&mut self, shard: ShardId, led: &[ShardId]) -> bool {
+        if self.served.remove(&shard) {
+            return false;
+        }
+        self.served = led.iter().copied().filter(|other| *other != shard).collect();
+        true
+    }
+}
+
 /// The wait for orphans to leave a nearly full disk. Until they have, it is not known whether any
 /// history has to be deleted: what was deleted last has only become orphans, and freed nothing.
+///
+/// The wait ends after [`CLEARING_MS_MAX`] even if sweeps fail or hang. What shards have dropped
+/// then counts as free, so that no more is deleted than would do if sweeps worked.
 #[derive(Debug)]
 pub struct Clearing {
     began_ms: i64,
+    checked_ms: i64,
+    waited_ms: i64,
     /// For each shard, when it was first swept since, and whether all that was found then is gone.
     /// Later orphans are not waited for, because merges make new ones all the time.
     shards: BTreeMap<ShardId, (i64, bool)>,
+    /// Shards with orphans that could not be deleted. These are found again as if they were new.
+    stuck: BTreeSet<ShardId>,
+    /// The most bytes that each shard had in the store since its orphans were last gone.
+    peak_bytes: BTreeMap<ShardId, u64>,
 }
 
 impl Clearing {
     pub fn new(now_ms: i64) -> Self {
-        Self { began_ms: now_ms, shards: BTreeMap::new() }
+        Self {
+            began_ms: now_ms,
+            checked_ms: now_ms,
+            waited_ms: 0,
+            shards: BTreeMap::new(),
+            stuck: BTreeSet::new(),
+            peak_bytes: BTreeMap::new(),
+        }
+    }
+
+    /// Waits again, because more history has been deleted.
+    pub fn begin_again(&mut self, now_ms: i64) {
+        *self = Self { peak_bytes: std::mem::take(&mut self.peak_bytes), ..Self::new(now_ms) };
     }
 
     /// Records the orphans that were found by a listing that began at `listed_ms`.
@@ -100,11 +145,54 @@ impl Clearing {
         }
     }
 
-    /// Whether the wait is over for a node that leads `led`, in a cluster of `shards` shards.
-    pub fn is_done(&self, led: &[ShardId], shards: usize, now_ms: i64) -> bool {
-        let is_clear = |shard| self.shards.get(shard).is_some_and(|(_, is_clear)| *is_clear);
-        led.iter().all(is_clear)
-            && (led.len() == shards || now_ms.saturating_sub(self.began_ms) >= OTHERS_SWEEP_MS)
+    /// Records that an orphan of the shard could not be deleted.
+    pub fn note_stuck(&mut self, shard: ShardId) {
+        self.stuck.insert(shard);
+    }
+
+    /// Checks the wait of a node that leads `led`, in a cluster of `shards` shards. `stored` has
+    /// the bytes in the store of each shard that the node knows. Returns `None` while the wait
+    /// lasts, and then the bytes that shards have dropped but that may still be on the disk.
+    pub fn check(
+        &mut self,
+        led: &[ShardId],
+        shards: usize,
+        stored: &[(ShardId, u64)],
+        now_ms: i64,
+    ) -> Option<u64> {
+        self.waited_ms += now_ms.saturating_sub(self.checked_ms).clamp(0, BETWEEN_CHECKS_MS_MAX);
+        (self.checked_ms, self.began_ms) = (now_ms, self.began_ms.min(now_ms));
+        // Other nodes do not tell how their sweeps fare, but they use the same directory.
+        let others_are_clear =
+            self.others_had_time(now_ms) && led.iter().any(|shard| self.is_clear(*shard));
+        let mut unfreed_bytes = 0;
+        for &(shard, bytes) in stored {
+            let is_clear =
+                if led.contains(&shard) { self.is_clear(shard) } else { others_are_clear };
+            let peak_bytes = self.peak_bytes.entry(shard).or_default();
+            *peak_bytes = if is_clear { bytes } else { bytes.max(*peak_bytes) };
+            unfreed_bytes += *peak_bytes - bytes;
+        }
+        (self.is_done(led, shards, now_ms) || self.is_overdue(led)).then_some(unfreed_bytes)
+    }
+
+    /// Whether the time is up, and some of `led` still have orphans from when it began.
+    pub fn is_overdue(&self, led: &[ShardId]) -> bool {
+        self.waited_ms >= CLEARING_MS_MAX && !led.iter().all(|shard| self.is_clear(*shard))
+    }
+
+    fn is_done(&self, led: &[ShardId], shards: usize, now_ms: i64) -> bool {
+        led.iter().all(|shard| self.is_clear(*shard))
+            && (led.len() == shards || self.others_had_time(now_ms))
+    }
+
+    fn is_clear(&self, shard: ShardId) -> bool {
+        !self.stuck.contains(&shard)
+            && self.shards.get(&shard).is_some_and(|(_, is_clear)| *is_clear)
+    }
+
+    fn others_had_time(&self, now_ms: i64) -> bool {
+        now_ms.saturating_sub(self.began_ms) >= OTHERS_SWEEP_MS
     }
 }
 
@@ -164,6 +252,76 @@ mod tests {
             let is_done = |after_ms| clearing.is_done(led, 2, 10 + after_ms);
             assert_eq!([OTHERS_SWEEP_MS - 1, OTHERS_SWEEP_MS].map(is_done), [false, true]);
         }
+    }
+
+    const BOTH: [ShardId; 2] = [ShardId(0), ShardId(1)];
+
+    /// Checks every minute until the wait is over, for two shards that have these bytes in the
+    /// store. Returns how long that took, and the bytes that are not freed.
+    fn wait(clearing: &mut Clearing, led: &[ShardId], bytes: [u64; 2]) -> (i64, u64) {
+        let (began_ms, stored) = (clearing.began_ms, [(BOTH[0], bytes[0]), (BOTH[1], bytes[1])]);
+        let over = (0..60).map(|minute| minute * MINUTE_MS).find_map(|after_ms| {
+            Some((after_ms, clearing.check(led, 2, &stored, began_ms + after_ms)?))
+        });
+        over.expect("the wait ends within an hour")
+    }
+
+    #[test]
+    fn without_sweeps_the_wait_ends_and_what_was_dropped_counts_until_it_is_gone() {
+        let mut clearing = Clearing::new(0);
+        assert_eq!(wait(&mut clearing, &BOTH, [100, 100]), (CLEARING_MS_MAX, 0));
+        clearing.begin_again(DAY_MS);
+        assert_eq!(wait(&mut clearing, &BOTH, [90, 80]), (CLEARING_MS_MAX, 30));
+        clearing.begin_again(2 * DAY_MS);
+        clearing.note(BOTH[1], 2 * DAY_MS, &Orphans::default());
+        assert_eq!(wait(&mut clearing, &BOTH, [85, 70]), (CLEARING_MS_MAX, 15));
+        assert!(clearing.is_overdue(&BOTH));
+        clearing.note(BOTH[0], 2 * DAY_MS, &Orphans::default());
+        assert_eq!(wait(&mut clearing, &BOTH, [85, 70]), (0, 0));
+        assert!(!clearing.is_overdue(&BOTH));
+    }
+
+    #[test]
+    fn an_orphan_that_cannot_be_deleted_does_not_pass_for_a_later_one() {
+        let mut clearing = Clearing::new(0);
+        clearing.check(&BOTH, 2, &[(BOTH[0], 100)], 0);
+        clearing.note(BOTH[1], 0, &Orphans::default());
+        clearing.note(BOTH[0], 0, &sweep(&Orphans::default(), &["a"], 0));
+        clearing.note_stuck(BOTH[0]);
+        clearing.note(BOTH[0], 1, &sweep(&Orphans::default(), &["a"], 1));
+        assert_eq!(wait(&mut clearing, &BOTH, [90, 0]), (CLEARING_MS_MAX, 10));
+    }
+
+    #[test]
+    fn other_nodes_are_taken_to_have_freed_space_only_if_this_one_could() {
+        for (led, unfreed_bytes) in [(&BOTH[..1], 0), (&[], 30)] {
+            let mut clearing = Clearing::new(0);
+            clearing.check(led, 2, &BOTH.map(|shard| (shard, 100)), 0);
+            led.iter().for_each(|shard| clearing.note(*shard, 0, &Orphans::default()));
+            assert_eq!(wait(&mut clearing, led, [90, 80]), (OTHERS_SWEEP_MS, unfreed_bytes));
+        }
+    }
+
+    #[test]
+    fn a_clock_that_jumps_does_not_end_the_wait() {
+        assert_eq!(Clearing::new(0).check(&BOTH, 2, &[], DAY_MS), None);
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_does_not_prolong_the_wait() {
+        let mut clearing = Clearing::new(DAY_MS);
+        let ends = [0, OTHERS_SWEEP_MS].map(|now_ms| clearing.check(&[], 2, &[], now_ms));
+        assert_eq!(ends, [None, Some(0)]);
+    }
+
+    #[test]
+    fn the_store_is_listed_once_a_round_whichever_shard_asks_first() {
+        let (mut rounds, led) = (Rounds::default(), [0, 1, 2].map(ShardId));
+        let mut round = |order: [u16; 3]| order.map(|shard| rounds.begins(ShardId(shard), &led));
+        for order in [[0, 1, 2], [0, 1, 2], [2, 0, 1]] {
+            assert_eq!(round(order), [true, false, false]);
+        }
+        assert_eq!([0, 0].map(|shard| rounds.begins(led[shard], &led[..1])), [true, true]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Rewrites a file without the windows that no longer count because they were replaced or are past
-//! their metric's retention. Only a part of the file is in memory at a time.
+//! their retention. Only a part of the file is in memory at a time.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ fn invalid(what: &str) -> ParquetError {
     ParquetError::General(what.to_owned())
 }
 
-/// Rewrites a file with only the windows that still count. Returns `None` if there are none. Keys
-/// without a remaining window are dropped.
+/// Rewrites a file with only the windows from `from_ms` on that still count. Returns `None` if
+/// there are none. Keys without a remaining window are dropped.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
@@ -27,6 +27,7 @@ pub fn rewrite(
     shard: ShardId,
     applied_index: u64,
     gone: &OwnGone,
+    from_ms: i64,
 ) -> Result<Option<Written>, ParquetError> {
     let (all, file, not_counted) = (open.keys(), &kept.file, kept.not_counted(open.keys()));
     let gone_before: Vec<Option<i64>> = (0..all.len() as u32)
@@ -34,6 +35,7 @@ pub fn rewrite(
         .collect();
     let stays = |place: u32, start_ms: i64| {
         gone_before.get(place as usize).is_some_and(|before_ms| *before_ms <= Some(start_ms))
+            && start_ms >= from_ms
             && !not_counted.has(place, start_ms)
     };
     let mut is_used = vec![false; all.len()];

@@ -7,6 +7,7 @@
 
 mod error;
 mod listing;
+mod repair;
 
 use std::collections::HashMap;
 use std::path::{Path as DiskPath, PathBuf};
@@ -270,7 +271,9 @@ impl Lake {
     }
 
     /// Uploads a file and reads it back to verify it, because the shards will then delete their
-    /// copies.
+    /// copies. The caller must have compared `bytes` with the file's digest: afterwards it would be
+    /// too late, since damaged bytes may already have replaced a good object. They must not be a
+    /// mapping, whose pages may be read from a failing disk again after that comparison.
     ///
     /// # Errors
     /// Fails if the store does. The file may have been written anyway; writing it again is
@@ -286,14 +289,15 @@ impl Lake {
         let class = class.map(|class| (Attribute::StorageClass, class.to_owned()));
         let options =
             PutOptions { attributes: Attributes::from_iter(class), ..PutOptions::default() };
-        let refusal = match self.call(self.store.put_opts(&path, bytes.into(), options)).await {
+        let upload = self.store.put_opts(&path, bytes.clone().into(), options);
+        let refusal = match self.call(upload).await {
             Ok(_) => None,
             // The file may already exist, if the response to an earlier attempt was lost and the
             // store does not allow overwriting.
             Err(error) if !is_moved && error.is_refusal() => Some(error),
             Err(error) => return Err(error),
         };
-        let read = match (self.get(file).await, refusal) {
+        let read = match (self.get_if(file, |read| *read == bytes).await, refusal) {
             // The object is in its target class, and was checked when it was first uploaded.
             (Err(LakeError::Archived { .. }), _) if is_moved => return Ok(()),
             (Err(_), Some(refusal)) => return Err(refusal),
@@ -312,6 +316,14 @@ impl Lake {
     }
 
     async fn get(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
+        self.get_if(file, |read| digest_is(read, file)).await
+    }
+
+    async fn get_if(
+        &self,
+        file: &HistoryFile,
+        is_whole: impl FnOnce(&Bytes) -> bool,
+    ) -> Result<Bytes, LakeError> {
         let path = self.path(&file.name);
         let read = self.call(async { self.store.get(&path).await?.bytes().await }).await;
         let bytes = match read {
@@ -327,7 +339,7 @@ impl Lake {
             }
             read => read?,
         };
-        if digest_is(&bytes, file) {
+        if is_whole(&bytes) {
             Ok(bytes)
         } else {
             Err(LakeError::Damaged { place: self.place.clone(), name: file.name.clone() })

@@ -91,6 +91,8 @@ pub struct Status {
 #[derive(Debug, Default)]
 struct Shard {
     tend_ms: i64,
+    /// Whether the settings have changed since the shard was last given its turn to be tended.
+    is_behind: bool,
     store_ms: i64,
     upload_began_ms: i64,
     /// For how long after `store_ms` writing goes first, in milliseconds. After an upload it is as
@@ -111,6 +113,8 @@ pub struct Tiering {
     writers_max: usize,
     /// Actions whose result has not arrived, also of shards that this node no longer leads.
     running: Vec<Effect>,
+    /// Time of the last step.
+    stepped_ms: i64,
     /// Time before which the store is not used again, after a failure.
     retry_ms: i64,
     failures: u32,
@@ -142,7 +146,15 @@ impl Tiering {
         self.is_hurried = is_hurried;
     }
 
+    /// Has all shards tended without the usual pause, because the settings have changed.
+    pub fn tend_again(&mut self, now_ms: i64) {
+        for shard in self.shards.values_mut() {
+            (shard.tend_ms, shard.is_behind) = (shard.tend_ms.min(now_ms), true);
+        }
+    }
+
     pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
+        self.follow_clock(now_ms);
         let ended = match input {
             Input::LedShards(_) => None,
             Input::Tended { shard, .. } => Some(Effect::Tend(shard)),
@@ -171,7 +183,8 @@ impl Tiering {
             Input::Tended { shard, did } => {
                 if let Some(shard) = self.shards.get_mut(&shard) {
                     // There may be more to do.
-                    shard.tend_ms = if did { now_ms } else { now_ms.saturating_add(TEND_EVERY_MS) };
+                    let pause_ms = if did || shard.is_behind { 0 } else { TEND_EVERY_MS };
+                    shard.tend_ms = now_ms.saturating_add(pause_ms);
                 }
             }
             Input::Stored { shard, did } => {
@@ -208,6 +221,22 @@ impl Tiering {
             }
         }
         std::iter::from_fn(|| self.start_next(now_ms)).collect()
+    }
+
+    /// If the clock was set back, moves all times with it, so that no pause gets longer.
+    fn follow_clock(&mut self, now_ms: i64) {
+        let back_ms = std::mem::replace(&mut self.stepped_ms, now_ms).saturating_sub(now_ms);
+        if back_ms <= 0 {
+            return;
+        }
+        let of_shards = self.shards.values_mut().flat_map(|shard| {
+            let Shard { tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms, .. } =
+                shard;
+            [tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms]
+        });
+        for time_ms in of_shards.chain([&mut self.retry_ms]) {
+            *time_ms = time_ms.saturating_sub(back_ms);
+        }
     }
 
     fn recover(&mut self) {
@@ -271,8 +300,10 @@ impl Tiering {
             .filter_map(|(can_start, since_ms, effect)| can_start.then_some((since_ms, effect)))
             .filter(|(_, effect)| !self.running.iter().any(|other| effect.excludes(*other)))
             .min_by_key(|(since_ms, _)| *since_ms)?;
-        if let Effect::Store(shard) = effect {
-            self.shards.get_mut(&shard)?.upload_began_ms = now_ms;
+        match effect {
+            Effect::Tend(shard) => self.shards.get_mut(&shard)?.is_behind = false,
+            Effect::Store(shard) => self.shards.get_mut(&shard)?.upload_began_ms = now_ms,
+            Effect::Sweep(_) => {}
         }
         self.running.push(effect);
         Some(effect)

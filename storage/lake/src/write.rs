@@ -315,7 +315,7 @@ impl<'a> Texts<'a> {
                 } else {
                     Some(&self.default_dimensions)
                 };
-                // If a metric is no longer defined, the names of its dimensions are unknown.
+                // The cluster remembers the names for only so many removed metrics.
                 let name = names
                     .and_then(|names| names.get(at))
                     .cloned()
@@ -459,6 +459,25 @@ pub fn write_leaving(leaving: &LeavingShard, shard: ShardId) -> Result<Vec<Writt
     let mut written = write_some(leaving, shard, Packing::Small, |_| true)?;
     written.iter_mut().for_each(|written| leaving.own_gone.mark(&mut written.file));
     Ok(written)
+}
+
+/// Like [`write_leaving`], but shortens the selection until its files take at most `bytes_max`, or
+/// a single block is left. Files can be larger than their blocks, which lack the texts of keys.
+///
+/// # Errors
+/// As [`write()`].
+pub fn write_at_most(
+    leaving: &mut LeavingShard,
+    shard: ShardId,
+    bytes_max: usize,
+) -> Result<Vec<Written>, ParquetError> {
+    loop {
+        let written = write_leaving(leaving, shard)?;
+        let bytes: usize = written.iter().map(|written| written.bytes.len()).sum();
+        if bytes <= bytes_max || !leaving.windows.halve() {
+            return Ok(written);
+        }
+    }
 }
 
 /// Like `write_leaving`, but only for the tenants that `is_wanted` accepts.

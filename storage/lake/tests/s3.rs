@@ -149,6 +149,11 @@ async fn put(
     lake.put(&file, Bytes::from_static(content), class).await.map(|()| file)
 }
 
+async fn listed(lake: &Lake) -> Vec<String> {
+    let mut all = lake.list_where(&|_, _| true, usize::MAX).await.expect("lists");
+    all.remove(&ShardId(0)).unwrap_or_default()
+}
+
 #[tokio::test]
 async fn files_are_stored_in_and_read_from_a_real_bucket() {
     let Some(program) = program() else {
@@ -163,10 +168,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
     put(&lake, b"no Parquet, but the store does not look", Some("STANDARD_IA"))
         .await
         .expect("the same again does no harm, under another class");
-    assert_eq!(
-        lake.list(ShardId(0)).await.expect("lists").as_slice(),
-        std::slice::from_ref(&file.name)
-    );
+    assert_eq!(listed(&lake).await, [file.name.as_str()]);
     let fresh = server.lake(&SimDisk::new());
     assert_eq!(
         fresh.fetch(&file).await.expect("is there"),
@@ -201,7 +203,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
     let server = Server::start(&program, port).await;
     put(&lake, b"it is back", None).await.expect("is taken");
     lake.delete(&file.name).await.expect("deletes");
-    assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [""; 0]);
+    assert_eq!(listed(&lake).await, [""; 0]);
     drop(server);
 }
 
@@ -234,9 +236,9 @@ async fn a_bucket_with_object_lock_takes_and_hides_files_and_keeps_their_version
 
     let file = put(&lake, b"locked for a day", None).await.expect("is taken");
     put(&lake, b"locked for a day", None).await.expect("the same again is a new version");
-    assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [file.name.as_str()]);
+    assert_eq!(listed(&lake).await, [file.name.as_str()]);
     lake.delete(&file.name).await.expect("leaves a delete marker");
-    assert_eq!(lake.list(ShardId(0)).await.expect("lists"), [""; 0]);
+    assert_eq!(listed(&lake).await, [""; 0]);
     assert!(!lake.has(&file.name).await.expect("answers"));
 
     let versions = ask("GET /locked?versions", "", "");

@@ -189,6 +189,11 @@ impl SimDisk {
         self.state.lock().faults.capacity_bytes = bytes;
     }
 
+    /// While this is set, reading a whole file fails as in a process that has too many open files.
+    pub fn lack_descriptors(&self, lacks: bool) {
+        self.state.lock().faults.lacks_descriptors = lacks;
+    }
+
     /// Flips one bit on the medium and in the cache, like damage at rest.
     ///
     /// # Errors
@@ -346,6 +351,9 @@ impl Disk for SimDisk {
     fn read(&self, path: &Path) -> io::Result<Bytes> {
         let mut state = self.state.lock();
         state.begin_read()?;
+        if state.faults.lacks_descriptors {
+            return Err(rustix::io::Errno::MFILE.into());
+        }
         Ok(aligned_copy(state.file(path)?.cached()))
     }
 

@@ -40,6 +40,15 @@ impl ShardFiles {
         self.expect_but(files, |file| self.read(file).is_ok())
     }
 
+    /// Adds files to the announcement, and returns those that are missing or damaged here. This is
+    /// for the files that say which others a snapshot has: until these are known, all that an
+    /// earlier attempt has received must stay.
+    pub fn expect_also(&self, mut files: Vec<FileRef>) -> Vec<FileRef> {
+        self.shared.committed.lock().expected.extend(files.iter().map(|file| file.name.clone()));
+        files.retain(|file| self.read(file).is_err());
+        files
+    }
+
     fn expect_but(
         &self,
         files: impl IntoIterator<Item = FileRef>,

@@ -186,10 +186,7 @@ impl RawStore {
             gone_ms: self.gone_ms.unwrap_or(i64::MIN),
             texts: TextsRead::ALL,
             properties: None,
-            kept_since_ms: self
-                .kept_since_ms()
-                .max(now_ms)
-                .max(self.own.since_ms(asked).filter(|since_ms| self.began_ms < Some(*since_ms))),
+            kept_since_ms: self.whole_since_ms(asked).max(now_ms),
             own: self.own.clone(),
             taken: self.taken.clone(),
         }
@@ -311,7 +308,7 @@ impl PinnedRaw {
         &self.left
     }
 
-    /// Events that arrived before this time may be missing, UTC milliseconds.
+    /// Events that arrived or are dated before this time may be missing, UTC milliseconds.
     pub fn kept_since_ms(&self) -> Option<i64> {
         self.kept_since_ms
     }

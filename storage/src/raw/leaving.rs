@@ -23,6 +23,9 @@ use crate::windows::ScanStopped;
 /// history file stays until its last event has expired.
 const TOGETHER_BYTES_MAX: u64 = 20 << 20;
 const TOGETHER_MS_MAX: i64 = HOUR_MS;
+/// Maximum time in which the events of one move arrived, in milliseconds. With few events, a single
+/// file spans weeks, and its first events would stay in the open tables for that long after expiry.
+const ARRIVED_WITHIN_MS_MAX: i64 = 24 * HOUR_MS;
 /// To make larger history files, 1/N of the limit is moved early, where N is this value.
 const EARLY_SHARE: u64 = 8;
 
@@ -121,16 +124,23 @@ impl RawStore {
 impl LeavingRaw {
     /// Limits the selection to the batches that fit into `bytes_max` when decoded, but at least
     /// one. Highly repetitive texts can be a hundred times as large in memory as in their file.
+    /// The batches also have to have arrived within a day.
     ///
     /// # Errors
     /// [`ScanStopped::History`] if the oldest file is damaged. The selection ends before any other
     /// that is.
     pub fn at_most(&mut self, bytes_max: u64) -> Result<(), ScanStopped> {
         let (first, mut bytes, mut below) = (self.first, 0, None);
+        let (gone_ms, mut began_ms) = (self.gone_ms, None);
         let mut measure = |part: &RawPart| {
             if below.is_none() && part.end() > first {
                 bytes += part.unpacked_bytes() + part.bytes();
-                below = (bytes >= bytes_max).then(|| part.end());
+                let began_ms = *began_ms.get_or_insert(part.arrived_ms.max(gone_ms));
+                below = if part.arrived_ms.saturating_sub(began_ms) > ARRIVED_WITHIN_MS_MAX {
+                    Some(part.first)
+                } else {
+                    (bytes >= bytes_max).then(|| part.end())
+                };
             }
             Ok(())
         };
@@ -186,7 +196,7 @@ impl LeavingRaw {
             let section =
                 raw_section(&part.batch).and_then(RawSection::open).ok_or(ScanStopped::History)?;
             let has_gone = |key| {
-                self.own.times.is_some()
+                !self.own.is_none()
                     && KeyView::parse_name(key)
                         .is_some_and(|key| self.own.has_key_gone(&key, part.arrived_ms))
             };

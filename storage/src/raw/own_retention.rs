@@ -2,6 +2,8 @@
 //! as soon as they expire, and deleted from disk within a day: snapshot files that may contain such
 //! events are converted to Parquet without them, and Parquet files are rewritten.
 
+mod earlier;
+
 use std::sync::Arc;
 
 use tallymesh_protocol::key::KeyView;
@@ -11,6 +13,7 @@ use tallymesh_protocol::time::HOUR_MS;
 
 use super::file_format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
+pub use earlier::ExpiredEarlier;
 
 /// Determines which events are past their own retention at a given moment.
 #[derive(Clone, Default)]
@@ -18,6 +21,7 @@ pub struct OwnRaw {
     /// The retention settings. `None` if all events are kept equally long.
     pub times: Option<Arc<OwnRetention>>,
     pub now_ms: i64,
+    pub earlier: Arc<ExpiredEarlier>,
 }
 
 impl OwnRaw {
@@ -25,17 +29,23 @@ impl OwnRaw {
         (kept_ms != FOREVER).then(|| self.now_ms.saturating_sub_unsigned(kept_ms))
     }
 
+    /// Whether no event has expired because of its name or tenant.
+    pub fn is_none(&self) -> bool {
+        self.times.is_none() && self.earlier.is_none()
+    }
+
     /// Whether an event with this name and arrival is expired.
     pub fn is_gone(&self, tenant: &str, name: &str, arrived_ms: i64) -> bool {
         self.times
             .as_ref()
             .is_some_and(|own| Some(arrived_ms) < self.gone_ms(own.of(tenant, name).raw))
+            || self.earlier.is_gone(tenant, name, arrived_ms)
     }
 
     /// Events with this name that arrived before this time are expired, UTC milliseconds.
     pub fn kept_from_ms(&self, tenant: &str, name: &str) -> i64 {
         let gone_ms = self.times.as_ref().and_then(|own| self.gone_ms(own.of(tenant, name).raw));
-        gone_ms.unwrap_or(i64::MIN)
+        gone_ms.unwrap_or(i64::MIN).max(self.earlier.kept_from_ms(tenant, name))
     }
 
     /// Like [`Self::is_gone`], but takes the tenant and event name from the event's home key.
@@ -45,6 +55,10 @@ impl OwnRaw {
 
     /// Events that match the query and arrived before this time may be expired, UTC milliseconds.
     pub fn since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
+        self.current_since_ms(asked).max(self.earlier.since_ms(&asked.tenant, asked.names.as_ref()))
+    }
+
+    fn current_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
         let own = self.times.as_ref()?;
         let least = match &asked.names {
             Some(names) => names.iter().map(|name| own.of(&asked.tenant, name).raw).min()?,
@@ -55,12 +69,13 @@ impl OwnRaw {
 
     /// Whether a file may have events that should have been deleted from disk by now.
     pub fn is_overdue(&self, file: &RawFileRef) -> bool {
-        let shortest = |own: &Arc<OwnRetention>| {
-            own.raw_times().filter(|kept_ms| *kept_ms < own.others.raw).min()
-        };
+        let shortest =
+            |own: &Arc<OwnRetention>| own.raw_times().min().filter(|_| own.has_shorter_raw());
         let gone_ms =
             self.times.as_ref().and_then(shortest).and_then(|kept_ms| self.gone_ms(kept_ms));
         gone_ms.is_some_and(|gone_ms| file.arrived_from_ms.saturating_add(OVERDUE_MS) < gone_ms)
+            // These cutoffs do not advance, so there is nothing to wait for.
+            || Some(file.arrived_from_ms) < self.earlier.latest_ms()
     }
 
     /// Returns a version stamp that changes when more events of a file expire, but at most once an
@@ -76,7 +91,8 @@ impl OwnRaw {
         arrived_ms: i64,
     ) -> impl Iterator<Item = u64> + '_ {
         let times = self.times.iter().flat_map(|own| own.raw_times());
-        times.filter_map(move |kept_ms| self.gone_ms(kept_ms)).map(move |gone_ms| {
+        let cutoffs = times.filter_map(move |kept_ms| self.gone_ms(kept_ms));
+        cutoffs.chain(self.earlier.cutoffs()).map(move |gone_ms| {
             let gone_ms = gone_ms
                 .clamp(arrived_from_ms, arrived_ms.max(arrived_from_ms).saturating_add(HOUR_MS));
             (gone_ms.saturating_sub(arrived_from_ms) / HOUR_MS) as u64
@@ -95,8 +111,17 @@ impl RawStore {
         self.own.times.clone()
     }
 
+    /// The events that expired under earlier settings.
+    pub fn expired_earlier(&self) -> &Arc<ExpiredEarlier> {
+        &self.own.earlier
+    }
+
     pub fn keep_own(&mut self, own: &OwnRetention) {
-        self.own.times = (!own.is_none()).then(|| Arc::new(own.clone()));
+        let times = (!own.is_none()).then(|| Arc::new(own.clone()));
+        let oldest_ms = self.began_ms.unwrap_or(i64::MAX).max(self.gone_ms.unwrap_or(i64::MIN));
+        let change = [self.own.times.as_deref(), times.as_deref()];
+        Arc::make_mut(&mut self.own.earlier).change(change, self.own.now_ms, oldest_ms);
+        self.own.times = times;
         // Invalidate the caches, as after a change of the general retention.
         self.identity = Arc::default();
     }

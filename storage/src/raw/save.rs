@@ -10,10 +10,10 @@ use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::retention::OwnRetention;
 
 use super::file_format::{FileBuilder, RawFileRef, directory};
-use super::own_retention::OwnRaw;
+use super::own_retention::{ExpiredEarlier, OwnRaw};
 use super::part::RawPart;
 use super::pool::Trim;
-use super::{DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
+use super::{Ahead, DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
 use crate::disk::PARTS_MAPPED_BYTES_ABOVE;
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
@@ -77,6 +77,12 @@ pub struct RawManifest {
     taken_ms: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     forgot_ms: Option<i64>,
+    // Older builds pass over these two. So they must not influence the version of a manifest, the
+    // checksum, or what an entry does.
+    #[serde(skip_serializing_if = "none_expired")]
+    expired_earlier: Arc<ExpiredEarlier>,
+    #[serde(skip_serializing_if = "Ahead::is_none")]
+    ahead: Ahead,
     files: Vec<RawFileRef>,
 }
 
@@ -88,6 +94,10 @@ fn taken_none(taken: &Arc<Numbers>) -> bool {
     taken.is_empty()
 }
 
+fn none_expired(earlier: &Arc<ExpiredEarlier>) -> bool {
+    earlier.is_none()
+}
+
 impl RawManifest {
     /// Whether there are deleted events that may still be in files.
     pub fn has_taken(&self) -> bool {
@@ -96,6 +106,11 @@ impl RawManifest {
 
     /// Whether no event was ever stored. Older builds write no such section.
     pub fn is_none(&self) -> bool {
+        *self == Self { ahead: self.ahead.clone(), ..Self::default() }
+    }
+
+    /// Whether there is nothing to write.
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
@@ -151,6 +166,8 @@ impl RawStore {
             taken: self.taken.clone(),
             taken_ms,
             forgot_ms,
+            expired_earlier: self.own.earlier.clone(),
+            ahead: self.ahead.clone(),
             files: Vec::new(),
         };
         RawSave { manifest, recent: recent.clone(), files: files.clone() }
@@ -189,6 +206,8 @@ impl RawStore {
             taken,
             taken_ms,
             forgot_ms,
+            expired_earlier,
+            ahead,
             files: entries,
         } = manifest;
         Self {
@@ -197,7 +216,12 @@ impl RawStore {
             began_ms: *began_ms,
             gone_ms: *gone_ms,
             since_ms: *since_ms,
-            own: OwnRaw { times: own.clone(), now_ms: log_time_ms },
+            own: OwnRaw {
+                times: own.clone(),
+                now_ms: log_time_ms,
+                earlier: expired_earlier.clone(),
+            },
+            ahead: ahead.clone(),
             taken: taken.clone(),
             taken_ms: *taken_ms,
             forgot_ms: *forgot_ms,

@@ -61,6 +61,11 @@ impl RawSince {
         self.own.is_gone(tenant, &raw.event.name, raw.received_ms)
     }
 
+    /// Like [`Self::has_expired`], for a retention that is longer by now.
+    pub(crate) fn has_expired_earlier(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+        self.own.earlier.is_gone(tenant, &raw.event.name, raw.received_ms)
+    }
+
     /// Passes events that are not in history files to `each`, up to `bytes_max`, but at least those
     /// of one batch. Returns the number to continue from.
     ///

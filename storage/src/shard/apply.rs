@@ -436,8 +436,11 @@ impl ShardState {
         }
         if is_kept {
             self.raw.keep(self.log_time_ms, part, skipped, counts.counted);
-        } else if keeps_raw && counts.counted > 0 {
-            self.raw.miss(self.log_time_ms);
+        } else if counts.counted > 0 {
+            self.raw.pass_over(self.log_time_ms, batch);
+            if keeps_raw {
+                self.raw.miss(self.log_time_ms);
+            }
         }
         self.counters.events += u64::from(counts.counted);
         self.counters.duplicates += u64::from(counts.duplicates);

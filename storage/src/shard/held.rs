@@ -2,17 +2,16 @@
 //! history files, and the data that is in no history file yet. It is captured under the lock of the
 //! shard and read without it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::definition::MetricDefinition;
-use tallymesh_protocol::hash::DEFAULT_TENANT;
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::time::Grain;
 
 use super::history::LeavingShard;
 use super::keys::KeyList;
+use super::keys::names::DimensionNames;
 use super::{Counters, ShardState};
 use crate::raw::HeldRaw;
 use crate::windows::{KeptFile, Leaving, Piece, WindowsSave};
@@ -34,8 +33,7 @@ pub struct HeldShard {
     windows: WindowsSave,
     raw: HeldRaw,
     keys: Arc<KeyList>,
-    /// Metric definitions by tenant.
-    definitions: BTreeMap<String, Vec<MetricDefinition>>,
+    pub dimensions: DimensionNames,
 }
 
 /// Data that is not in a history file yet, or a part of it.
@@ -60,21 +58,12 @@ impl ShardState {
             windows,
             raw: self.raw.held(),
             keys: Arc::new(keys),
-            definitions: BTreeMap::from([(
-                DEFAULT_TENANT.to_owned(),
-                self.settings.definitions.clone(),
-            )]),
+            dimensions: DimensionNames::of_default_tenant(&self.settings.definitions),
         }
     }
 }
 
 impl HeldShard {
-    /// Sets the metric definitions of a tenant. The shard itself only knows those of the default
-    /// tenant.
-    pub fn defined_by(&mut self, tenant: &str, definitions: &[MetricDefinition]) {
-        self.definitions.insert(tenant.to_owned(), definitions.to_vec());
-    }
-
     /// The current history files of a tenant.
     pub fn files(&self, tenant: &str) -> Vec<Arc<KeptFile>> {
         let files = match self.of {
@@ -133,14 +122,14 @@ impl HeldShard {
     }
 
     fn leaving(&self, windows: Leaving) -> LeavingShard {
-        let (applied_index, keys, definitions) =
-            (self.applied_index, self.keys.clone(), self.definitions.clone());
+        let (applied_index, keys, dimensions) =
+            (self.applied_index, self.keys.clone(), self.dimensions.clone());
         LeavingShard {
             windows,
             applied_index,
             number: 0,
             keys,
-            definitions,
+            dimensions,
             own_gone: Arc::default(),
         }
     }

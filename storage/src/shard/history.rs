@@ -3,22 +3,21 @@
 //! nothing in memory uses any more are then removed, and their ids are reused. So a cardinality
 //! budget limits the keys in memory, not all keys that were ever seen.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tallymesh_protocol::completeness::WholeSince;
-use tallymesh_protocol::definition::{MetricDefinition, ready_made};
-use tallymesh_protocol::hash::DEFAULT_TENANT;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::ShardState;
+use super::keys::names::DimensionNames;
 use super::keys::{KeyId, KeyList};
 use crate::raw::{LeavingRaw, PinnedRaw, RawSince};
-use crate::windows::{Departed, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
+use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
 
 /// Maximum number of used keys recorded during a search for unused ones. If more are used, the
 /// search is abandoned, because it would find little.
@@ -33,8 +32,7 @@ pub struct LeavingShard {
     pub applied_index: u64,
     pub(super) number: u64,
     pub(super) keys: Arc<KeyList>,
-    /// Metric definitions by tenant.
-    pub(super) definitions: BTreeMap<String, Vec<MetricDefinition>>,
+    pub dimensions: DimensionNames,
     /// Metrics whose windows were deleted early because of their own retention.
     pub own_gone: Arc<OwnGone>,
 }
@@ -43,29 +41,20 @@ impl LeavingShard {
     /// The windows in the order in which files store them. `None` if a key is unknown, which should
     /// not happen.
     pub fn files(&self) -> Option<LeavingFiles<'_>> {
-        let dimensions_of = |tenant: &str, metric: &str| {
-            let own = self
-                .definitions
-                .get(tenant)
-                .and_then(|own| own.iter().find(|definition| definition.name == metric))
-                .cloned();
-            let known =
-                own.or_else(|| Some(ready_made()).filter(|ready_made| ready_made.name == metric));
-            known.map(|definition| definition.dimensions)
-        };
+        let dimensions_of = |tenant: &str, metric: &str| self.dimensions.get(tenant, metric);
         self.windows.files(|key| self.keys.get(key), dimensions_of)
-    }
-
-    /// Sets the metric definitions of a tenant. The shard itself only knows those of the default
-    /// tenant.
-    pub fn defined_by(&mut self, tenant: &str, definitions: &[MetricDefinition]) {
-        self.definitions.insert(tenant.to_owned(), definitions.to_vec());
     }
 
     /// The log entry that replaces these windows by history files.
     pub fn entry(self, files: Vec<HistoryFile>) -> HistoryEntry {
         HistoryEntry { number: self.number, what: self.windows.into_move(files) }
     }
+}
+
+/// The next step in moving windows whose partition is not closed.
+pub enum EarlyStep {
+    Leave(LeavingShard),
+    RollUp(HistoryEntry),
 }
 
 /// The keys of a shard and everything that refers to them, as of one log index.
@@ -96,6 +85,15 @@ impl ShardState {
         self.leaving_before(bytes_max, None)
     }
 
+    /// What to do if [`Self::leaving`] finds nothing; see
+    /// [`crate::windows::WindowStore::leaving_early`].
+    pub fn leaving_early(&self, bytes_max: u64, bytes_min: u64) -> Option<EarlyStep> {
+        Some(match self.windows.leaving_early(bytes_max, bytes_min)? {
+            Early::Leave(windows) => EarlyStep::Leave(self.with_keys(windows)),
+            Early::RollUp(what) => EarlyStep::RollUp(HistoryEntry { number: self.moves(), what }),
+        })
+    }
+
     /// If the keys use up most of a cardinality budget, selects windows to move to history so that
     /// their keys can be removed.
     pub fn leaving_for_keys(&self) -> Option<LeavingShard> {
@@ -107,18 +105,18 @@ impl ShardState {
     }
 
     fn leaving_before(&self, bytes_max: u64, before_ms: Option<i64>) -> Option<LeavingShard> {
-        let windows = self.windows.leaving(bytes_max, before_ms)?;
-        Some(LeavingShard {
+        self.windows.leaving(bytes_max, before_ms).map(|windows| self.with_keys(windows))
+    }
+
+    fn with_keys(&self, windows: Leaving) -> LeavingShard {
+        LeavingShard {
             windows,
             applied_index: self.applied_index,
             number: self.windows.moves(),
             keys: Arc::new(self.keys.copy()),
-            definitions: BTreeMap::from([(
-                DEFAULT_TENANT.to_owned(),
-                self.settings.definitions.clone(),
-            )]),
+            dimensions: DimensionNames::of_default_tenant(&self.settings.definitions),
             own_gone: self.own_gone().clone(),
-        })
+        }
     }
 
     /// Whether keys use up most of a budget, so that some should be removed.
@@ -330,7 +328,7 @@ impl ShardState {
                 };
                 if is_lost {
                     // Record the gap, so that these days are not recomputed from incomplete events.
-                    self.raw.miss(*arrived_ms);
+                    self.raw.lose(*arrived_ms);
                 }
                 is_lost
             }

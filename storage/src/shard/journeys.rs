@@ -44,7 +44,7 @@ impl ShardState {
             numbers: from..to,
             swapped_index: self.swapped_index(),
             first_held: self.raw.first_held(),
-            kept_since_ms: self.raw_kept_since_ms(),
+            kept_since_ms: self.raw_kept_since_ms().max(self.raw.expired_earlier().latest_ms()),
             raw: self.raw_since(from),
         })
     }

@@ -2,6 +2,7 @@
 //! select keys.
 
 mod chunk;
+pub mod names;
 mod other;
 #[cfg(test)]
 mod tests;

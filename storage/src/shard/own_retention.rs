@@ -12,6 +12,7 @@ use tallymesh_protocol::time::Grain;
 
 use super::ShardState;
 use super::keys::{KeyId, MetricKeys};
+use crate::raw::ExpiredEarlier;
 use crate::windows::{KeptFile, OwnGone};
 
 /// Maximum number of metrics in one log entry.
@@ -66,6 +67,11 @@ impl ShardState {
         })
     }
 
+    /// The raw events that expired under earlier settings. History files may still have them.
+    pub fn expired_earlier(&self) -> &Arc<ExpiredEarlier> {
+        self.raw.expired_earlier()
+    }
+
     /// Deletes the windows of some metrics.
     pub(super) fn expire_own(&mut self, grain: Grain, before_ms: i64, metrics: &[OfMetric]) {
         let metrics_here =
@@ -90,6 +96,12 @@ impl ShardState {
             self.windows.file_with_expired()?.clone(),
             self.own_gone().clone(),
         ))
+    }
+
+    /// A history file, among those that `can_read` accepts, that should be rewritten without the
+    /// windows before the returned time, because they are past the general retention.
+    pub fn file_to_trim(&self, can_read: impl Fn(&str) -> bool) -> Option<(Arc<KeptFile>, i64)> {
+        self.windows.file_to_trim(can_read).map(|(kept, from_ms)| (kept.clone(), from_ms))
     }
 
     /// Returns which windows were deleted because of per-metric retention settings.

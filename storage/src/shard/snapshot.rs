@@ -1,5 +1,5 @@
 //! Saves and loads the state of a shard. A snapshot writes new data as immutable files, and then
-//! one manifest that names all files of the state.
+//! one manifest that names all files of the state, directly or through lists of history files.
 
 pub mod backup;
 pub(super) mod manifest;
@@ -96,6 +96,14 @@ impl ShardSave {
         self.applied_index
     }
 
+    /// Lets the snapshot list many history files outside its manifest. Older builds cannot read
+    /// that; see [`FORMAT_LISTS`](tallymesh_protocol::log_format::FORMAT_LISTS).
+    #[must_use]
+    pub fn with_lists(mut self, is_allowed: bool) -> Self {
+        self.windows.with_lists = is_allowed;
+        self
+    }
+
     /// Returns the checksum of the state. It is the same on all replicas that applied the same
     /// entries, whatever snapshots they wrote or loaded. It covers every bit of the windows, but
     /// only the number of keys and the sum of the counted ids.
@@ -159,7 +167,7 @@ impl ShardSave {
         let mut writer = files.writer();
         let keys = self.keys.write(&mut writer)?;
         let dedup = self.dedup.write(&mut writer)?;
-        let windows = self.windows.write(&mut writer)?;
+        let mut windows = self.windows.write(&mut writer)?;
         let changes = self.changes.write(&mut writer)?;
         let raw = self.raw.write(&mut writer)?;
         let journeys = self.journeys.map(|rows| rows.write(&mut writer)).transpose()?;
@@ -188,7 +196,9 @@ impl ShardSave {
         fail_point!(AnswersMissingFromSnapshot => manifest.answers = SavedRequests::default());
         let bytes = manifest.encode(last_log_meta)?;
         let written_bytes = writer.written_bytes() + bytes.len() as u64;
-        let commit = writer.commit(self.applied_index, &bytes, manifest.live())?;
+        let mut live = manifest.live();
+        live.extend(std::mem::take(&mut windows.listed));
+        let commit = writer.commit(self.applied_index, &bytes, live)?;
         Ok(SavedShard {
             applied_index: self.applied_index,
             commit,
@@ -263,18 +273,26 @@ impl ShardState {
             files.adopt(None, Default::default())?;
             return Ok(None);
         };
-        let (manifest, meta) = Manifest::decode(&files.manifest_path(), &bytes)?;
+        let (manifest, meta) = Manifest::read(files, &bytes)?;
         let state = Self::load(&manifest, files, options)?;
         files.adopt(Some(manifest.applied_index), manifest.live())?;
         Ok(Some((state, meta.to_vec())))
     }
 
-    /// The files that another replica's snapshot needs.
+    /// The files of another replica's snapshot that name further files, and so are fetched first.
     ///
     /// # Errors
     /// Damage, or a version that this build does not know.
+    pub fn lists_of(files: &ShardFiles, manifest: &[u8]) -> Result<Vec<FileRef>, StorageError> {
+        Manifest::decode(&files.manifest_path(), manifest).map(|(manifest, _)| manifest.lists())
+    }
+
+    /// All files that another replica's snapshot needs. Those of [`Self::lists_of`] must be here.
+    ///
+    /// # Errors
+    /// I/O errors, damage, or a version that this build does not know.
     pub fn files_of(files: &ShardFiles, manifest: &[u8]) -> Result<Vec<FileRef>, StorageError> {
-        let (manifest, _) = Manifest::decode(&files.manifest_path(), manifest)?;
+        let (manifest, _) = Manifest::read(files, manifest)?;
         let needed: BTreeSet<FileRef> = manifest.files().cloned().collect();
         Ok(needed.into_iter().collect())
     }
@@ -296,7 +314,7 @@ impl ShardState {
         manifest: &[u8],
         options: ShardOptions,
     ) -> Result<(Self, Vec<u8>), StorageError> {
-        let (decoded, meta) = Manifest::decode(&files.manifest_path(), manifest)?;
+        let (decoded, meta) = Manifest::read(files, manifest)?;
         let state = Self::load(&decoded, files, options)?;
         match files.writer().commit(decoded.applied_index, manifest, decoded.live())? {
             Commit::Durable => Ok((state, meta.to_vec())),
@@ -319,7 +337,7 @@ impl ShardState {
         options: ShardOptions,
         fits: impl FnOnce(&[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let (decoded, meta) = Manifest::decode(&files.manifest_path(), manifest)?;
+        let (decoded, meta) = Manifest::read(files, manifest)?;
         fits(meta)?;
         Self::load(&decoded, files, options)?;
         files.take_older();

@@ -11,6 +11,7 @@
 //! is the sum of all its parts. Files are moved by log entries, so at each log index a window is in
 //! exactly one place on every replica.
 
+mod early;
 mod key_use;
 mod keys;
 mod leaving;
@@ -28,14 +29,17 @@ use bytes::Bytes;
 use tallymesh_protocol::history::{HistoryFile, LeavingBlocks, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, month_of};
 
+pub use early::{EARLY_BYTES_MIN, Early};
 pub use key_use::KeyUse;
 pub use keys::{FileKeys, order_of};
 pub use leaving::{Leaving, LeavingFile, LeavingFiles};
+pub(super) use list::SavedList;
 pub use own_retention::OwnGone;
 pub use superseded::{NotCounted, Superseded};
 pub use view::{HistoryView, OpenHistory, Opener};
 
 use self::list::FileList;
+use super::block::Block;
 use super::partition::{Partition, pick_tier};
 use super::{HistoryStats, WindowStore, partition_span_ms, partition_start_ms};
 use crate::checksum;
@@ -126,6 +130,8 @@ pub(super) struct History {
     /// For each grain, the start of the partition up to which the search for expired files has run.
     /// Not part of the state.
     pub expired_to_ms: [Option<i64>; 3],
+    /// The lists of the last snapshot, for the next one to reuse. Not part of the state.
+    pub saved_lists: Arc<Vec<Arc<SavedList>>>,
 }
 
 impl History {
@@ -153,22 +159,24 @@ pub struct Departed {
     pub events: u64,
 }
 
+/// Returns a fingerprint of the first blocks of a partition, which changes if they are replaced.
+/// Late blocks are appended after them and do not affect it. A merge does, because it changes how
+/// events are distributed over blocks.
+fn fingerprint<'a>(blocks: impl Iterator<Item = &'a Arc<Block>>) -> u64 {
+    checksum::of(blocks.flat_map(|block| {
+        [
+            block.events,
+            block.windows() as u64,
+            block.bytes().len() as u64,
+            block.first_ms as u64,
+            block.last_ms as u64,
+        ]
+    }))
+}
+
 impl Partition {
-    /// Returns a fingerprint of the first `blocks` blocks, which changes if they are replaced. Late
-    /// blocks are appended after them and do not affect it. A merge does, because it changes how
-    /// events are distributed over blocks.
     fn fingerprint(&self, blocks: usize) -> u64 {
-        let of = self.blocks.iter().take(blocks).flat_map(|stored| {
-            let block = &stored.block;
-            [
-                block.events,
-                block.windows() as u64,
-                block.bytes().len() as u64,
-                block.first_ms as u64,
-                block.last_ms as u64,
-            ]
-        });
-        checksum::of(of)
+        fingerprint(self.blocks.iter().take(blocks).map(|stored| &stored.block))
     }
 }
 
@@ -224,6 +232,7 @@ impl WindowStore {
             Move::Leave { grain, blocks, files } => {
                 self.leave(*grain, blocks) && self.add_files(files, contents)
             }
+            Move::RollUp { grain, start_ms } => self.roll_up_early(*grain, *start_ms),
             Move::Merge { names, file } if file.is_raw() => self.merge_raw(names, file, contents),
             Move::Merge { names, file } => {
                 let is_merged = |kept: &Arc<KeptFile>| names.contains(&kept.file.name);
@@ -283,11 +292,11 @@ impl WindowStore {
     /// Drops blocks that a new file contains, if they are still the same as when it was written.
     fn leave(&mut self, grain: Grain, leaving: &[LeavingBlocks]) -> bool {
         let level = &mut self.levels[grain as usize];
-        let is_same = |LeavingBlocks { start_ms, blocks, digest }: &LeavingBlocks| {
+        let is_same = |LeavingBlocks { start_ms, blocks, digest, is_early }: &LeavingBlocks| {
             let blocks = *blocks as usize;
             level.get(start_ms).is_some_and(|p| {
-                p.is_rolled_up()
-                    && (1..=p.blocks.len()).contains(&blocks)
+                (*is_early || p.is_rolled_up())
+                    && (1..=p.rolled_up_first().len()).contains(&blocks)
                     && p.fingerprint(blocks) == *digest
             })
         };

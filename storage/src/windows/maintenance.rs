@@ -4,7 +4,7 @@
 use tallymesh_protocol::time::Grain;
 
 use super::block::Block;
-use super::partition::{Picked, Stored, Why};
+use super::partition::{Partition, Picked, Stored, Why};
 use super::{
     EXPIRED_LATE_PARTITIONS, OPEN_HOURS_MAX, OPEN_ROWS_MAX, SEAL_ROWS, TICK_MERGE_BYTES_MAX,
     WindowStore, make, partition_span_ms, partition_start_ms,
@@ -35,6 +35,16 @@ struct Budget {
 }
 
 impl Budget {
+    fn of_tick() -> Self {
+        Self { left: TICK_MERGE_BYTES_MAX, touched: false }
+    }
+
+    /// Positions of the next blocks to roll up, as far as the budget allows.
+    fn take_to_roll_up(&mut self, partition: &Partition) -> Vec<usize> {
+        let blocks = partition.blocks.iter().enumerate().filter(|(_, s)| !s.rolled_up);
+        blocks.take_while(|(_, s)| self.take(s.block.bytes().len())).map(|(at, _)| at).collect()
+    }
+
     fn take(&mut self, bytes: usize) -> bool {
         if self.touched && bytes > self.left {
             return false;
@@ -55,7 +65,7 @@ impl WindowStore {
         if self.open_rows >= OPEN_ROWS_MAX || self.active_hours.len() > OPEN_HOURS_MAX {
             self.seal_longest_idle();
         }
-        let mut budget = Budget { left: TICK_MERGE_BYTES_MAX, touched: false };
+        let mut budget = Budget::of_tick();
         self.roll_up_due(&mut budget);
         self.compact(&mut budget);
         self.expire();
@@ -196,6 +206,21 @@ impl WindowStore {
         }
     }
 
+    /// The partitions that could be compacted, but are not queued for it. Removing blocks or
+    /// windows queues nothing, although it can make others worth merging. A replica that loads a
+    /// snapshot must not merge them either, or its blocks would differ from those of the others.
+    pub(super) fn not_queued(&self) -> Vec<(Grain, i64)> {
+        let of_grain = |grain: Grain| {
+            self.levels[grain as usize].iter().filter_map(move |(&start_ms, partition)| {
+                let is_one = partition.blocks.len() > 1
+                    && !self.compaction_queue.contains(&(grain, start_ms))
+                    && partition.pick_compaction(grain).is_some();
+                is_one.then_some((grain, start_ms))
+            })
+        };
+        Grain::ALL.into_iter().flat_map(of_grain).collect()
+    }
+
     fn roll_up_due(&mut self, budget: &mut Budget) {
         while let Some(&due @ (due_ms, grain, start_ms)) = self.roll_up_queue.first() {
             if due_ms > self.log_time_ms {
@@ -209,18 +234,30 @@ impl WindowStore {
                 self.roll_up_queue.remove(&due);
                 continue;
             };
-            let mut inputs = Vec::new();
-            for (at, stored) in partition.blocks.iter().enumerate().filter(|(_, s)| !s.rolled_up) {
-                if !budget.take(stored.block.bytes().len()) {
-                    break;
-                }
-                inputs.push(at);
-            }
+            let inputs = budget.take_to_roll_up(partition);
             if inputs.is_empty() {
                 break;
             }
             self.roll_up(grain, start_ms, &inputs);
         }
+    }
+
+    /// Rolls up as much of a partition as a tick would, whether it is closed or not. Returns
+    /// `false` if there is nothing to roll up.
+    pub(super) fn roll_up_early(&mut self, grain: Grain, start_ms: i64) -> bool {
+        let Some(partition) = self.levels[grain as usize].get(&start_ms) else { return false };
+        let inputs = Budget::of_tick().take_to_roll_up(partition);
+        if inputs.is_empty() {
+            return false;
+        }
+        if partition.blocks.iter().filter(|s| !s.rolled_up).count() == inputs.len() {
+            // The partition may be gone and begun anew before this is due. A replica that loaded a
+            // snapshot meanwhile would then roll it up later than this one.
+            let closes_ms = partition.closes_ms(grain, start_ms, self.settings.lateness_ms);
+            self.roll_up_queue.remove(&(closes_ms, grain, start_ms));
+        }
+        self.roll_up(grain, start_ms, &inputs);
+        true
     }
 
     fn roll_up(&mut self, grain: Grain, start_ms: i64, inputs: &[usize]) {
@@ -279,8 +316,7 @@ impl WindowStore {
         let before_ms =
             kept_from_ms.saturating_sub(EXPIRED_LATE_PARTITIONS * partition_span_ms(grain));
         // Blocks that are not rolled up yet are still needed. A later tick deletes them.
-        let expired =
-            |(&start_ms, p): (&i64, &super::Partition)| p.is_rolled_up().then_some(start_ms);
+        let expired = |(&start_ms, p): (&i64, &Partition)| p.is_rolled_up().then_some(start_ms);
         let starts: Vec<i64> =
             self.levels[grain as usize].range(..=before_ms).filter_map(expired).collect();
         let gone =

@@ -85,6 +85,11 @@ impl Partition {
         self.blocks.iter().all(|b| b.rolled_up)
     }
 
+    /// The blocks before the first one that is not rolled up.
+    pub fn rolled_up_first(&self) -> &[Stored] {
+        &self.blocks[..self.blocks.iter().take_while(|b| b.rolled_up).count()]
+    }
+
     /// Chooses blocks that are worth merging.
     pub fn pick_compaction(&self, grain: Grain) -> Option<Picked> {
         let (pending_min, pending_max, rolled_up_max) = match grain {

@@ -5,6 +5,7 @@
 //! 16-aligned offsets. An `open` file is such a header (magic `TMWO`) and the rkyv archive of the
 //! open hours. Both rely on the length and CRC that [`ImmutableFiles`] checks.
 
+mod checksum;
 mod history;
 
 use std::collections::BTreeMap;
@@ -18,11 +19,11 @@ use tallymesh_protocol::weight::WEIGHT_MAX;
 
 use self::history::{HistoryManifest, load_history};
 use super::block::{BLOCK_ALIGN, Block, BlockError};
-use super::history::{Content, History};
+use super::history::{Content, History, SavedList};
 use super::partition::{Partition, Saved, Stored, pick_tier};
 use super::{ActiveHour, OpenRow, WindowSettings, WindowStore};
+use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::{StorageError, checksum};
 
 /// Version of the manifest and of both kinds of file.
 const VERSION: u32 = 2;
@@ -65,6 +66,9 @@ pub struct WindowsManifest {
     /// The history files.
     #[serde(default, skip_serializing_if = "HistoryManifest::is_none")]
     pub history: HistoryManifest,
+    /// Grain and start of the partitions that could be compacted, but are not queued for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_queued: Vec<(Grain, i64)>,
 }
 
 fn no_watermark() -> i64 {
@@ -72,11 +76,12 @@ fn no_watermark() -> i64 {
 }
 
 impl WindowsManifest {
-    /// All files that the manifest refers to.
+    /// All files that the manifest refers to; those in lists only once the lists have been read.
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
         self.files
             .iter()
             .chain(&self.open)
+            .chain(self.history.lists.iter().map(|list| &list.file))
             .chain(self.history.files.iter().filter_map(|kept| kept.here.as_ref()))
     }
 }
@@ -87,6 +92,9 @@ pub struct SavedWindows {
     places: Vec<Place>,
     /// Content of history files that was written, by file name.
     left: BTreeMap<String, Content>,
+    lists: Arc<Vec<Arc<SavedList>>>,
+    /// Names of the files that the saved state needs, and that only its lists name.
+    pub listed: Vec<String>,
 }
 
 /// The old copies of blocks that are now read from files.
@@ -112,7 +120,7 @@ struct Place {
 }
 
 impl SavedWindows {
-    /// All files that the saved state refers to, old and new.
+    /// All files that the manifest itself refers to, old and new.
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
         self.manifest.files()
     }
@@ -145,7 +153,10 @@ pub struct WindowsSave {
     watermark_min_ms: i64,
     pub(super) partitions: Vec<(Grain, i64, i64, Vec<Stored>)>,
     pub(super) open: Vec<OpenHour>,
+    not_queued: Vec<(Grain, i64)>,
     history: History,
+    /// Whether history files may be listed outside the manifest.
+    pub(crate) with_lists: bool,
 }
 
 impl WindowStore {
@@ -158,7 +169,7 @@ impl WindowStore {
         });
         let active_hours = self.active_hour_of.values().map(|&t| &self.active_hours[t]);
         let (partitions, open) = (partitions.collect(), active_hours.map(OpenHour::of).collect());
-        WindowsSave { partitions, open, ..self.files_alone() }
+        WindowsSave { partitions, open, not_queued: self.not_queued(), ..self.files_alone() }
     }
 
     /// Captures only the history files, without the windows in memory, so almost nothing is copied.
@@ -168,7 +179,9 @@ impl WindowStore {
             watermark_min_ms: self.watermark_min_ms,
             partitions: Vec::new(),
             open: Vec::new(),
+            not_queued: Vec::new(),
             history: self.history.clone(),
+            with_lists: false,
         }
     }
 
@@ -192,7 +205,7 @@ impl WindowStore {
                 }
             }
         }
-        self.history.mark_saved(&saved.left);
+        self.history.mark_saved(&saved.left, &saved.lists);
         Replaced { _blocks: replaced }
     }
 
@@ -215,7 +228,7 @@ impl WindowStore {
         let mut store = Self::new(settings);
         (store.log_time_ms, store.watermark_min_ms) =
             (manifest.log_time_ms, manifest.watermark_min_ms);
-        store.history = load_history(&manifest.history, files);
+        store.history = load_history(&manifest.history, files)?;
         let contents = |f: &FileRef| Ok((Arc::new(f.clone()), read(files, f, BLOCKS_MAGIC)?));
         let contents: Vec<(Arc<FileRef>, Bytes)> =
             manifest.files.iter().map(contents).collect::<Result<_, StorageError>>()?;
@@ -274,6 +287,9 @@ impl WindowStore {
         }
         store.idle_check_ms = i64::MIN;
         store.queue_partitions();
+        for partition in &manifest.not_queued {
+            store.compaction_queue.remove(partition);
+        }
         Ok(store)
     }
 
@@ -350,43 +366,6 @@ fn open_block(file: &FileRef, bytes: &Bytes, offset: u64, len: u64) -> Result<Bl
 }
 
 impl WindowsSave {
-    /// Returns a checksum of every bit of the state. Even the distribution of rows over blocks, and
-    /// the order in which values were added, depend only on the sequence of calls.
-    pub fn checksum(&self) -> u64 {
-        let of_block = |stored: &Stored| {
-            u64::from(crc32fast::hash(stored.block.bytes())) << 1 | u64::from(stored.rolled_up)
-        };
-        let partitions =
-            self.partitions.iter().flat_map(|(grain, start_ms, last_write_ms, blocks)| {
-                let place = [*grain as u64, *start_ms as u64, *last_write_ms as u64];
-                place.into_iter().chain(blocks.iter().map(of_block))
-            });
-        let open = self.open.iter().flat_map(|hour| {
-            let of_row = |row: &OpenRow| {
-                [
-                    u64::from(row.key) << 32 | u64::from(row.offset_ms),
-                    row.id,
-                    row.user,
-                    row.session,
-                    row.value.to_bits(),
-                ]
-            };
-            let place = [hour.hour_ms as u64, hour.last_write_ms as u64];
-            place
-                .into_iter()
-                .chain(hour.rows.iter().flat_map(of_row))
-                .chain(hour.weights.iter().copied())
-        });
-        let left = self.history.checksum_words();
-        checksum::of(
-            [self.log_time_ms as u64, self.watermark_min_ms as u64]
-                .into_iter()
-                .chain(partitions)
-                .chain(open)
-                .chain(left),
-        )
-    }
-
     /// Writes everything that is not on disk yet. Files with less than half of their content in use
     /// are rewritten, and so are many small files, to free space and limit the number of files.
     ///
@@ -432,15 +411,17 @@ impl WindowsSave {
             Some(files.write_cold("open", &mut std::iter::once(&encode_open(&self.open)[..]))?)
         };
         let left = self.history.write(files)?;
-        let manifest = self.manifest(&places, open, &left);
-        Ok(SavedWindows { manifest, places, left })
+        let (refs, lists) = self.history.write_lists(self.with_lists, &left, files)?;
+        let listed = if lists.is_empty() { Vec::new() } else { self.history.names_here(&left) };
+        let manifest = self.manifest(&places, open, self.history.manifest(&left, refs));
+        Ok(SavedWindows { manifest, places, left, lists: lists.into(), listed })
     }
 
     fn manifest(
         &self,
         places: &[Place],
         open: Option<FileRef>,
-        left: &BTreeMap<String, Content>,
+        history: HistoryManifest,
     ) -> WindowsManifest {
         let by_id: BTreeMap<u64, &Saved> =
             places.iter().map(|place| (place.id, &place.saved)).collect();
@@ -464,7 +445,6 @@ impl WindowsSave {
                 blocks,
             });
         }
-        let history = self.history.manifest(left);
         let (log_time_ms, watermark_min_ms) = (self.log_time_ms, self.watermark_min_ms);
         WindowsManifest {
             version: VERSION,
@@ -474,6 +454,7 @@ impl WindowsSave {
             partitions,
             open,
             history,
+            not_queued: self.not_queued.clone(),
         }
     }
 

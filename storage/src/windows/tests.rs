@@ -2,6 +2,7 @@
 
 mod damage;
 mod golden;
+mod leaving;
 mod life;
 mod property;
 mod totals;

@@ -80,6 +80,14 @@ impl MetaState {
         self.counted.0.get(tenant).is_some_and(|names| names.contains_key(metric))
     }
 
+    /// The dimensions that removed metrics had, and those that others had before they lost some:
+    /// tenant, metric and names.
+    pub fn former_dimensions(&self) -> impl Iterator<Item = (&Tenant, &str, &[String])> {
+        self.counted.0.iter().flat_map(|(tenant, metrics)| {
+            metrics.iter().map(move |(metric, names)| (tenant, metric.as_str(), names.as_slice()))
+        })
+    }
+
     /// Returns those definitions of a tenant that would mix up dimensions if any events were
     /// counted under their names.
     pub fn incompatible_definitions(

@@ -128,19 +128,28 @@ impl PeerFiles {
         let address =
             self.peers.watch().borrow().connected.get(&from).map(|hello| hello.address.clone());
         let address = address.ok_or("the node that sent the snapshot is not connected")?;
-        let missing = {
-            let (files, lock, is_unverified) =
-                (files.clone(), lock.clone(), self.unverified.lock().remove(&shard));
-            let look = move || {
-                let _lock = lock;
-                let named = ShardState::files_of(&files, &manifest)?;
-                if is_unverified { files.expect_whole(named) } else { files.expect(named) }
-            };
-            tokio::task::spawn_blocking(look)
-                .await
-                .map_err(|e| e.to_string())?
-                .map_err(|e| e.to_string())?
-        };
+        // The lists come first, because they name most of the other files.
+        let theirs = manifest.clone();
+        let lists = look(&lock, &files, move |files| {
+            Ok(files.expect_also(ShardState::lists_of(files, &theirs)?))
+        });
+        self.fetch_each((from, &address), &lock, &files, lists.await?).await?;
+        let is_unverified = self.unverified.lock().remove(&shard);
+        let missing = look(&lock, &files, move |files| {
+            let named = ShardState::files_of(files, &manifest)?;
+            if is_unverified { files.expect_whole(named) } else { files.expect(named) }
+        });
+        self.fetch_each((from, &address), &lock, &files, missing.await?).await
+    }
+
+    async fn fetch_each(
+        &self,
+        (from, address): (NodeId, &str),
+        lock: &Arc<DirectoryLock>,
+        files: &ShardFiles,
+        missing: Vec<FileRef>,
+    ) -> Result<(), NotFetched> {
+        let shard = lock.shard;
         let total_bytes: u64 = missing.iter().map(|file| file.bytes).sum();
         let mut done_bytes = 0;
         if total_bytes > 0 {
@@ -150,14 +159,8 @@ impl PeerFiles {
         }
         for file in missing {
             let bytes = file.bytes;
-            self.fetch(
-                (from, &address),
-                &lock,
-                &files,
-                file,
-                SnapshotProgress { done_bytes, total_bytes },
-            )
-            .await?;
+            let before = SnapshotProgress { done_bytes, total_bytes };
+            self.fetch((from, address), lock, files, file, before).await?;
             done_bytes += bytes;
         }
         Ok(())
@@ -206,6 +209,20 @@ impl PeerFiles {
             error => error.to_string().into(),
         })
     }
+}
+
+/// Finds out which files are missing, on a thread that may wait for the disk.
+async fn look(
+    lock: &Arc<DirectoryLock>,
+    files: &ShardFiles,
+    missing: impl FnOnce(&ShardFiles) -> Result<Vec<FileRef>, StorageError> + Send + 'static,
+) -> Result<Vec<FileRef>, String> {
+    let (lock, files) = (lock.clone(), files.clone());
+    let looked = tokio::task::spawn_blocking(move || {
+        let _lock = lock;
+        missing(&files)
+    });
+    looked.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
 }
 
 impl SnapshotFetch for PeerFiles {

@@ -45,6 +45,9 @@ pub struct NodeOptions {
     /// Memory limit for the event rows that funnel and session queries use, over all shards, in
     /// bytes.
     pub journey_bytes_max: u64,
+    /// A node without peers refuses to start if its clock is further ahead of its newest log time
+    /// than this, in milliseconds. `None` means no limit.
+    pub downtime_ms_max: Option<u64>,
 }
 
 #[derive(Debug, thiserror::Error)]

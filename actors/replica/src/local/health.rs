@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::hash::named_shards;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::Wal;
@@ -18,10 +17,6 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
 /// snapshot might take the space that the log needs, and the events are safe in the log.
 pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
-
-/// A snapshot's manifest is sent to another replica as one message. Operators are warned from this
-/// size on, in bytes.
-const MANIFEST_WARNING_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
 /// What clients and operators are told while [`Wal::waits_for_room`].
 pub const LOG_WAITS_FOR_ROOM: &str = "the node's disk is full, or its quota is used up: writes \
@@ -96,45 +91,9 @@ impl LocalShards {
         ))
     }
 
-    /// Names the shards that have so many files that their snapshots will soon be too large to
-    /// send, as text for operators.
-    pub fn too_many_files(&self) -> Option<String> {
-        let size =
-            |shard: &Arc<Shard>| Some((shard.parts.id.0, shard.parts.snapshots.manifest()?.len()));
-        large_manifests(self.running().iter().filter_map(size))
-    }
-
     /// Whether the next snapshots will free disk space, because the current ones still refer to
     /// files of windows that were deleted.
     pub fn makes_room(&self) -> bool {
         self.running().iter().any(|shard| shard.parts.stop.get().is_none() && shard.makes_room())
-    }
-}
-
-/// The warning for shards with manifests of these sizes, in bytes.
-fn large_manifests(sizes: impl Iterator<Item = (u16, usize)>) -> Option<String> {
-    let (shards, sizes): (Vec<u16>, Vec<usize>) =
-        sizes.filter(|(_, bytes)| *bytes >= MANIFEST_WARNING_BYTES).unzip();
-    let percent = sizes.into_iter().max()? / (MESSAGE_BYTES_MAX / 100);
-    Some(format!(
-        "the list of files of {} has reached {percent} % of the {} MiB that can be sent to another \
-         node: beyond that, no replica can be added, moved or repaired; shorten retention.raw, or \
-         use a cluster with more shards",
-        named_shards(&shards),
-        MESSAGE_BYTES_MAX >> 20
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn manifests_are_warned_of_from_half_of_what_can_be_sent() {
-        let half = MESSAGE_BYTES_MAX / 2;
-        assert_eq!(large_manifests([(0, half - 1)].into_iter()), None);
-        let sizes = [(0, half - 1), (1, half), (2, half / 2 * 3)];
-        let warning = large_manifests(sizes.into_iter()).expect("warns");
-        assert!(warning.contains("shards 1-2 has reached 75 % of the 33 MiB"), "{warning}");
     }
 }

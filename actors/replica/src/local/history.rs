@@ -95,7 +95,7 @@ pub struct HistoryStatus {
     pub stored_ms: Option<i64>,
     /// Files that this node has deleted because no shard refers to them any more.
     pub deleted: u64,
-    /// The current upload error, if uploads are failing.
+    /// Why files cannot be uploaded at the moment.
     pub failure: Option<String>,
     /// All other problems with history.
     pub warnings: Vec<String>,

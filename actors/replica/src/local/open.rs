@@ -19,9 +19,10 @@ use super::replicas::{Member, Replica, Slot};
 use super::{LocalOptions, LocalShards};
 use crate::raft::peers::{PeerNetworks, ReplicaChannel, ReplicaServer};
 use crate::raft::{
-    DurableIndex, LogStore, OpenReplica, OpenState, RaftReplica, SharedState, SingleNodeReplica,
-    Snapshots, StateMachine, StopReason,
+    AllRead, DurableIndex, LogStore, OpenReplica, OpenState, RaftReplica, SharedState,
+    SingleNodeReplica, Snapshots, StateMachine, StopReason,
 };
+use crate::shard::log_clock::SharedLogClock;
 use crate::shard::{Shard, ShardParts};
 
 /// Extra space in the log's own queue, on top of the shards' queues, in bytes. It is for votes, log
@@ -38,6 +39,7 @@ pub struct ReplicaContext {
     pub channel: Arc<dyn ReplicaChannel>,
     /// The cluster's clock.
     pub clock: Arc<dyn Clock>,
+    pub all_read: AllRead,
 }
 
 impl LocalOptions {
@@ -105,6 +107,8 @@ impl LocalShards {
         let open = async {
             let open = self.recover(id, self.open_files(id, None).await?, member, &stop).await?;
             let (shared, snapshots) = (open.state.shared(), open.state.snapshots());
+            // A node alone reads what it writes, and an older build cannot join it.
+            snapshots.follow_formats(Arc::new(|_| true));
             let (log, state) = (open.log.clone(), open.state.clone());
             let raft = Arc::new(RaftReplica::open(open).await.map_err(|e| e.to_string())?);
             let parts = self.parts(id, raft.clone(), shared, snapshots, &stop);
@@ -137,10 +141,15 @@ impl LocalShards {
     /// reason.
     pub fn register(&self, opened: Result<ShardParts, StopReason>) {
         match opened {
-            Ok(parts) => self.inner.replicas.set(
-                parts.id,
-                Slot::Running(Replica { shard: Shard::new(parts).into(), member: None }),
-            ),
+            Ok(parts) => {
+                // The first reading follows the wall clock wherever it is. It is taken now, because
+                // the first entry may come much later, after a jump.
+                parts.next_log_time_ms();
+                self.inner.replicas.set(
+                    parts.id,
+                    Slot::Running(Replica { shard: Shard::new(parts).into(), member: None }),
+                );
+            }
             Err(stop) => self.register_stopped(stop),
         }
     }
@@ -157,11 +166,12 @@ impl LocalShards {
         stop: StopReason,
     ) -> Result<Replica, StopReason> {
         let id = stop.shard();
-        let ReplicaContext { member, run, channel, clock } = context;
+        let ReplicaContext { member, run, channel, clock, all_read } = context;
         let open = async {
             let open =
                 self.recover(id, self.open_files(id, Some(run)).await?, member, &stop).await?;
             let (shared, snapshots) = (open.state.shared(), open.state.snapshots());
+            snapshots.follow_formats(all_read);
             let networks = PeerNetworks::new(channel.clone(), id);
             let (behind, gave_damaged) = (networks.behind(), networks.gave_damaged());
             let raft = Arc::new(
@@ -200,6 +210,7 @@ impl LocalShards {
             snapshots,
             stop: stop.clone(),
             clock: clock.clone(),
+            log_clock: SharedLogClock::default(),
             queue_bytes_max: *queue_bytes_max,
         }
     }
@@ -239,11 +250,13 @@ impl LocalShards {
 }
 
 /// Raft only applies entries of earlier terms after one of the current term is committed. This
-/// proposes one, so that the state is complete before it is used.
+/// proposes one, so that the state is complete before it is used. It does not advance log time,
+/// because the wall clock has yet to be compared with that.
 async fn catch_up(shard: &ShardParts) -> Result<(), String> {
     let status = shard.replica.status();
     if status.applied_index < status.last_log_index {
-        shard.propose(encode_tick).await?;
+        let log_time_ms = shard.state.read().state.log_time_ms().max(0);
+        shard.replica.propose(encode_tick(log_time_ms)).await.map_err(|e| e.to_string())?;
     }
     Ok(())
 }

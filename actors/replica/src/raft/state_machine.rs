@@ -3,7 +3,7 @@
 mod daily_checksum;
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use openraft::{
     Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
 };
 use parking_lot::{Mutex, RwLock};
+use tallymesh_protocol::log_format::FORMAT_LISTS;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::{ApplyError, ShardOptions, ShardState};
@@ -34,6 +35,9 @@ pub struct AppliedState {
 }
 
 pub type SharedState = Arc<RwLock<AppliedState>>;
+
+/// Tells whether all members of the cluster read a log format at the moment.
+pub type AllRead = Arc<dyn Fn(u16) -> bool + Send + Sync>;
 
 /// A snapshot as Raft transfers it: only the manifest. The files that it names are fetched
 /// separately, and are in the receiver's directory before the snapshot is installed.
@@ -91,6 +95,8 @@ pub struct Snapshots {
     daily_checksum: DailyChecksum,
     /// Shared with each [`Deferral`].
     deferrals: Arc<()>,
+    /// Without it, snapshots are written so that older builds can read them.
+    all_read: OnceLock<AllRead>,
 }
 
 /// See [`Snapshots::defer`].
@@ -156,6 +162,11 @@ impl Snapshots {
     /// The log then still fits another replica's snapshot when that has arrived.
     pub fn defer(&self) -> Deferral {
         Deferral { _shared: self.deferrals.clone() }
+    }
+
+    /// Lets snapshots use the newer formats while all members read them. Call it once.
+    pub fn follow_formats(&self, all_read: AllRead) {
+        self.all_read.get_or_init(|| all_read);
     }
 
     pub fn is_deferred(&self) -> bool {
@@ -302,6 +313,7 @@ impl StateMachine {
             is_open,
             daily_checksum: DailyChecksum::default(),
             deferrals: Arc::default(),
+            all_read: OnceLock::new(),
         };
         Ok(Self { shared: Arc::new(RwLock::new(applied)), snapshots: Arc::new(snapshots) })
     }
@@ -411,6 +423,8 @@ impl StateMachine {
         };
         fail_point!(MembershipMissingFromSnapshot => position.membership = Membership::default());
         let encoded = position.encode()?;
+        let all_read = self.snapshots.all_read.get();
+        let save = save.with_lists(all_read.is_some_and(|all_read| all_read(FORMAT_LISTS)));
         let files = self.snapshots.files.clone();
         let written = self.snapshots.blocking.run(move || save.write(&files, &encoded)).await;
         let saved = written

@@ -8,7 +8,6 @@ use tallymesh_protocol::command::{encode_requests, encode_tick};
 use tokio::sync::oneshot;
 
 use super::commit::{Effect, GroupCommit, Input, Part};
-use super::log_clock::LogClock;
 use super::mailbox::Mailbox;
 use super::{QueuePermit, ShardParts};
 use crate::append::{AppendError, AppendOutcome};
@@ -60,8 +59,7 @@ pub struct ShardActor {
 struct State {
     parts: ShardParts,
     engine: GroupCommit<Reply>,
-    log_clock: LogClock,
-    /// The term for which `log_clock` was started.
+    /// The term in which the last message was handled.
     term: u64,
     drain_waiters: Vec<oneshot::Sender<()>>,
     effects: Vec<Effect<Reply>>,
@@ -69,15 +67,14 @@ struct State {
 
 impl ShardActor {
     pub fn new(parts: ShardParts) -> Self {
-        let log_clock = LogClock::new(parts.state.read().state.log_time_ms());
         let term = parts.replica.status().term;
+        parts.enter_term(term);
         let engine = GroupCommit::new(parts.id);
         let stop = parts.stop.clone();
         Self {
             mailbox: Mailbox::new(State {
                 parts,
                 engine,
-                log_clock,
                 term,
                 drain_waiters: Vec::new(),
                 effects: Vec::new(),
@@ -118,7 +115,7 @@ impl State {
         let term = self.parts.replica.status().term;
         if term != self.term {
             self.term = term;
-            self.log_clock.begin_term(self.parts.state.read().state.log_time_ms());
+            self.parts.enter_term(term);
             self.engine.step(Input::NewTerm, now, &mut effects);
         }
         match message {
@@ -157,8 +154,8 @@ impl State {
         self.notify_drained();
     }
 
-    fn next_log_time_ms(&mut self) -> i64 {
-        self.log_clock.next_ms(self.parts.clock.wall_ms(), self.parts.clock.monotonic())
+    fn next_log_time_ms(&self) -> i64 {
+        self.parts.log_clock.next_ms(&*self.parts.clock)
     }
 
     fn tick_wanted(&self) -> bool {

@@ -1,8 +1,12 @@
 //! The clock of a shard's log. Deduplication, windows and retention use log time as the current
 //! time. So log time is stored in the entries and is the same on all replicas. It never goes back,
-//! and does not jump ahead with the wall clock of one machine.
+//! and within a term it does not jump ahead with the wall clock.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use tallymesh_storage::clock::Clock;
 
 /// How much faster than the monotonic clock log time may advance to catch up with the wall clock,
 /// in percent.
@@ -50,6 +54,44 @@ impl LogClock {
         self.last_us = self.last_us.max(target);
         self.last_at = Some(monotonic);
         self.last_us.div_euclid(1_000)
+    }
+}
+
+/// The one clock from which all entries of a shard get their time. The first reading of a second
+/// one would follow any jump of the wall clock. Clones refer to the same clock.
+#[derive(Clone)]
+pub struct SharedLogClock(Arc<Mutex<(Option<u64>, LogClock)>>);
+
+impl Default for SharedLogClock {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new((None, LogClock::new(i64::MIN)))))
+    }
+}
+
+impl SharedLogClock {
+    /// Calls [`LogClock::begin_term`], unless this term or a later one has begun already.
+    pub fn enter_term(&self, term: u64, log_time_ms: i64) {
+        let (begun, log_clock) = &mut *self.0.lock();
+        if *begun < Some(term) {
+            *begun = Some(term);
+            log_clock.begin_term(log_time_ms);
+        }
+    }
+
+    /// The log time of the next entry, UTC milliseconds.
+    pub fn next_ms(&self, clock: &dyn Clock) -> i64 {
+        let (_, log_clock) = &mut *self.0.lock();
+        // Read under the lock, so that no reading is older than the one before it.
+        let monotonic = clock.monotonic();
+        log_clock.next_ms(clock.wall_ms(), monotonic)
+    }
+
+    /// The log time that an entry would get now. Unlike [`Self::next_ms`], this binds no later
+    /// entry, so followers may ask too.
+    pub fn peek_ms(&self, clock: &dyn Clock) -> i64 {
+        let mut copy = self.0.lock().1.clone();
+        let monotonic = clock.monotonic();
+        copy.next_ms(clock.wall_ms(), monotonic)
     }
 }
 

@@ -16,6 +16,7 @@ use tallymesh_cluster::bootstrap::NodeDescriptor;
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_cluster::meta::group::machine::MetaMachine;
 use tallymesh_peer::load_or_make;
+use tallymesh_protocol::command::encode_tick;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::FORMAT;
 use tallymesh_replica::LocalOptions;
@@ -233,11 +234,21 @@ impl Restoring {
             return Err(invalid("the backup has no settings".to_owned()));
         };
         // The settings come from the backup, not from the configuration file.
-        let options =
-            NodeOptions { settings, intake: state.intake.clone(), ..self.options.clone() };
+        let options = NodeOptions {
+            settings,
+            intake: state.intake.clone(),
+            // A backup may have any age, and it outlives what a wrong clock does to this copy.
+            downtime_ms_max: None,
+            ..self.options.clone()
+        };
         MetaMachine::install(&*options.disk, &options.data_dir, self.position(1), state)?;
         let (disk, note) = (options.disk.clone(), options.data_dir.join(NOTE));
         let router = start::start(options, Blocking::Threads, Some(self.lock)).await?;
+        for shard in router.local().running() {
+            // Without this entry, the next start takes the age of the backup for a downtime, and
+            // at worst asks for a confirmation.
+            let _ = shard.parts.propose(encode_tick).await;
+        }
         let removed = disk
             .remove(&note)
             .and_then(|()| disk.sync_dir(note.parent().unwrap_or(Path::new("."))));

@@ -34,7 +34,7 @@ use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
 use crate::router::read::journeys;
 use crate::router::{Inner, Owned, ShardRouter, hot, parcels};
-use checks::{check_alone, check_definitions, check_shape};
+use checks::{check_alone, check_clock, check_definitions, check_shape};
 use cluster_file::ClusterFile;
 
 /// Name of the root of the supervision tree.
@@ -173,7 +173,11 @@ async fn open_cluster_of_one(
     let shards: Vec<Result<ShardParts, StopReason>> = join_all(opening).await;
     let running: Vec<&ShardParts> =
         shards.iter().filter_map(|opened| opened.as_ref().ok()).collect();
-    let agreed = match apply_agreed(options, &meta, &running).await {
+    let agreed = match check_clock(options, &running) {
+        Ok(()) => apply_agreed(options, &meta, &running).await,
+        Err(error) => Err(error),
+    };
+    let agreed = match agreed {
         Ok(agreed) => agreed,
         Err(error) => {
             join_all(running.iter().map(|parts| parts.replica.shutdown())).await;

@@ -59,6 +59,46 @@ impl ShardRouter {
         };
         unfit.iter().find(has_counted).map_or(Ok(()), |unfit| Err(unfit.to_string()))
     }
+
+    /// Returns a warning for each of these definitions under whose name something else may have
+    /// been counted. Counts belong to the name, so they outlive both a change and a removal.
+    pub async fn earlier_counts(
+        &self,
+        tenant: &Tenant,
+        definitions: &[MetricDefinition],
+    ) -> Vec<String> {
+        let present = self.definitions_of(tenant);
+        let has_new = definitions.iter().any(|new| present.get(&new.name).is_none());
+        let uses = if has_new { self.metric_uses(tenant).await } else { Vec::new() };
+        let state = self.inner.meta.state();
+        // Shards may have forgotten the keys of windows that are in files.
+        let was_defined = |name: &str| {
+            state.had_more_dimensions(tenant, name)
+                || uses.iter().any(|used| used.kind == MetricKind::Defined && used.metric == name)
+        };
+        let warning = |new: &MetricDefinition| {
+            let name = &new.name;
+            let what = match present.get(name).map(|known| &known.definition) {
+                Some(old) if counts_the_same(old, new) => return None,
+                Some(_) => "whatever it counted under its old definition stays in its answers",
+                None if was_defined(name) => {
+                    "a metric of this name was removed, and whatever that counted is in its \
+                     answers again"
+                }
+                None => return None,
+            };
+            Some(format!(
+                "`{name}`: {what}. `tallymesh replay --metric {name}` replaces those counts for \
+                 the days whose events are still kept. To start from zero, use another name"
+            ))
+        };
+        definitions.iter().filter_map(warning).collect()
+    }
+}
+
+/// Whether two definitions count the same events and add up the same values.
+fn counts_the_same(one: &MetricDefinition, other: &MetricDefinition) -> bool {
+    one.event == other.event && one.filter == other.filter && one.value == other.value
 }
 
 /// Sums up the results of several nodes. A key that several nodes have is counted once for each.

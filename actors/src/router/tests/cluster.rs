@@ -18,6 +18,7 @@ use tallymesh_supervision::Supervisor;
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(120);
+const SHARD: ShardId = ShardId(0);
 
 /// Returns a free address that nothing else will take. On the usual loopback address, a port that
 /// was free a moment ago may already be used by an outgoing connection.
@@ -409,11 +410,12 @@ async fn drained_node_gives_up_leadership_of_the_metadata_group() {
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
-    const SHARD: ShardId = ShardId(0);
-    let disks: Vec<Arc<SimDisk>> = (0..3).map(|_| Arc::new(SimDisk::new())).collect();
-    let nodes = cluster_on(disks.clone()).await;
+/// Starts three nodes, and waits until they are ready. The first of them leads the shard, and has
+/// the disk that is returned.
+async fn leader_first_on_simulated_disks()
+-> (Vec<(ShardRouter, Cluster, tempfile::TempDir)>, Arc<SimDisk>) {
+    let mut disks: Vec<Arc<SimDisk>> = (0..3).map(|_| Arc::new(SimDisk::new())).collect();
+    let mut nodes = cluster_on(disks.clone()).await;
     let leads = |(_, cluster, _): &(ShardRouter, Cluster, tempfile::TempDir)| {
         cluster.route(SHARD) == Route::Here
     };
@@ -421,9 +423,16 @@ async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
         nodes.iter().all(|(router, _, _)| router.is_ready()) && nodes.iter().any(leads)
     })
     .await;
-    let hanging = nodes.iter().position(leads).expect("somebody leads");
-    let (router, other) = (&nodes[hanging].0, &nodes[(hanging + 1) % 3].0);
-    disks[hanging].hang();
+    let leader = nodes.iter().position(leads).expect("somebody leads");
+    nodes.swap(0, leader);
+    (nodes, disks.swap_remove(leader))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
+    let (nodes, disk) = leader_first_on_simulated_disks().await;
+    let (router, other) = (&nodes[0].0, &nodes[1].0);
+    disk.hang();
 
     // On any node, the write waits for a leader with a working disk, and does not time out.
     let within = Duration::from_secs(15);
@@ -441,7 +450,7 @@ async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
     assert_eq!(counts(router).await, BTreeMap::from([(0, 15)]), "others answer for it");
     assert_eq!((other.readiness(), other.without_leader()), (Ok(()), Vec::new()));
 
-    disks[hanging].go_on();
+    disk.go_on();
     until("it takes part again", || router.is_ready()).await;
     while let Err(why) = router.replicas_caught_up().await {
         assert!(why.contains("caught up"), "{why}");
@@ -458,19 +467,9 @@ async fn node_with_a_hanging_disk_loses_leadership_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_a_full_disk_loses_leadership_and_recovers() {
-    const SHARD: ShardId = ShardId(0);
-    let disks: Vec<Arc<SimDisk>> = (0..3).map(|_| Arc::new(SimDisk::new())).collect();
-    let nodes = cluster_on(disks.clone()).await;
-    let leads = |(_, cluster, _): &(ShardRouter, Cluster, tempfile::TempDir)| {
-        cluster.route(SHARD) == Route::Here
-    };
-    until("all are ready", || {
-        nodes.iter().all(|(router, _, _)| router.is_ready()) && nodes.iter().any(leads)
-    })
-    .await;
-    let full = nodes.iter().position(leads).expect("somebody leads");
-    let (router, other) = (&nodes[full].0, &nodes[(full + 1) % 3].0);
-    disks[full].set_capacity(Some(0));
+    let (nodes, disk) = leader_first_on_simulated_disks().await;
+    let (router, other) = (&nodes[0].0, &nodes[1].0);
+    disk.set_capacity(Some(0));
 
     // The batch is larger than the zeroes that the log has written ahead.
     let outcomes = other.append(vec![(SHARD, batch(0..20_000))], TIMEOUT).await;
@@ -478,7 +477,7 @@ async fn node_with_a_full_disk_loses_leadership_and_recovers() {
     until("it says why", || router.readiness().is_err_and(|why| why.contains("disk is full")))
         .await;
 
-    disks[full].set_capacity(None);
+    disk.set_capacity(None);
     until("it has caught up", || {
         router.is_ready() && router.local().copy_here(SHARD).is_some_and(|copy| copy.0 == 20_000)
     })

@@ -1,6 +1,10 @@
 //! Tests that a replica with a corrupted state is detected, and repaired from the other replicas.
 
 use tallymesh_cluster::{Cluster, Route};
+use tallymesh_protocol::command::encode_history;
+use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::log_format::FORMAT_LISTS;
+use tallymesh_protocol::time::DAY_MS;
 use tallymesh_replica::local::save_now;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::replicator::Replicator;
@@ -74,6 +78,60 @@ async fn wrong_replica_is_repaired(leads: bool) {
         "it is who it was: {group:?}"
     );
     assert_eq!(counts(&nodes[wrong].0).await, BTreeMap::from([(0, 150)]));
+    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_is_repaired_from_a_snapshot_with_lists_of_history_files() {
+    // One more than a manifest lists itself.
+    const FILES: usize = 1_025;
+    let nodes = cluster_of(3).await;
+    let clusters = || nodes.iter().map(|(_, cluster, _)| cluster);
+    let leader = || clusters().find(|one| one.route(SHARD) == Route::Here);
+    let is_ready = |one: &Cluster| {
+        one.state().all_read(FORMAT_LISTS)
+            && one.replica(SHARD).is_some_and(|its| its.group().voters.len() == 3)
+    };
+    until("all vote", || clusters().all(is_ready) && leader().is_some()).await;
+    let shard = leader().and_then(|one| one.local().shard(SHARD)).expect("somebody leads");
+    let propose = async |what: Move, contents: Vec<Vec<u8>>| {
+        let number = shard.parts.state.read().state.moves();
+        let entry = HistoryEntry { number, what };
+        shard.parts.propose(|ms| encode_history(ms, &entry, &contents)).await.expect("applies");
+    };
+    let from_ms = Grain::Day.floor(shard.parts.clock.wall_ms());
+    for number in 0..FILES {
+        let name = format!("default/1d/0-{number}.parquet");
+        let file = HistoryFile {
+            tenant: "default".to_owned(),
+            grain: Grain::Day,
+            from_ms,
+            to_ms: from_ms + DAY_MS,
+            name: name.clone(),
+            bytes: 1,
+            sha256: format!("{number:064x}"),
+            windows: 1,
+            events: 1,
+            merges: 0,
+            arrived_ms: None,
+        };
+        propose(Move::Merge { names: Vec::new(), file }, vec![vec![7]]).await;
+        // The first one stays with the shard, so that a list names a file to fetch.
+        if number > 0 {
+            propose(Move::Store { name, class: None }, Vec::new()).await;
+        }
+    }
+    let wrong = clusters().find(|one| one.route(SHARD) != Route::Here).expect("two follow");
+    let has_all = || {
+        let shared = wrong.replica(SHARD).map(|replica| replica.shared());
+        shared.is_some_and(|shared| shared.read().state.history_files().len() == FILES)
+    };
+    until("it has all files", has_all).await;
+    forget_all(wrong);
+    until("it is rebuilt", has_all).await;
+    let snapshots = wrong.replica(SHARD).expect("a replica").snapshots();
+    let manifest = snapshots.manifest().expect("a snapshot");
+    assert!(!ShardState::lists_of(snapshots.files(), &manifest).expect("readable").is_empty());
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
 

@@ -17,6 +17,7 @@ use tallymesh_replica::raft::{
     SharedState, StateMachine, StopReason,
 };
 use tallymesh_replica::replicator::Replicator;
+use tallymesh_replica::shard::log_clock::SharedLogClock;
 use tallymesh_replica::shard::{Shard, ShardParts};
 use tallymesh_replica::{LogSpaceLimiter, LogSpacePermit};
 use tallymesh_storage::disk::{Disk, PowerCut, SimDisk};
@@ -201,6 +202,7 @@ impl Node {
                 snapshots,
                 stop,
                 clock: clock.clone(),
+                log_clock: SharedLogClock::default(),
                 queue_bytes_max: QUEUE_BYTES_MAX,
             };
             let owner = Shard::new(parts);

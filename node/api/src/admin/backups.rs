@@ -101,6 +101,8 @@ pub struct Backup {
     new_bytes: u64,
     /// Whether it is encrypted with the key in `backup.key_file`.
     encrypted: bool,
+    /// Number of history files that it lacks, because the cluster had lost them.
+    missing_files: u64,
 }
 
 /// A failed backup.
@@ -127,6 +129,10 @@ struct BackupRequest {
     /// Only compute the size, without copying anything.
     #[serde(default)]
     dry_run: bool,
+    /// Go on without history files that the cluster has lost. Later backups to the same destination
+    /// go on without the same files.
+    #[serde(default)]
+    allow_missing: bool,
 }
 
 impl From<&Made> for Backup {
@@ -141,6 +147,7 @@ impl From<&Made> for Backup {
             bytes,
             new_bytes,
             is_encrypted: encrypted,
+            missing_files,
         } = made.clone();
         Self {
             id,
@@ -152,6 +159,7 @@ impl From<&Made> for Backup {
             bytes,
             new_bytes,
             encrypted,
+            missing_files,
         }
     }
 }
@@ -234,7 +242,7 @@ async fn begin_backup(
     State(app): State<AppState>,
     body: Body,
 ) -> Result<Json<Backups>, HttpProblem> {
-    let BackupRequest { url, keep, dry_run } = json_body(body).await?;
+    let BackupRequest { url, keep, dry_run, allow_missing } = json_body(body).await?;
     let url = url.unwrap_or_else(|| app.backups.url().to_owned());
     if url.is_empty() {
         return Err(Problem::new(
@@ -244,7 +252,7 @@ async fn begin_backup(
         .field("url")
         .into());
     }
-    app.backups.begin(Order { url, keep, dry_run })?;
+    app.backups.begin(Order { url, keep, dry_run, allow_missing })?;
     Ok(shown(&app))
 }
 

@@ -32,6 +32,10 @@ struct Definitions {
     /// The definitions.
     #[schema(value_type = Vec<Object>)]
     definitions: Vec<MetricDefinition>,
+    /// In the answer to a change: which metrics keep counts from an earlier definition of their
+    /// name, and how to replace those. Ignored in requests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 fn current(app: &App, caller: &Caller) -> Definitions {
@@ -39,6 +43,7 @@ fn current(app: &App, caller: &Caller) -> Definitions {
     Definitions {
         version: set.version(),
         definitions: set.iter().map(|compiled| compiled.definition.clone()).collect(),
+        warnings: Vec::new(),
     }
 }
 
@@ -47,12 +52,13 @@ async fn change(
     caller: &Caller,
     wanted: Definitions,
 ) -> Result<Json<Definitions>, HttpProblem> {
+    let warnings = app.router.earlier_counts(&caller.tenant, &wanted.definitions).await;
     let defined = app
         .router
         .define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions)
         .await;
     defined.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
-    Ok(Json(current(app, caller)))
+    Ok(Json(Definitions { warnings, ..current(app, caller) }))
 }
 
 /// List defined metrics
@@ -99,7 +105,8 @@ async fn replace(
     DefinitionSet::compile(wanted.version, wanted.definitions.clone())
         .map_err(|error| refused(error.to_string()))?;
     app.router.can_define(&caller.tenant, &wanted.definitions).await.map_err(refused)?;
-    Ok(Json(current(&app, &caller)))
+    let warnings = app.router.earlier_counts(&caller.tenant, &wanted.definitions).await;
+    Ok(Json(Definitions { warnings, ..current(&app, &caller) }))
 }
 
 /// Define a metric

@@ -187,9 +187,9 @@ impl Health {
             reasons,
             warnings: clock_is_off(app)
                 .into_iter()
+                .chain(app.router.local().log_time_warning(&*app.router.clock()))
                 .chain(clickhouse)
                 .chain(of_history(app))
-                .chain(app.router.local().too_many_files())
                 .chain(app.router.journey_warnings())
                 .chain(visitors)
                 .chain(app.backups.warning())
@@ -265,6 +265,7 @@ fn of_history(app: &App) -> Vec<String> {
             status.place
         )
     });
+    let unconfigured = status.place.is_empty().then(|| store_is_not_configured(app)).flatten();
     let evicted: u64 = app
         .router
         .status()
@@ -285,7 +286,21 @@ fn of_history(app: &App) -> Vec<String> {
             since.join(" and ")
         )
     });
-    stays.into_iter().chain(status.warnings).chain(gone).chain(raw_events_gone(app)).collect()
+    let of_store = stays.into_iter().chain(unconfigured);
+    of_store.chain(status.warnings).chain(gone).chain(raw_events_gone(app)).collect()
+}
+
+/// Returns a message for a node without a store if its shards have files in one.
+fn store_is_not_configured(app: &App) -> Option<String> {
+    let shards = app.router.status();
+    let histories = shards.iter().map(|shard| &shard.history);
+    let files: u64 = histories.map(|history| history.stored.files + history.raw_stored.files).sum();
+    (files > 0).then(|| {
+        format!(
+            "{files} history files are in a store that is not configured on this node, and queries \
+             that need them fail; set lake.url to where they are"
+        )
+    })
 }
 
 /// Returns a message if raw events were deleted before their retention ended. The message

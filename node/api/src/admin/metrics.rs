@@ -279,8 +279,9 @@ fn expose_history(history: &HistoryStatus, out: &mut Exposition) {
     out.single(
         "tallymesh_history_up",
         Gauge,
-        "0 if the last upload, listing or deletion in the history store failed, or if nodes see \
-         different stores. Reads by queries do not affect it.",
+        "0 if the last upload, listing or deletion in the history store failed, if nodes see \
+         different stores, or if the store lacks the files that were moved there. Reads by queries \
+         do not affect it.",
         f64::from(u8::from(history.failure.is_none())),
     );
     out.single(

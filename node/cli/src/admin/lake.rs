@@ -58,6 +58,12 @@ pub async fn run(args: LakeArgs) -> Result<(), CliError> {
         return print_json(&status);
     }
     as_table(&status).print(args.output.format)?;
+    if let Some(bytes) = status["staying_bytes"].as_u64().filter(|bytes| *bytes > 0) {
+        eprintln!(
+            "{} of the hot windows are still being counted, and stay whatever lake.hot says",
+            size(bytes)
+        );
+    }
     if let Some(store) = status["store"].as_object() {
         let text = |name: &str| store.get(name).and_then(Value::as_str);
         eprintln!(
@@ -203,8 +209,11 @@ fn summary(cluster: &Value) -> Value {
         [&tiers[1], &events[1]].iter().filter_map(|tier| tier["bytes"].as_u64()).sum()
     };
     let unknown = shards.iter().filter(|shard| shard["tiers"].is_null()).count();
+    let staying: u64 =
+        shards.iter().filter_map(|shard| shard["tiers"]["staying_bytes"].as_u64()).sum();
     json!({
         "tiers": tiers,
+        "staying_bytes": staying,
         "raw": events,
         "backlog_bytes": backlog,
         "unknown_shards": unknown,
@@ -246,6 +255,7 @@ mod tests {
             json!({
                 "tiers": {
                     "hot": tier(100, from.clone()),
+                    "staying_bytes": 30,
                     "warm": tier(20, from),
                     "cold": tier(0, Value::Null)
                 }
@@ -257,6 +267,7 @@ mod tests {
         });
         let status = summary(&cluster);
         assert_eq!((&status["backlog_bytes"], &status["unknown_shards"]), (&json!(120), &json!(1)));
+        assert_eq!(status["staying_bytes"], 60);
         let csv = as_table(&status).to_csv();
         let rows: Vec<&str> = csv.lines().skip(1).take(3).collect();
         assert_eq!(

@@ -106,7 +106,10 @@ async fn apply(args: ApplyArgs) -> Result<(), CliError> {
     let path = if args.dry_run { "/v1/definitions?dry_run=true" } else { "/v1/definitions" };
     if let Some(definitions) = definitions {
         let body = json!({ "version": held.version(), "definitions": definitions });
-        client.send(client.request(Method::PUT, path).json(&body)).await?;
+        let answer = client.send(client.request(Method::PUT, path).json(&body)).await?;
+        let answer: Value = client.json(answer).await?;
+        let warnings = answer["warnings"].as_array().into_iter().flatten();
+        out.extend(warnings.filter_map(Value::as_str).map(|warning| format!("{warning}.\n")));
     }
     if args.dry_run {
         return print_text(

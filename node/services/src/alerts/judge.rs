@@ -234,6 +234,12 @@ struct Outcome {
     news: Option<Judged>,
 }
 
+/// Ignores how far a rule was evaluated while the clock was ahead. No minute before that time would
+/// be evaluated any more.
+fn unless_ahead(judged_ms: i64, now_ms: i64) -> Option<i64> {
+    (judged_ms <= now_ms.saturating_add(MINUTE_MS)).then_some(judged_ms)
+}
+
 async fn judge(
     app: &App,
     state: &MetaState,
@@ -260,7 +266,8 @@ async fn judge(
     let followed = understood.as_ref().ok().and_then(|(_, terms)| terms.followed.as_ref());
     let closed_ms = Grain::Minute.floor(now_ms.saturating_sub(lateness_ms));
     let closed_ms = followed.map_or(closed_ms, |followed| followed.judged_from(closed_ms));
-    let judged_ms = before.judged_ms.max(known_ms.unwrap_or(0));
+    let known_ms = known_ms.and_then(|known_ms| unless_ahead(known_ms, now_ms));
+    let judged_ms = unless_ahead(before.judged_ms, now_ms).max(known_ms).unwrap_or(closed_ms);
     let since_ms = if judged_ms == 0 {
         closed_ms - PAST_MS
     } else {

@@ -36,6 +36,10 @@ pub struct SavedShard {
     /// Manifest of the shard's snapshot.
     pub manifest: Vec<Piece>,
     pub files: Vec<SavedFile>,
+    /// Names of files that the history store had lost. The snapshot still refers to them, so a
+    /// restored cluster refuses the queries that need them, and never answers with too little.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +89,27 @@ impl Manifest {
 
     pub fn bytes(&self) -> u64 {
         self.pieces().map(|piece| piece.1).sum()
+    }
+
+    /// The part of [`Self::bytes`] that came from the history store.
+    pub fn stored_bytes(&self) -> u64 {
+        let files = self.shards.iter().flat_map(|shard| &shard.files);
+        files.filter(|file| file.stored.is_some()).map(|file| file.file.bytes).sum()
+    }
+
+    /// Names of the history files that the backup lacks.
+    pub fn missing(&self) -> impl Iterator<Item = &String> {
+        self.shards.iter().flat_map(|shard| &shard.missing)
+    }
+
+    /// Tells operators what the backup lacks, if anything.
+    pub fn gap(&self) -> Option<String> {
+        let first = self.missing().next()?;
+        Some(format!(
+            "It lacks {} history files that the cluster had lost, such as {first}. Queries that \
+             need them fail in a restored cluster, too.",
+            self.missing().count()
+        ))
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, String> {
@@ -140,6 +165,7 @@ mod tests {
     fn manifests_of_the_first_build_can_be_read() {
         let manifest = Manifest::decode("it", first().as_bytes()).expect("reads");
         assert_eq!((manifest.events(), manifest.bytes(), manifest.pieces().count()), (3, 9, 4));
+        assert_eq!((manifest.stored_bytes(), manifest.gap()), (4, None));
         assert_eq!(manifest.shards[0].files[1].stored.as_deref(), Some("default/1d/0-1.parquet"));
         assert_eq!(
             Manifest::decode("it", &manifest.encode().expect("writes")).expect("reads"),

@@ -29,6 +29,9 @@ pub struct Made {
     /// Whether a key is needed to read it.
     #[serde(default)]
     pub is_encrypted: bool,
+    /// Number of history files that it lacks, because the cluster had lost them.
+    #[serde(default)]
+    pub missing_files: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 //! alerts are silenced.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -12,20 +13,23 @@ use tallymesh_actors::Restoring;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Judged, STANDING_BYTES_MAX};
 use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
+use tallymesh_lake::digest;
 use tallymesh_protocol::alert::Silence;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::backup::{Destination, SnapshotContents, rewrite_manifest};
+use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::record;
 use super::vault::Vault;
 use super::writer::Progress;
 use crate::alerts::{RULES, SILENCES, standing};
-use crate::config::Config;
+use crate::config::backup::as_path;
+use crate::config::units::ByteSize;
+use crate::config::{Config, Lake};
 use crate::lake::store::Store;
 use crate::node::machine::{Machine, node_options};
 use crate::replay::order;
@@ -81,13 +85,39 @@ pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<
         ));
     }
     Restoring::check(&node_options(config, machine), &manifest.id).map_err(|e| e.to_string())?;
-    let dir = Path::new(&config.node.data_dir);
-    // The directory may not exist yet, so its nearest existing parent is checked.
-    let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    let needed = manifest.bytes().saturating_add(SPARE_BYTES);
-    match machine.disk.space(there) {
-        Ok(space) if space.free_bytes < needed => Err(format!(
-            "the backup needs {needed} bytes, and {} are free at {}: choose another disk",
+    let (dir, url) = (Path::new(&config.node.data_dir), config.lake.url.as_str());
+    let (all, stored) = (manifest.bytes().saturating_add(SPARE_BYTES), manifest.stored_bytes());
+    if url.is_empty() {
+        let advice = if stored > 0 { ", or set lake.url for its history" } else { "" };
+        return check_room(machine, dir, all).map_err(|why| why + advice);
+    }
+    // History that was in a store goes straight to the new one.
+    match as_path(url) {
+        Some(store) if disk_of(machine, store) == disk_of(machine, dir) => {
+            return check_room(machine, dir, all);
+        }
+        Some(store) => check_room(machine, store, stored)?,
+        None => {}
+    }
+    check_room(machine, dir, all.saturating_sub(stored))
+}
+
+/// The directory or, if it does not exist yet, its nearest parent that does.
+fn existing(dir: &Path) -> &Path {
+    dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
+}
+
+/// Tells disks apart by device and size. With quotas, folders of one device have different sizes.
+fn disk_of(machine: &Machine, dir: &Path) -> (Option<u64>, Option<u64>) {
+    let dir = existing(dir);
+    let device = std::fs::metadata(dir).ok().map(|about| about.dev());
+    (device, machine.disk.space(dir).ok().map(|space| space.total_bytes))
+}
+
+fn check_room(machine: &Machine, dir: &Path, needed_bytes: u64) -> Result<(), String> {
+    match machine.disk.space(existing(dir)) {
+        Ok(space) if space.free_bytes < needed_bytes => Err(format!(
+            "the backup needs {needed_bytes} bytes, and {} are free at {}: choose another disk",
             space.free_bytes,
             dir.display()
         )),
@@ -122,7 +152,10 @@ pub async fn restore(
     let restoring =
         Restoring::begin(node_options(config, machine), &manifest.id).map_err(|e| e.to_string())?;
     let data_dir = Path::new(&config.node.data_dir);
-    let store = Store::open(&config.lake, data_dir, machine.disk.clone(), restoring.cluster_id())?;
+    // Uploads would fill the cache, for which there may be no room. This way it holds only the last
+    // file, which fits into `SPARE_BYTES`.
+    let lake = Lake { warm: ByteSize(0), ..config.lake.clone() };
+    let store = Store::open(&lake, data_dir, machine.disk.clone(), restoring.cluster_id())?;
     let horizon = state.settings.as_ref().map_or(0, |settings| settings.dedup_horizon_ms);
     let restorer =
         ShardRestorer { vault, restoring: &restoring, store: store.as_ref(), horizon, progress };
@@ -236,29 +269,49 @@ impl ShardRestorer<'_> {
     async fn shard(&self, shard: ShardId, saved: &SavedShard) -> Result<(), String> {
         let text = |e: tallymesh_storage::StorageError| format!("shard {shard}: {e}");
         let manifest = self.vault.get_all(&saved.manifest).await?;
-        let contents = SnapshotContents::of(&manifest).map_err(text)?;
+        let by_file: BTreeMap<&FileRef, &SavedFile> =
+            saved.files.iter().map(|saved| (&saved.file, saved)).collect();
+        let find = |file: &FileRef| {
+            let saved = by_file.get(file).copied();
+            saved.ok_or_else(|| format!("shard {shard}: the backup does not have {}", file.name))
+        };
+        let mut lists = Lists::new();
+        for list in SnapshotContents::lists(&manifest).map_err(text)? {
+            let bytes = self.vault.get_all(&find(&list)?.pieces).await?;
+            self.progress.done.fetch_add(list.bytes, Ordering::Relaxed);
+            lists.insert(list, bytes);
+        }
+        let contents = SnapshotContents::of(&manifest, &lists).map_err(text)?;
+        let stored: BTreeMap<_, _> =
+            contents.stored.iter().map(|stored| (&stored.name, stored)).collect();
         let files = self.restoring.files(shard).map_err(text)?;
         let mut beside = BTreeMap::new();
         for file in &saved.files {
             let Some(name) = &file.stored else { continue };
-            match self.store.zip(contents.stored.iter().find(|stored| stored.name == *name)) {
+            match self.store.zip(stored.get(name).copied()) {
                 Some((store, stored)) => {
-                    store.put(stored, self.vault.get_all(&file.pieces).await?, None).await?;
+                    let content = self.vault.get_all(&file.pieces).await?;
+                    if digest(&content) != stored.sha256 {
+                        return Err(format!("shard {shard}: {name} is damaged in the backup"));
+                    }
+                    store.put(stored, content, None).await?;
                     self.progress.done.fetch_add(file.file.bytes, Ordering::Relaxed);
                 }
                 None => drop(beside.insert(name.clone(), file.file.clone())),
             }
         }
         let log_meta = self.restoring.log_meta(contents.applied_index).map_err(text)?;
-        let to =
-            Destination { log_meta: &log_meta, beside: &beside, dedup_horizon_ms: self.horizon };
-        let manifest = rewrite_manifest(&manifest, &to).map_err(text)?;
+        let to = Destination {
+            files: &files,
+            log_meta: &log_meta,
+            beside: &beside,
+            dedup_horizon_ms: self.horizon,
+        };
+        let manifest = rewrite_manifest(&manifest, &lists, &to).map_err(text)?;
         let needed = ShardState::files_of(&files, &manifest).map_err(text)?;
         let missing = files.expect(needed).map_err(text)?;
         for file in missing {
-            let saved = saved.files.iter().find(|saved| saved.file == file);
-            let saved = saved
-                .ok_or_else(|| format!("shard {shard}: the backup does not have {}", file.name))?;
+            let saved = find(&file)?;
             self.file(&files, file, saved).await.map_err(|why| format!("shard {shard}: {why}"))?;
         }
         let options = self.restoring.shard_options();

@@ -163,9 +163,9 @@ impl<'a> Vault<'a> {
     }
 
     /// Deletes all but the newest backups, with the pieces that only they need. Returns the number
-    /// of deleted backups.
-    pub async fn prune(&self, newest: usize) -> Result<usize, String> {
-        let mut all = self.backups().await?;
+    /// of deleted backups. `last` is the one that was just made.
+    pub async fn prune(&self, newest: usize, last: &str) -> Result<usize, String> {
+        let mut all = ending_with(self.backups().await?, last);
         let old: Vec<String> = all.drain(..all.len().saturating_sub(newest)).collect();
         let mut needed = HashSet::new();
         // All manifests are read before anything is deleted: if one cannot be read, it is unknown
@@ -181,5 +181,25 @@ impl<'a> Vault<'a> {
             self.remove_piece(digest).await?;
         }
         Ok(old.len())
+    }
+}
+
+/// Puts sorted ids in the order in which they are deleted. Those after `last` come from a clock
+/// that was ahead, and would otherwise outlast all backups that are really newer.
+fn ending_with(mut ids: Vec<String>, last: &str) -> Vec<String> {
+    let past = ids.partition_point(|id| id.as_str() <= last);
+    ids.rotate_left(past);
+    ids
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_from_the_future_does_not_displace_the_last_one() {
+        let ids = || ["2026", "2027", "2036"].map(str::to_owned).to_vec();
+        assert_eq!(ending_with(ids(), "2027"), ["2036", "2026", "2027"]);
+        assert_eq!(ending_with(ids(), "2036"), ids());
     }
 }

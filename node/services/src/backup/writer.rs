@@ -13,7 +13,7 @@ use tallymesh_lake::digest;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::files::FileRef;
-use tallymesh_storage::shard::backup::SnapshotContents;
+use tallymesh_storage::shard::backup::{Lists, SnapshotContents};
 
 use super::manifest::{Piece, SavedFile, SavedShard};
 use super::vault::Vault;
@@ -28,8 +28,10 @@ const SHARDS_AT_ONCE: usize = 4;
 /// Maximum wait for a snapshot. The shard may have to elect a leader first.
 const TAKE_TIME_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of attempts to copy a shard. It is saved again if one of its files is damaged or
-/// has been deleted in the meantime.
-const TRIES_MAX: u32 = 5;
+/// has been deleted in the meantime. On a nearly full disk, that happens to files in the history
+/// store every few minutes, so the lower limit is only for attempts that copied none of these.
+const TRIES_MAX: u32 = 100;
+const FRUITLESS_TRIES_MAX: u32 = 5;
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// Progress in bytes. The total is 0 until it is known.
@@ -51,6 +53,22 @@ enum CopyError {
     Place(String),
 }
 
+/// Counts the failed attempts to copy a shard.
+#[derive(Default)]
+struct Tries {
+    all: u32,
+    fruitless: u32,
+}
+
+impl Tries {
+    /// Counts an attempt, and returns whether another one may follow.
+    fn fail(&mut self, got_further: bool) -> bool {
+        self.all += 1;
+        self.fruitless += u32::from(!got_further);
+        self.all < TRIES_MAX && self.fruitless < FRUITLESS_TRIES_MAX
+    }
+}
+
 pub struct BackupWriter<'a> {
     router: &'a ShardRouter,
     history: &'a History,
@@ -58,10 +76,16 @@ pub struct BackupWriter<'a> {
     progress: &'a Progress,
     /// Files of the previous backup, by shard. File names are never reused.
     known: HashMap<(u16, FileRef), Vec<Piece>>,
-    /// Files that came from the history store, by their name there.
-    stored: HashMap<String, SavedFile>,
+    /// Files that came from the history store, by their name there: those of the previous backup,
+    /// and those that this one has copied, so that another attempt need not read them again.
+    stored: Mutex<HashMap<String, SavedFile>>,
     /// Digests of all pieces that exist.
     there: Mutex<HashSet<String>>,
+    /// History files that the previous backup lacks. Somebody has accepted their loss, so it does
+    /// not stop later backups, such as scheduled ones.
+    lacked: HashSet<String>,
+    /// Whether the backup may lack other lost files, too.
+    allows_missing: bool,
 }
 
 /// Makes every shard save a snapshot with all acknowledged writes.
@@ -72,7 +96,12 @@ pub async fn take_all(router: &ShardRouter) -> Result<Vec<Taken>, String> {
 
 async fn take(router: &ShardRouter, shard: ShardId) -> Result<Taken, String> {
     let taken = router.capture_shard(shard, TAKE_TIME_MAX).await?;
-    let contents = SnapshotContents::of(&taken.manifest).map_err(|e| e.to_string())?;
+    let mut lists = Lists::new();
+    for list in SnapshotContents::lists(&taken.manifest).map_err(|e| e.to_string())? {
+        let bytes = router.read_captured(&taken, &list, 0, list.bytes as usize).await?;
+        lists.insert(list, bytes);
+    }
+    let contents = SnapshotContents::of(&taken.manifest, &lists).map_err(|e| e.to_string())?;
     Ok((taken, contents))
 }
 
@@ -87,12 +116,14 @@ impl<'a> BackupWriter<'a> {
     ) -> Result<Self, String> {
         let there = Mutex::new(vault.pieces().await?);
         let (mut known, mut stored) = (HashMap::new(), HashMap::new());
+        let mut lacked = HashSet::new();
         if let Some(newest) = vault.backups().await?.last() {
             match vault.read(newest).await {
                 // Pieces are encrypted with the key of their backup, so those of another key cannot
                 // be reused.
                 Ok(before) if before.is_sealed() != vault.seal().is_some() => {}
                 Ok(before) => {
+                    lacked.extend(before.missing().cloned());
                     for (shard, file) in (0..).zip(before.shards).flat_map(|(shard, saved)| {
                         saved.files.into_iter().map(move |file| (shard, file))
                     }) {
@@ -110,7 +141,14 @@ impl<'a> BackupWriter<'a> {
                 ),
             }
         }
-        Ok(Self { router, history, vault, progress, known, stored, there })
+        let (stored, allows_missing) = (Mutex::new(stored), false);
+        Ok(Self { router, history, vault, progress, known, stored, there, lacked, allows_missing })
+    }
+
+    /// Sets whether the backup goes on without files that the history store has lost.
+    #[must_use]
+    pub fn allowing_missing(self, allows_missing: bool) -> Self {
+        Self { allows_missing, ..self }
     }
 
     fn is_there(&self, pieces: &[Piece]) -> bool {
@@ -122,10 +160,14 @@ impl<'a> BackupWriter<'a> {
         self.known.get(&(shard.0, file.clone())).filter(|pieces| self.is_there(pieces))
     }
 
-    fn known_stored(&self, file: &HistoryFile) -> Option<&SavedFile> {
-        self.stored
-            .get(&file.name)
-            .filter(|saved| saved.file.bytes == file.bytes && self.is_there(&saved.pieces))
+    fn known_stored(&self, file: &HistoryFile) -> Option<SavedFile> {
+        let saved = self.stored.lock().get(&file.name).cloned();
+        saved.filter(|saved| saved.file.bytes == file.bytes && self.is_there(&saved.pieces))
+    }
+
+    /// Number of a shard's files in the history store that need not be copied any more.
+    fn copied(&self, contents: &SnapshotContents) -> usize {
+        contents.stored.iter().filter(|file| self.known_stored(file).is_some()).count()
     }
 
     /// Total size of the files, and how much of it has to be copied.
@@ -147,17 +189,19 @@ impl<'a> BackupWriter<'a> {
 
     /// Copies a shard. If a file disappears meanwhile, takes a new snapshot of the shard.
     pub async fn copy(&self, (mut taken, mut contents): Taken) -> Result<SavedShard, String> {
-        for tries in 1.. {
-            match self.copy_once(&taken, &contents).await {
+        let (mut tries, mut lost) = (Tries::default(), HashSet::new());
+        loop {
+            let copied = self.copied(&contents);
+            match self.copy_once(&taken, &contents, &mut lost).await {
                 Ok(saved) => return Ok(saved),
                 Err(CopyError::Place(why)) => return Err(why),
-                Err(CopyError::Shard(why)) if tries >= TRIES_MAX => {
-                    return Err(format!(
-                        "shard {} could not be read, {tries} times in a row: {why}",
-                        taken.shard
-                    ));
-                }
                 Err(CopyError::Shard(why)) => {
+                    if !tries.fail(self.copied(&contents) > copied) {
+                        return Err(format!(
+                            "shard {} could not be read, {} times in a row: {why}",
+                            taken.shard, tries.all
+                        ));
+                    }
                     tracing::info!(
                         shard = %taken.shard,
                         why,
@@ -168,13 +212,14 @@ impl<'a> BackupWriter<'a> {
             tokio::time::sleep(AGAIN_AFTER).await;
             (taken, contents) = take(self.router, taken.shard).await?;
         }
-        Err("nobody has tried".to_owned())
     }
 
+    /// `lost` has the history files that earlier attempts did not find.
     async fn copy_once(
         &self,
         taken: &CapturedShard,
         contents: &SnapshotContents,
+        lost: &mut HashSet<String>,
     ) -> Result<SavedShard, CopyError> {
         let manifest = self.put_all(taken.manifest.clone()).await?;
         let mut files: Vec<&FileRef> = contents.files.iter().collect();
@@ -185,11 +230,32 @@ impl<'a> BackupWriter<'a> {
         let mut files: Vec<SavedFile> =
             futures::stream::iter(copying).buffered(FILES_AT_ONCE).try_collect().await?;
         let copying: Vec<_> = contents.stored.iter().map(|file| self.copy_stored(file)).collect();
-        let stored: Vec<SavedFile> =
+        let stored: Vec<Result<SavedFile, String>> =
             futures::stream::iter(copying).buffered(FILES_AT_ONCE).try_collect().await?;
-        files.extend(stored);
+        let (mut missing, mut refusal) = (Vec::new(), None);
+        for (file, copied) in contents.stored.iter().zip(stored) {
+            match copied {
+                Ok(saved) => files.push(saved),
+                Err(why) => {
+                    // A file may be gone because the shard has replaced it. It is only lost if a
+                    // later snapshot still refers to it.
+                    let is_lost = !lost.insert(file.name.clone());
+                    if (is_lost && self.allows_missing) || self.lacked.contains(&file.name) {
+                        missing.push(file.name.clone());
+                    } else {
+                        refusal = refusal.or(Some(why));
+                    }
+                }
+            }
+        }
+        if let Some(why) = refusal {
+            return Err(CopyError::Shard(format!(
+                "{why}. `tallymesh audit` puts lost files back that the leaders of their shards \
+                 have cached; if there is no copy, back up with --allow-missing"
+            )));
+        }
         let SnapshotContents { applied_index, log_time_ms, events, .. } = *contents;
-        Ok(SavedShard { applied_index, log_time_ms, events, manifest, files })
+        Ok(SavedShard { applied_index, log_time_ms, events, manifest, files, missing })
     }
 
     async fn copy_file(
@@ -222,21 +288,27 @@ impl<'a> BackupWriter<'a> {
         Ok(SavedFile { file: file.clone(), pieces, stored: None })
     }
 
-    async fn copy_stored(&self, file: &HistoryFile) -> Result<SavedFile, CopyError> {
+    /// The inner error means that the history store has lost the file.
+    async fn copy_stored(
+        &self,
+        file: &HistoryFile,
+    ) -> Result<Result<SavedFile, String>, CopyError> {
         if let Some(saved) = self.known_stored(file) {
             self.progress.done.fetch_add(file.bytes, Ordering::Relaxed);
-            return Ok(saved.clone());
+            return Ok(Ok(saved));
         }
-        let bytes = self.history.stored(file).await.map_err(CopyError::Shard)?;
+        let bytes = match self.history.stored(self.router, file).await.map_err(CopyError::Shard)? {
+            Ok(bytes) => bytes,
+            Err(why) => return Ok(Err(why)),
+        };
         // Snapshots name their files in the same way. The name is derived from the content, so it
         // is unique.
         let name = format!("rollups-{}", file.sha256.get(..16).unwrap_or_default());
         let beside = FileRef { name, bytes: file.bytes, crc32: crc32fast::hash(&bytes) };
-        Ok(SavedFile {
-            file: beside,
-            pieces: self.put_all(bytes).await?,
-            stored: Some(file.name.clone()),
-        })
+        let pieces = self.put_all(bytes).await?;
+        let saved = SavedFile { file: beside, pieces, stored: Some(file.name.clone()) };
+        self.stored.lock().insert(file.name.clone(), saved.clone());
+        Ok(Ok(saved))
     }
 
     async fn put_all(&self, mut bytes: Bytes) -> Result<Vec<Piece>, CopyError> {
@@ -267,5 +339,19 @@ impl<'a> BackupWriter<'a> {
     /// Copies the cluster's metadata.
     pub async fn copy_metadata(&self, state: Bytes) -> Result<Vec<Piece>, String> {
         self.put_all(state).await.map_err(|(CopyError::Shard(why) | CopyError::Place(why))| why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_gets_further_is_tried_far_more_often_but_not_for_ever() {
+        let attempts = |got_further| {
+            let mut tries = Tries::default();
+            (1..=2 * TRIES_MAX).find(|_| !tries.fail(got_further))
+        };
+        assert_eq!([false, true].map(attempts), [Some(FRUITLESS_TRIES_MAX), Some(TRIES_MAX)]);
     }
 }

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use super::low_priority::at_low_priority;
 use super::tables::part::written;
-use super::{History, each_tenant};
+use super::{History, name_dimensions};
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
 use remote::{Loan, REMOTE_READS_MAX};
@@ -283,7 +283,7 @@ impl Current {
         (copied.asked, copied.asked_ms) = (Instant::now(), self.router.clock().wall_ms());
         let of = name.of;
         let mut held = self.router.look_here(shard, until, move |state| state.held(of)).await?;
-        each_tenant(&self.router, |tenant, definitions| held.defined_by(tenant, definitions));
+        name_dimensions(&self.router, &mut held.dimensions);
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             return Err(unavailable(format!(

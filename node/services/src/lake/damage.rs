@@ -51,11 +51,31 @@ impl History {
         others: &dyn OtherCopies,
         kept: &KeptFile,
     ) -> Result<Bytes, String> {
+        self.verified(others, kept, false).await
+    }
+
+    /// Like [`Self::whole_content`], but verifies and returns a copy in memory. The pages of a
+    /// mapping may be read from the disk again, and an upload is only compared with what was sent.
+    pub(super) async fn content_to_upload(
+        &self,
+        others: &dyn OtherCopies,
+        kept: &KeptFile,
+    ) -> Result<Bytes, String> {
+        self.verified(others, kept, true).await
+    }
+
+    async fn verified(
+        &self,
+        others: &dyn OtherCopies,
+        kept: &KeptFile,
+        is_copied: bool,
+    ) -> Result<Bytes, String> {
         let here = match self.content(kept).await {
-            // The store client has verified the checksum.
-            Ok(bytes) if !kept.is_stored() => {
+            // The store client has verified the checksum of what it returns.
+            Ok(bytes) if is_copied || !kept.is_stored() => {
                 let file = kept.file.clone();
                 checked(move || {
+                    let bytes = if is_copied { Bytes::copy_from_slice(&bytes) } else { bytes };
                     if is_whole(&file, &bytes) {
                         Ok(bytes)
                     } else {

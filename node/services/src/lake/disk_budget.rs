@@ -8,7 +8,8 @@
 //! then moves to the store sooner, and nothing is deleted.
 //!
 //! What is deleted from a store stays there for a while as orphans. If its disk is nearly full,
-//! they go first (`store_disk`).
+//! they go first (`store_disk`). If they do not go in time, deletion continues without them, but
+//! only as far as it would have to if it freed space.
 //!
 //! Journey rows never leave the node, and have a share of their own (`lake.journeys_max`).
 
@@ -29,8 +30,9 @@ use tallymesh_storage::space::SpaceThresholds;
 
 use super::tables;
 use crate::config::Config;
+use crate::pause;
 pub(super) use store_disk::has_evicted;
-use store_disk::{Shortage, followers_have_evicted, stored_bytes};
+use store_disk::{Shortage, replicas_have_evicted, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
@@ -142,7 +144,7 @@ impl DiskBudget {
 
     /// Whether open-format tables may currently be written to this disk.
     pub fn has_room_for_tables(&self, now_ms: i64) -> bool {
-        now_ms >= self.tables_paused_until_ms.load(Ordering::Relaxed)
+        !pause::lasts(self.tables_paused_until_ms.load(Ordering::Relaxed), TABLES_PAUSE_MS, now_ms)
     }
 
     /// How many bytes can be written before the disk is nearly full.
@@ -172,7 +174,9 @@ impl DiskBudget {
 
     /// Deletes the open-format tables. They go before any history, because they can be written
     /// again. Returns whether there were any.
-    async fn drop_tables(&self, now_ms: i64) -> bool {
+    async fn drop_tables(&self, router: &ShardRouter) -> bool {
+        // Tables go by the wall clock, also where it has jumped ahead.
+        let now_ms = router.clock().wall_ms();
         self.tables_paused_until_ms
             .store(now_ms.saturating_add(TABLES_PAUSE_MS), Ordering::Relaxed);
         let dir = self.tables_dir.clone();
@@ -191,42 +195,53 @@ impl DiskBudget {
     }
 
     /// Checks the disk, and has the cluster delete the oldest history if it takes too much.
-    pub async fn enforce(&self, router: &ShardRouter, now_ms: i64) {
-        if now_ms < self.next_ms.load(Ordering::Relaxed) {
+    /// `sees_store` says whether the directory of the store is the right one.
+    pub async fn enforce(
+        &self,
+        router: &ShardRouter,
+        sees_store: impl Future<Output = bool>,
+        now_ms: i64,
+    ) {
+        if pause::lasts(self.next_ms.load(Ordering::Relaxed), CHECK_EVERY_MS, now_ms) {
             return;
         }
-        let awaits_sweep = self.awaits_sweep(router, now_ms);
+        let unfreed_bytes = self.unfreed_bytes(router, now_ms);
         // Waits until previously deleted data is gone from the disk: only then is it known whether
         // more has to be deleted.
         if router.local().makes_room() {
             return;
         }
         self.next_ms.store(now_ms.saturating_add(CHECK_EVERY_MS), Ordering::Relaxed);
-        if self.is_nearly_full() && self.drop_tables(now_ms).await {
+        if self.is_nearly_full() && self.drop_tables(router).await {
             return;
         }
         let tables_bytes = self.tables_bytes().await;
         let needs_room = tables_bytes > 0 && self.over(&router.status(), tables_bytes).is_some();
-        if needs_room && self.drop_tables(now_ms).await {
+        if needs_room && self.drop_tables(router).await {
             return;
         }
         let shards = router.status();
-        if self.drop_journey_rows(router, &shards, awaits_sweep, now_ms).await {
+        if self.drop_journey_rows(router, &shards, unfreed_bytes.is_none(), now_ms).await {
             return;
         }
         self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
-        let over = self.over_while(&shards, 0, awaits_sweep);
+        let over = self.over_while(&shards, 0, unfreed_bytes);
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && self.has_store {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
-        // A replica that lags still counts what has been deleted, and would ask for more and more.
+        // If the store is not mounted, another disk was measured, which may be far smaller.
+        if with_stored && !sees_store.await {
+            return;
+        }
+        // A replica that lags, or has no room to write the last step to its log, still counts what
+        // has been deleted, and would ask for more and more.
         if with_stored
-            && !(followers_have_evicted(router, &shards)
-                && self.over_while(&router.status(), 0, awaits_sweep) == Some(Over::Store))
+            && !(replicas_have_evicted(router, &shards)
+                && self.over_while(&router.status(), 0, unfreed_bytes) == Some(Over::Store))
         {
             return;
         }
@@ -365,33 +380,41 @@ impl DiskBudget {
 
     /// Where history exceeds its share of a disk, if anywhere, with `more_bytes` on this node's.
     fn over(&self, shards: &[ShardStatus], more_bytes: u64) -> Option<Over> {
-        self.over_while(shards, more_bytes, false)
+        self.over_while(shards, more_bytes, Some(0))
     }
 
-    /// Like [`Self::over`]. A disk that `awaits_sweep` does not count as nearly full.
+    /// Like [`Self::over`], with the result of [`Self::unfreed_bytes`]. A disk that waits for a
+    /// sweep does not count as nearly full. Bytes that sweeps have failed to free count as free for
+    /// the store, or all of it would be deleted step by step, to no avail.
     fn over_while(
         &self,
         shards: &[ShardStatus],
         more_bytes: u64,
-        awaits_sweep: bool,
+        unfreed_bytes: Option<u64>,
     ) -> Option<Over> {
+        let awaits_sweep = unfreed_bytes.is_none();
+        let swept = |space: Space| Space {
+            free_bytes: space.free_bytes.saturating_add(unfreed_bytes.unwrap_or(0)),
+            ..space
+        };
         let open = shards.iter().filter(|shard| shard.is_open);
         let here = more_bytes.saturating_add(open.map(|shard| usage_of(shard).1).sum());
         let own_space = self.disk.space(&self.data_dir).ok();
-        let exceeds_own = |bytes: u64| {
-            own_space.is_some_and(|space| {
+        let exceeds = |bytes: u64, space: Option<Space>| {
+            space.is_some_and(|space| {
                 exceeds_budget(bytes, space, self.share, self.reserve_bytes(space, awaits_sweep))
             })
         };
-        if let Some(space) = self.store_space() {
+        if let Some(space) = self.store_space().map(swept) {
             let stored = stored_bytes(shards, space, self.is_short(space) && !awaits_sweep);
             if stored as f64 > space.total_bytes as f64 * self.share
-                || (self.holds_store() && exceeds_own(here.saturating_add(stored)))
+                || (self.holds_store()
+                    && exceeds(here.saturating_add(stored), own_space.map(swept)))
             {
                 return Some(Over::Store);
             }
         }
-        exceeds_own(here).then_some(Over::Node)
+        exceeds(here, own_space).then_some(Over::Node)
     }
 
     /// The free bytes below which this node refuses events, or zero while orphans on its disk have
@@ -502,6 +525,24 @@ mod tests {
             [false, true, true, false]
         );
         assert_eq!([of(49, 0), of(50, 0)], [false, true], "only if that can help");
+    }
+
+    #[test]
+    fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
+        let (disk, mut config) = (SimDisk::new(), Config::default());
+        disk.create_dir_all(Path::new("/data")).expect("a folder");
+        disk.create(Path::new("/data/all")).expect("creates").append(&[7; 970]).expect("writes");
+        // Events are refused below 20 free bytes, so the disk is nearly full below 40.
+        disk.set_capacity(Some(1_000));
+        (config.lake.url, config.disk.readonly_below_percent) = ("/data".to_owned(), 2.0);
+        let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
+        let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
+        shards[0].history.raw_stored.bytes = 400;
+        let over = |unfreed_bytes| budget.over_while(&shards, 0, unfreed_bytes);
+        assert_eq!(
+            [None, Some(0), Some(9), Some(10)].map(over),
+            [None, Some(Over::Store), Some(Over::Store), None]
+        );
     }
 
     #[test]

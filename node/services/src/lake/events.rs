@@ -114,7 +114,7 @@ impl History {
     ) -> bool {
         // Nodes running older versions cannot apply raw-event log entries, and would stop at them.
         // After a failure, the next attempt is delayed.
-        if !router.knows_raw() || now_ms < self.next_check(shard, RAW) {
+        if !router.knows_raw() || self.is_paused(shard, RAW, now_ms) {
             return false;
         }
         let (evicted_ms, bytes_max) = (

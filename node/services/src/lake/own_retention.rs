@@ -1,6 +1,8 @@
 //! Applies the retention of metrics and event names that are kept for less time than the rest:
 //! deletes their expired windows and raw events in the shards that this node leads. Also removes
-//! from files the windows that a replay has replaced.
+//! from files the windows that a replay has replaced, or that are past the general retention.
+
+use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::rewrite::rewrite;
@@ -8,8 +10,20 @@ use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
+use tallymesh_storage::windows::{KeptFile, OwnGone};
 
-use super::{History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
+use super::{FILES, History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
+
+/// A file of windows to rewrite, and what to leave out besides replaced windows.
+struct Rewriting {
+    applied_index: u64,
+    /// Number of the history entry.
+    number: u64,
+    kept: Arc<KeptFile>,
+    gone: Arc<OwnGone>,
+    /// The windows of all metrics before this time are left out, UTC milliseconds.
+    from_ms: i64,
+}
 
 impl History {
     /// Does the most urgent retention work on a shard. Returns whether there was any.
@@ -27,8 +41,7 @@ impl History {
         let own = router.agreed().state().own_retention();
         // While no custom retention is set, the check is not postponed, so that the first one takes
         // effect soon.
-        let (keeps_alike, is_due) =
-            (own.is_none(), now_ms >= self.next_check(shard, OWN_RETENTION));
+        let (keeps_alike, is_due) = (own.is_none(), !self.is_paused(shard, OWN_RETENTION, now_ms));
         let entry = look(router, shard, move |state| {
             let expiring = || state.expiring(&|tenant, metric| own.of(tenant, metric));
             state
@@ -44,7 +57,7 @@ impl History {
             look(router, shard, |state| state.history_files().iter().any(|kept| !kept.is_whole()))
                 .await;
         let may_write =
-            (is_due || is_superseded == Some(true)) && now_ms >= self.next_check(shard, REWRITE);
+            (is_due || is_superseded == Some(true)) && !self.is_paused(shard, REWRITE, now_ms);
         let did = may_write && self.write_without(router, shard, now_ms).await;
         if is_due && !did && !keeps_alike {
             self.recheck_at(shard, OWN_RETENTION, now_ms.saturating_add(RECHECK_MS));
@@ -55,11 +68,55 @@ impl History {
     /// Rewrites one file to remove windows that were replaced or have expired. Returns whether
     /// there was such a file. An unreadable file is not retried immediately.
     async fn write_without(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        let found =
-            look(router, shard, |state| Some((state.applied_index(), state.file_with_expired()?)))
-                .await
-                .flatten();
-        let Some((applied_index, (number, kept, gone))) = found else { return false };
+        let found = look(router, shard, |state| {
+            let (number, kept, gone) = state.file_with_expired()?;
+            let applied_index = state.applied_index();
+            Some(Rewriting { applied_index, number, kept, gone, from_ms: i64::MIN })
+        });
+        let Some(found) = found.await.flatten() else { return false };
+        self.rewrite_windows(router, shard, found).await.unwrap_or_else(|_| {
+            self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
+            false
+        })
+    }
+
+    /// Rewrites one file without its first days, which are past the general retention. Returns
+    /// whether it did. An unreadable file, such as an archived one, does not hold up the others.
+    pub(super) async fn trim_file(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> bool {
+        // Nodes running older versions cannot apply this log entry, and would stop at it.
+        if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
+            return false;
+        }
+        let postponed = self.postponed(now_ms);
+        let found = look(router, shard, move |state| {
+            let (kept, from_ms) = state.file_to_trim(|name| !postponed.contains(name))?;
+            let (applied_index, number) = (state.applied_index(), state.moves());
+            Some(Rewriting { applied_index, number, kept, gone: state.own_gone().clone(), from_ms })
+        });
+        let Some(found) = found.await.flatten() else { return false };
+        let kept = found.kept.clone();
+        let did = self.rewrite_windows(router, shard, found).await;
+        if let Err(why) = &did {
+            self.postpone(&kept, format!("its expired windows cannot be removed: {why}"), now_ms);
+        }
+        if did != Ok(false) {
+            self.recheck_at(shard, FILES, 0);
+        }
+        did == Ok(true)
+    }
+
+    /// Returns whether the file was replaced, or why it cannot be rewritten, which is logged.
+    async fn rewrite_windows(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        Rewriting { applied_index, number, kept, gone, from_ms }: Rewriting,
+    ) -> Result<bool, String> {
         let open = match self.read(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
@@ -69,15 +126,14 @@ impl History {
                     "cannot read a history file to remove replaced or expired windows; retrying \
                      later"
                 );
-                self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
-                return false;
+                return Err(error.into());
             }
         };
         let name = kept.file.name.clone();
-        let written =
-            tokio::task::spawn_blocking(move || rewrite(&open, &kept, shard, applied_index, &gone))
-                .await;
-        let (contents, file) = match written {
+        let written = tokio::task::spawn_blocking(move || {
+            rewrite(&open, &kept, shard, applied_index, &gone, from_ms)
+        });
+        let (contents, file) = match written.await {
             Ok(Ok(written)) => written.map(|Written { bytes, file }| (bytes, file)).unzip(),
             Ok(Err(error)) => {
                 tracing::error!(
@@ -87,18 +143,12 @@ impl History {
                     "cannot rewrite a history file without replaced or expired windows; retrying \
                      later"
                 );
-                self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
-                return false;
+                return Err(error.to_string());
             }
             // The task panicked, and the panic has been logged.
-            Err(_) => return false,
+            Err(_) => return Ok(false),
         };
-        apply(
-            router,
-            shard,
-            &HistoryEntry { number, what: Move::Rewrite { name, file } },
-            contents.as_slice(),
-        )
-        .await
+        let entry = HistoryEntry { number, what: Move::Rewrite { name, file } };
+        Ok(apply(router, shard, &entry, contents.as_slice()).await)
     }
 }

@@ -1,31 +1,34 @@
 //! Rewrites files of raw events to drop the events that were deleted or whose retention has ended.
 //! Queries have already stopped showing these events. Files with deleted events are rewritten at
-//! once, the others within a day.
+//! once, the others within an hour.
 //!
 //! The file name says when the first event expires, so a file is only read when it is due, and
-//! never if all its events have the usual retention. After a change of retention, files are
-//! examined again.
+//! never if all its events have the longest retention. After a change of retention, files are
+//! examined again. Events that expired under a shorter retention than the current one are due at
+//! once, because SQL and open tables would take them for current ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::Serialize;
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::events::{ParquetEvents, first_gone, write_without};
+use tallymesh_lake::events::{ParquetEvents, first_gone, has_any, write_without};
 use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
 use tallymesh_protocol::retention::OwnRetention;
-use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
-use tallymesh_storage::raw::RawEvent;
+use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_storage::raw::{ExpiredEarlier, RawEvent};
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::windows::KeptFile;
+use tallymesh_storage::windows::{KeptFile, ScanStopped};
 
-use super::{History, apply, columns, look};
+use super::{History, RECHECK_STORED_MS, apply, columns, look};
 
-/// Expired events may stay on disk for this long.
-const LATE_MS: i64 = DAY_MS;
+/// Expired events may stay in a file, and so in the open tables, for this long. A file is rewritten
+/// at most once in this time. With less than an hour, the unit in names, it would be due for ever.
+const LATE_MS: i64 = HOUR_MS;
 /// Maximum number of failed files to remember. Beyond that, all are tried again.
 const SEEN_MAX: usize = 65_536;
 const MARK: &str = "-due";
@@ -52,18 +55,20 @@ struct DueTimes {
 }
 
 /// Returns a hash that identifies the retention settings.
-fn number_of(own: &OwnRetention) -> u32 {
+fn number_of(own: &impl Serialize) -> u32 {
     text_hash(&serde_json::to_vec(own).unwrap_or_default()) as u32
 }
 
-/// Returns the per-event retention settings if any of them keeps raw events for less time than the
-/// default.
+/// Identifies the retention settings in the names of files.
+fn number_in_names(own: &OwnRetention) -> u32 {
+    // Older builds wrote names that ignore the events with the general retention, even if others
+    // are kept longer. These names must not be trusted.
+    number_of(own) ^ u32::from(own.longest().raw > own.others.raw)
+}
+
+/// Returns the retention settings if some raw events are kept for less time than others.
 pub fn shorter(router: &ShardRouter) -> Option<Arc<OwnRetention>> {
-    router
-        .agreed()
-        .own_retention()
-        .filter(|own| own.raw_times().any(|kept_ms| kept_ms < own.others.raw))
-        .cloned()
+    router.agreed().own_retention().filter(|own| own.has_shorter_raw()).cloned()
 }
 
 /// Adds the due time to the name of a new file.
@@ -77,7 +82,7 @@ pub fn mark(written: &mut Written, own: &OwnRetention) {
     };
     let hours = first_ms.map_or(0, |first_ms| first_ms.div_euclid(HOUR_MS).max(1));
     let stem = written.file.name.strip_suffix(END).unwrap_or(&written.file.name);
-    written.file.name = format!("{stem}{MARK}{:08x}-{hours:x}{END}", number_of(own));
+    written.file.name = format!("{stem}{MARK}{:08x}-{hours:x}{END}", number_in_names(own));
 }
 
 /// Reads from a file's name when it is due for rewriting. `None` if the name has no such time, or
@@ -87,6 +92,21 @@ fn marked(name: &str, times: u32) -> Option<i64> {
     let hours =
         i64::from_str_radix(hours, 16).ok().filter(|_| u32::from_str_radix(of, 16) == Ok(times))?;
     Some(if hours == 0 { i64::MAX } else { hours.saturating_mul(HOUR_MS) })
+}
+
+/// Finds out when a file is due for rewriting, in UTC milliseconds.
+fn examine(
+    open: &ParquetEvents,
+    tenant: &str,
+    own: Option<&OwnRetention>,
+    earlier: &ExpiredEarlier,
+) -> Result<i64, ScanStopped> {
+    let is_gone = |name: &str, arrived_ms: i64| earlier.is_gone(tenant, name, arrived_ms);
+    if !earlier.is_none() && has_any(open, &is_gone)? {
+        return Ok(i64::MIN);
+    }
+    let first_ms = own.map(|own| first_gone(open, tenant, own)).transpose()?;
+    Ok(first_ms.flatten().unwrap_or(i64::MAX))
 }
 
 impl RewriteSchedule {
@@ -123,10 +143,11 @@ impl RewriteSchedule {
         self.failed.lock().get(name).copied().unwrap_or(i64::MIN)
     }
 
-    /// Schedules another attempt after a failure.
+    /// Schedules another attempt after a failure. Failures come one at a time, so archived files
+    /// that were due again within the hour would keep the files after them from ever having a turn.
     fn postpone(&self, shard: ShardId, name: &str, is_whole: bool, log_time_ms: i64) {
         if is_whole {
-            return self.set_due(shard, name, log_time_ms);
+            return self.set_due(shard, name, log_time_ms - LATE_MS + RECHECK_STORED_MS);
         }
         let mut failed = self.failed.lock();
         if failed.len() > SEEN_MAX {
@@ -145,40 +166,54 @@ impl History {
             return false;
         }
         let own = shorter(router);
-        let times = own.as_deref().map(number_of);
-        let exceptions = own.clone();
+        let times = own.as_deref().map(number_in_names);
+        let (exceptions, told) = (own.clone(), own.clone());
+        let ahead_ms = router.agreed().intake().future_tolerance_ms;
+        let may_have = move |earlier: &ExpiredEarlier, kept: &KeptFile| {
+            earlier.reaches(&kept.file.tenant, kept.file.from_ms.saturating_sub_unsigned(ahead_ms))
+        };
         let files = move |state: &ShardState| {
             // Files of other tenants need not be examined.
             let mut tenants = HashMap::new();
             let mut is_shorter = |tenant| {
                 let is_shorter =
-                    |own: &Arc<OwnRetention>| own.least_of(tenant).raw < own.others.raw;
+                    |own: &Arc<OwnRetention>| own.least_of(tenant).raw < own.longest().raw;
                 *tenants
                     .entry(tenant)
                     .or_insert_with(|| exceptions.as_ref().is_some_and(is_shorter))
             };
             let files = state.kept_files().filter(|&kept| {
-                kept.file.is_raw() && (!kept.is_whole() || is_shorter(kept.file.tenant.as_str()))
+                kept.file.is_raw()
+                    && (!kept.is_whole()
+                        || is_shorter(kept.file.tenant.as_str())
+                        || may_have(state.expired_earlier(), kept))
             });
             files.cloned().collect::<Vec<Arc<KeptFile>>>()
         };
         let of_now = move |state: &ShardState| {
-            (
-                state.moves(),
-                state.applied_index(),
-                state.log_time_ms(),
-                state.taken().clone(),
-                files(state),
-            )
+            // The shard has to know the retention first, or it could not tell what is missing.
+            told.is_none_or(|own| state.keeping_raw(&own).is_none()).then(|| {
+                (
+                    state.moves(),
+                    state.applied_index(),
+                    state.log_time_ms(),
+                    state.taken().clone(),
+                    state.expired_earlier().clone(),
+                    files(state),
+                )
+            })
         };
-        let Some((number, applied_index, log_time_ms, taken, files)) =
-            look(router, shard, of_now).await
+        let Some((number, applied_index, log_time_ms, taken, earlier, files)) =
+            look(router, shard, of_now).await.flatten()
         else {
             return false;
         };
         let names = files.iter().map(|kept| kept.file.name.as_str());
-        self.overdue.keep_only(shard, times.unwrap_or_default(), names);
-        let due_ms = |kept: &KeptFile| match times {
+        // No file has this number in its name, which says nothing of earlier settings.
+        let with_earlier = number_of(&(times, &*earlier));
+        self.overdue.keep_only(shard, with_earlier, names);
+        let times_of = |kept: &KeptFile| may_have(&earlier, kept).then_some(with_earlier).or(times);
+        let due_ms = |kept: &KeptFile| match times_of(kept) {
             Some(times) if kept.is_whole() => self.overdue.due_ms(shard, &kept.file.name, times),
             _ => Some(self.overdue.again_ms(&kept.file.name)),
         };
@@ -206,19 +241,10 @@ impl History {
                 return false;
             }
         };
-        if let (None, Some(own)) = (due_ms, &own) {
-            let own = own.clone();
-            let first =
-                tokio::task::spawn_blocking(move || first_gone(&open, &kept.file.tenant, &own))
-                    .await;
-            self.overdue.set_due(
-                shard,
-                &name,
-                first
-                    .ok()
-                    .and_then(Result::ok)
-                    .map_or(log_time_ms, |first_ms| first_ms.unwrap_or(i64::MAX)),
-            );
+        if due_ms.is_none() {
+            let examined = move || examine(&open, &kept.file.tenant, own.as_deref(), &earlier);
+            let found = tokio::task::spawn_blocking(examined).await.ok().and_then(Result::ok);
+            self.overdue.set_due(shard, &name, found.unwrap_or(log_time_ms));
             return true;
         }
         let mut typing = columns::typing(router, None);
@@ -229,7 +255,9 @@ impl History {
                     < log_time_ms.saturating_sub_unsigned(own.of(tenant, &raw.event.name).raw)
             };
             let is_gone = |raw: &RawEvent<'_>| {
-                taken.has(raw.number) || own.as_ref().is_some_and(|own| is_past(raw, own))
+                taken.has(raw.number)
+                    || own.as_ref().is_some_and(|own| is_past(raw, own))
+                    || earlier.is_gone(tenant, &raw.event.name, raw.received_ms)
             };
             let written =
                 write_without(&open, &kept.file, shard, applied_index, &mut typing, &is_gone);
@@ -266,6 +294,8 @@ impl History {
 
 #[cfg(test)]
 mod tests {
+    use tallymesh_protocol::time::DAY_MS;
+
     use super::*;
 
     #[test]
@@ -289,6 +319,9 @@ mod tests {
         assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(31 * HOUR_MS));
         seen.set_due(ShardId(0), name, 7 * DAY_MS);
         assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(7 * DAY_MS));
+        seen.postpone(ShardId(0), name, true, 8 * DAY_MS);
+        let again_ms = seen.due_ms(ShardId(0), name, 42).map(|due_ms| due_ms + LATE_MS);
+        assert_eq!(again_ms, Some(8 * DAY_MS + RECHECK_STORED_MS));
     }
 
     #[test]

@@ -12,6 +12,8 @@ pub(super) mod part;
 mod shared;
 pub mod storage;
 mod sweep;
+#[cfg(all(test, feature = "lake"))]
+mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,8 +78,12 @@ pub struct Published {
     pub metadata: Value,
     pub files: u64,
     pub rows: u64,
-    /// When the table was last confirmed to be up to date, UTC milliseconds.
+    /// When the parts were last combined, UTC milliseconds. It tells other nodes that the table is
+    /// still being updated.
     pub checked_ms: i64,
+    /// When the oldest part was gathered, UTC milliseconds. Older builds do not write this.
+    #[serde(default)]
+    pub oldest_part_ms: Option<i64>,
     /// The member that combined the parts. Only builds that accept parts as changes write this.
     #[serde(default)]
     pub combiner: Option<u64>,
@@ -89,6 +95,7 @@ pub struct TableStatus {
     pub name: TableName,
     pub files: u64,
     pub rows: u64,
+    /// The table has everything that was counted until then, UTC milliseconds.
     pub checked_ms: Option<i64>,
     pub failure: Option<String>,
 }
@@ -110,6 +117,17 @@ struct TableState {
     failure: Option<(i64, PublishError)>,
     /// Number of consecutive failures.
     failures: i64,
+}
+
+impl TableState {
+    /// Makes the table due if its times are from before the clock was set back.
+    fn follow_clock(&mut self, now_ms: i64) {
+        if self.next_ms.saturating_sub(now_ms) > 2 * PUBLISH_EVERY_MS_MAX {
+            (self.next_ms, self.good_until_ms, self.told_ms, self.awaited_ms) = (0, 0, 0, 0);
+            self.asked_ms = self.asked_ms.min(now_ms);
+            self.failure = self.failure.take().map(|(_, error)| (0, error));
+        }
+    }
 }
 
 /// Why a table was not updated.
@@ -208,7 +226,10 @@ impl Tables {
             name: name.clone(),
             files: known.published.as_ref().map_or(0, |published| published.files),
             rows: known.published.as_ref().map_or(0, |published| published.rows),
-            checked_ms: known.published.as_ref().map(|published| published.checked_ms),
+            checked_ms: known
+                .published
+                .as_ref()
+                .map(|published| published.oldest_part_ms.unwrap_or(published.checked_ms)),
             failure: known.failure.as_ref().map(|(_, error)| error.why.clone()),
         };
         self.known.lock().iter().map(of).collect()
@@ -266,6 +287,7 @@ impl Tables {
             }
         }
         let known = all.entry(name.clone()).or_default();
+        known.follow_clock(now_ms);
         known.asked_ms = now_ms;
         if now_ms < known.good_until_ms && self.has_room(now_ms) {
             return known.published.clone();
@@ -345,6 +367,7 @@ impl Tables {
         for name in &self.always {
             all.entry(name.clone()).or_default().asked_ms = now_ms;
         }
+        all.values_mut().for_each(|known| known.follow_clock(now_ms));
         all.retain(|_, known| now_ms.saturating_sub(known.asked_ms) < ASKED_MS);
         work.copies.retain(|(name, _), _| all.contains_key(name));
         work.tables.retain(|name, _| all.contains_key(name));
@@ -416,6 +439,11 @@ impl Tables {
                        and has no room for open tables";
             return Err(why.to_owned().into());
         }
+        if let Some(why) = self.place.check(&self.router).await? {
+            // The last update may have written its files to the wrong store.
+            *work = PublisherState::default();
+            return Err(why.into());
+        }
         let led: BTreeSet<ShardId> = led(&self.router).into_iter().collect();
         let is_shared = self.is_shared();
         let absent = self
@@ -457,8 +485,11 @@ impl Tables {
             }
             return published;
         }
+        let mut oldest_part_ms = now_ms;
         for shard in elsewhere {
-            parts.push(self.submitted_part(work, name, shard, now_ms).await?);
+            let (part, at_ms) = self.submitted_part(work, name, shard, now_ms).await?;
+            oldest_part_ms = oldest_part_ms.min(at_ms);
+            parts.push(part);
         }
         parts.sort_unstable_by_key(|part| part.shard);
         // Clients refuse files with columns that the table does not have.
@@ -468,7 +499,7 @@ impl Tables {
             );
             return Err(PublishError { why, is_late: true });
         }
-        Ok(self.publish(work, name, &parts, now_ms).await?)
+        Ok(self.publish(work, name, &parts, oldest_part_ms, now_ms).await?)
     }
 
     async fn publish(
@@ -476,6 +507,7 @@ impl Tables {
         work: &mut PublisherState,
         name: &TableName,
         parts: &[ShardPart],
+        oldest_part_ms: i64,
         now_ms: i64,
     ) -> Result<Published, String> {
         let (folder, own_columns) = (name.folder(), self.own_columns(name));
@@ -493,6 +525,7 @@ impl Tables {
                 location: last.location.clone(),
                 metadata: last.metadata.clone(),
                 checked_ms: now_ms,
+                oldest_part_ms: Some(oldest_part_ms),
                 combiner: self.router.cluster().map(|cluster| cluster.me()),
                 ..*last
             };
@@ -501,7 +534,7 @@ impl Tables {
             }
             return Ok(again);
         };
-        let published = self.write(name, next, now_ms).await;
+        let published = self.write(name, next, oldest_part_ms, now_ms).await;
         match &published {
             Ok((_, needs)) => {
                 let all = self.place.location("");
@@ -525,6 +558,7 @@ impl Tables {
         &self,
         name: &TableName,
         next: Publication,
+        oldest_part_ms: i64,
         now_ms: i64,
     ) -> Result<(Published, Vec<String>), String> {
         let folder = name.folder();
@@ -549,24 +583,10 @@ impl Tables {
             files: next.data_files,
             rows: next.rows,
             checked_ms: now_ms,
+            oldest_part_ms: Some(oldest_part_ms),
             combiner: self.router.cluster().map(|cluster| cluster.me()),
         };
         self.announce(name, &published).await?;
         Ok((published, next.needs.iter().map(String::as_str).chain([HINT]).map(place).collect()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn updates_stay_frequent_when_their_work_grows_with_the_pause() {
-        let mut pause_ms = PUBLISH_EVERY_MS;
-        for _ in 0..20 {
-            pause_ms = interval_ms(pause_ms / 5);
-            assert!(pause_ms < busy::OLD_MS / 2, "{pause_ms}");
-        }
-        assert_eq!([0, 4_000].map(interval_ms), [PUBLISH_EVERY_MS, 80_000]);
     }
 }

@@ -38,5 +38,6 @@ pub fn node_options(config: &Config, machine: &Machine) -> NodeOptions {
         shard_queue_bytes_max: config.ingest.shard_queue_bytes_max.as_usize(),
         tick_interval: config.windows.tick.duration(),
         journey_bytes_max: config.query.people_memory.0,
+        downtime_ms_max: config.node.downtime_max.as_ms(),
     }
 }

@@ -69,6 +69,9 @@ pub struct ShardEvents {
     pub days: Vec<Days>,
     /// How long before its own timestamp an event may arrive, in milliseconds.
     pub ahead_ms: i64,
+    /// Events that arrived before this time may be those of people who were forgotten, which are
+    /// still counted. UTC milliseconds.
+    pub forgot_ms: Option<i64>,
     pub takes: Option<DeletionScan>,
 }
 
@@ -146,8 +149,8 @@ impl ShardEvents {
         pieces: &mpsc::Sender<Piece>,
         read: &AtomicU64,
     ) -> Result<Holders, ReplayError> {
-        let Self { shard, attempt, raw, asked, counted, first_ms, border, days, ahead_ms, takes } =
-            self;
+        let (ahead_ms, forgot_ms) = (self.ahead_ms, self.forgot_ms);
+        let Self { shard, attempt, raw, asked, counted, first_ms, border, days, takes, .. } = self;
         let waits = Handle::current();
         // The last file that was opened, with the reason why it could not be read.
         let last = RefCell::new(None);
@@ -302,25 +305,26 @@ impl ShardEvents {
         if is_of_people {
             return Ok(holders.take());
         }
-        // Raw events may have been deleted since the days were checked.
-        let kept_since_ms = raw.kept_since_ms().unwrap_or(i64::MIN);
-        let starts =
-            || days.iter().flat_map(|days| (days.from_ms..days.to_ms).step_by(DAY_MS as usize));
-        let unsure: BTreeSet<i64> =
-            starts().filter(|day_ms| kept_since_ms > day_ms.saturating_sub(ahead_ms)).collect();
-        if unsure.is_empty() {
-            return Ok(holders.take());
-        }
+        // Raw events may have been deleted since the days were checked, or without a record of it,
+        // as older builds did. The swap cannot be undone, so every day is compared.
         let windows = by_day(counted, router, history, &waits)?;
         let events_of = |day_ms: i64| {
             windows.get(((day_ms - first_ms) / DAY_MS) as usize).copied().unwrap_or_default()
         };
-        match unsure
-            .into_iter()
-            .find(|day_ms| events_of(*day_ms) != found.get(day_ms).copied().unwrap_or_default())
-        {
+        let lacks_events = |day_ms: &i64| {
+            let (found, counted) = (found.get(day_ms).copied().unwrap_or(0), events_of(*day_ms));
+            let arrived_ms = Some(day_ms.saturating_sub(ahead_ms));
+            if raw.kept_since_ms() > arrived_ms {
+                found != counted
+            } else {
+                found < counted && forgot_ms <= arrived_ms
+            }
+        };
+        let mut starts =
+            days.iter().flat_map(|days| (days.from_ms..days.to_ms).step_by(DAY_MS as usize));
+        match starts.find(lacks_events) {
             Some(day_ms) => Err(ReplayError::Permanent(format!(
-                "some raw events of {} were deleted meanwhile: start again without that day",
+                "some raw events of {} no longer exist: start again without that day",
                 &rfc3339(day_ms)[..10]
             ))),
             None => Ok(holders.take()),

@@ -9,6 +9,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
+use crate::pause;
 
 /// Initial and maximum interval between attempts, in milliseconds. The interval doubles each time.
 const PAUSE_MS: i64 = 1_000;
@@ -27,6 +28,11 @@ impl Order {
             .values_mut()
             .filter(|share| share.stage == Stage::Ready)
             .for_each(|share| share.stage = Stage::Reading);
+    }
+
+    /// Whether it is too early to try the file again.
+    pub fn is_paused(&self, now_ms: i64) -> bool {
+        self.waits.as_ref().is_some_and(|waits| pause::lasts(waits.until_ms, PAUSE_MAX_MS, now_ms))
     }
 
     fn due_ms(&self) -> i64 {

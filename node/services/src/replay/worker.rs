@@ -103,8 +103,7 @@ impl Replays {
         self.give_up_others(&led, &running).await;
         // A shard can only build windows for one order at a time.
         let Some((tenant, order)) = next_order(&running, self.router.shards()) else { return true };
-        if order.waits.as_ref().is_some_and(|waits| self.router.clock().wall_ms() < waits.until_ms)
-        {
+        if order.is_paused(self.router.clock().wall_ms()) {
             return true;
         }
         let due: Vec<ShardId> =
@@ -355,6 +354,7 @@ impl Replays {
             .local()
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Begin(of) }, &[])
             .await?;
+        let _reading = self.history.reading();
         let source = self.source(tenant, order, shard, attempt).await?;
         let identities = self
             .router
@@ -513,9 +513,11 @@ impl Replays {
                 kept,
                 state.forgets_more(),
                 state.with_rows(),
+                state.forgot_ms(),
             )
         };
-        let (status, raw, counted, kept, ids_max, with_rows) = self.look(shard, take).await?;
+        let (status, raw, counted, kept, ids_max, with_rows, forgot_ms) =
+            self.look(shard, take).await?;
         let Some(status) = status.filter(|status| status.attempt == attempt) else {
             return Err(ReplayError::Transient(
                 "the shard does not know the definition yet".to_owned(),
@@ -553,6 +555,7 @@ impl Replays {
             border: status.border,
             days,
             ahead_ms,
+            forgot_ms,
             takes,
         })
     }

@@ -7,9 +7,9 @@ use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result, ScalarValue};
-use datafusion::logical_expr::expr::{Between, InList};
+use datafusion::logical_expr::expr::{Between, Case, InList};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Operator, try_cast};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Operator, lit, try_cast};
 
 use crate::functions::properties::is_text;
 
@@ -62,8 +62,13 @@ fn cast(text: &mut Expr, others: &[&Expr], schema: &DFSchema) -> bool {
         Expr::Literal(ScalarValue::UInt64(Some(number)), _) => *number >= EXACT_MAX,
         _ => false,
     };
-    let to =
-        if others.iter().any(is_long) { DataType::Decimal128(38, 9) } else { DataType::Float64 };
-    *text = try_cast(std::mem::take(text), to);
+    *text = if others.iter().any(is_long) {
+        try_cast(std::mem::take(text), DataType::Decimal128(38, 9))
+    } else {
+        // The cast also accepts `NaN` and `inf`, which would be greater than every number.
+        let number = try_cast(std::mem::take(text), DataType::Float64);
+        let is_finite = number.clone().between(lit(f64::MIN), lit(f64::MAX));
+        Expr::Case(Case::new(None, vec![(Box::new(is_finite), Box::new(number))], None))
+    };
     true
 }

@@ -6,6 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::http::harness::{TestNode, answer, gzip, in_time};
+use crate::http::process::program;
 
 async fn count(node: &TestNode, metric: &str) -> Value {
     node.get(&format!("/v1/query?metric={metric}&range=1h")).await.body["data"][0]["values"]
@@ -296,4 +297,33 @@ async fn what_a_metric_means_stands_beside_what_it_counts() {
         put("/v1/catalogue/signup", json!({"unit": "x".repeat(41)})).await.problem(),
         (422, "bad_parameter")
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whoever_defines_a_name_otherwise_is_told_that_its_counts_stay() {
+    let node = TestNode::start().await;
+    let define = async |name: &str, event: &str, dimensions: &[&str]| {
+        let definition = json!({"name": name, "event": [event], "dimensions": dimensions});
+        let defined = node.post_json("/v1/definitions", &definition).await;
+        assert!(defined.is_ok(), "{defined:?}");
+        defined.body["warnings"].to_string()
+    };
+    assert_eq!(define("m", "signup", &[]).await, "null");
+    assert_eq!(define("n", "signup", &[]).await, "null");
+    send(&node, 0).await;
+    assert_eq!(define("n", "signup", &["plan"]).await, "null", "its counts are still right");
+    let told = define("n", "other", &["plan"]).await;
+    assert!(told.contains("old definition") && told.contains("replay --metric n"), "{told}");
+
+    assert!(answer(node.request(reqwest::Method::DELETE, "/v1/definitions/m")).await.is_ok());
+    let file = node.dir().join("metrics.toml");
+    std::fs::write(&file, "[[metrics]]\nname = \"m\"\nevent = [\"other\"]").expect("writes");
+    for flags in [&["--dry-run"][..], &[]] {
+        let mut command = tokio::process::Command::from(program());
+        command.args(["metrics", "apply", "--url", &node.url("")]).arg(&file).args(flags);
+        let output = in_time("the command", command.output()).await.expect("runs");
+        let told = String::from_utf8_lossy(&output.stdout);
+        assert!(told.contains("was removed") && told.contains("replay --metric m"), "{output:?}");
+    }
+    assert_eq!(count(&node, "m").await, 3, "as the warning says");
 }

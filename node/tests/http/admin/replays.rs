@@ -5,6 +5,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 use tallymesh_node::panel_metrics::PanelMetrics;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::{HistoryEntry, Move};
+use tallymesh_storage::shard::ShardState;
 
 use crate::http::harness::{TestNode, answer, in_time};
 
@@ -201,6 +204,26 @@ async fn windows_that_left_for_files_are_made_anew_as_well() {
             .await;
         node.restart_with(|_| {}).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_day_that_lost_raw_events_without_a_record_keeps_its_numbers() {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    let definition = json!({"name": "all", "event": NAMES, "dimensions": ["plan"]});
+    assert!(node.post_json("/v1/definitions", &definition).await.is_ok());
+    send(&node, 0..10).await;
+    send(&node, 10..20).await;
+    let router = &node.node().app().router;
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
+    let number = router.look(ShardId(0), deadline, ShardState::moves).await.expect("it is led");
+    let entry = HistoryEntry { number, what: Move::LeaveRaw { below: 10, files: Vec::new() } };
+    assert!(router.local().move_history(ShardId(0), &entry, &[""; 0]).await.expect("decided"));
+
+    assert!(node.post_json("/v1/replays", &json!({"metric": "all"})).await.is_ok());
+    let ended = until_done(&node, "all").await;
+    assert!(ended["state"] == "failed" && ended.to_string().contains("no longer exist"), "{ended}");
+    let got = node.get("/v1/query?metric=all&range=96h").await;
+    assert_eq!(got.body["data"][0]["values"]["count"], 20, "{got:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -23,7 +23,7 @@ const FROM_EVENTS: &str =
 const ARCHIVED: [&str; 2] = ["/rollups_1m/", "/events/"];
 
 /// Lists all files of a directory, as S3 lists a bucket.
-fn listing(dir: &Path) -> String {
+pub(super) fn listing(dir: &Path) -> String {
     let objects = files(dir).into_iter().map(|path| {
         format!(
             "<Contents><Key>{}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z\
@@ -35,7 +35,7 @@ fn listing(dir: &Path) -> String {
 }
 
 /// Runs an audit, and waits for the result.
-async fn audit(running: &Running) -> Value {
+pub(super) async fn audit(running: &Running) -> Value {
     let (client, url) = (client(), format!("{}/v1/audit", running.url));
     let begun = answer(client.post(format!("{url}?{AUDITED}"))).await;
     assert!(begun.is_ok(), "{begun:?}");

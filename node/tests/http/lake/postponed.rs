@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::IntoResponse;
 use tokio::sync::mpsc;
 
-use super::archived::serve;
+use super::archived::{listing, serve};
 use super::small_files::add_file;
 use super::{NEW_YEAR_MS, roomy};
 use crate::http::harness::{TestNode, answer, client, in_time};
@@ -19,7 +19,8 @@ const DECEMBER: &str = "month=2025-12";
 const JANUARY: &str = "month=2026-01";
 
 #[derive(Clone, Copy, PartialEq)]
-enum Fault {
+pub(super) enum Fault {
+    None,
     DecemberIsArchived,
     RefusesClasses,
 }
@@ -28,7 +29,7 @@ enum Fault {
 type Upload = (&'static str, bool);
 
 /// Serves a directory as a bucket. Returns its URL, and the uploads of files as they come.
-async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receiver<Upload>) {
+pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receiver<Upload>) {
     let (uploaded, uploads) = mpsc::channel(16);
     let respond = move |method: Method, uri: Uri, asked: HeaderMap, body: Bytes| {
         let key = uri.path().trim_start_matches("/bucket/").replace("%3D", "=");
@@ -48,8 +49,13 @@ async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receiver<Upload>) 
             std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
             std::fs::write(&path, body).expect("writes");
             (headers, "").into_response()
-        } else if month == Some(DECEMBER) && fault == Fault::DecemberIsArchived {
+        } else if method == Method::GET
+            && month == Some(DECEMBER)
+            && fault == Fault::DecemberIsArchived
+        {
             refusal(StatusCode::FORBIDDEN, "InvalidObjectState")
+        } else if uri.path() == "/bucket" && fault == Fault::None {
+            listing(&dir).into_response()
         } else if let Ok(content) = std::fs::read(&path) {
             (headers, content).into_response()
         } else {

@@ -9,39 +9,12 @@ use tallymesh_clickhouse::test_server::TestServer;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::ByteSize;
-use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 use tallymesh_storage::clock::Clock;
-use tallymesh_storage::shard::ShardState;
-use tokio::time::Instant;
 
 use super::tables::{ask, duckdb};
-use super::{AUDITED, NEW_YEAR_MS, roomy};
+use super::{AUDITED, NEW_YEAR_MS, roomy, until_files};
 use crate::http::harness::{ForwardClock, TestNode, in_time};
-
-/// Waits until the files of raw events have these numbers of events, and are in the store if the
-/// node has one.
-async fn until_files(node: &TestNode, events: &[u64]) {
-    let has_store = !node.config.lake.url.is_empty();
-    let look = move |state: &ShardState| {
-        let files = state.kept_files().filter(|kept| kept.file.is_raw());
-        let in_place =
-            files.map(|kept| (kept.is_stored() || !has_store).then_some(kept.file.events));
-        in_place.collect::<Option<Vec<u64>>>()
-    };
-    let router = &node.node().app().router;
-    in_time("files of raw events", async {
-        loop {
-            let deadline = Instant::now() + Duration::from_secs(10);
-            let found = router.look(ShardId(0), deadline, look).await;
-            if found.ok().flatten().as_deref() == Some(events) {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
-}
 
 /// Makes the `nth` file of raw events, counted from 1, of a single event.
 pub(super) async fn add_file(node: &mut TestNode, nth: usize, time_ms: i64) {

@@ -1,6 +1,6 @@
 //! The tables exported for other programs contain the same numbers as the node's answers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +19,11 @@ const QUANTILES: [(&str, &str); 3] = [("p10", "0.1"), ("p95", "0.95"), ("p99.9",
 const PAGE_VIEWS: i64 = 28_800;
 /// More than a window lists, so that it has registers.
 const CROWD_USERS: usize = 1_100;
+
+/// Values of properties that the macros can get wrong, as JSON. The last repeats the names.
+const ODD: &str = r#"9007199254740993 123456789012345678901234567890 5 500 0 -0 19.99 1.50 5.0 1e3
+    0.0000001 "NaN" "inf" "1_000" "\t+7.5" ".5" "1e999" "2.0" "" "a\"1\\" true null [1] {"n":1}
+    1,"n":2,"t":2,"b":2"#;
 
 /// Python with DuckDB and PyIceberg, or `None` if the test run does not ask for it.
 pub(super) fn duckdb() -> Option<PathBuf> {
@@ -127,13 +132,12 @@ async fn agrees(node: &TestNode, reader: &str, read: &Value) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
-    let Some(program) = clickhouse() else {
-        eprintln!("no ClickHouse is here; `ops/setup.sh --clickhouse` gets one");
-        return;
-    };
-    let node = filled().await;
+/// Returns the rows of some queries, with the node attached as `tm`.
+async fn ask_clickhouse<const N: usize>(
+    program: &Path,
+    node: &TestNode,
+    queries: [&str; N],
+) -> [Value; N] {
     let dir = tempfile::tempdir().expect("a directory");
     let mut script = format!(
         "SET allow_database_iceberg = 1; CREATE DATABASE tm ENGINE = \
@@ -142,11 +146,8 @@ async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
         node.node().url(),
         include_str!("../../../../ops/lake/clickhouse.sql")
     );
-    let events = "SELECT count(), uniqExact(event_id), max(tm_text(seats, properties, 'seats')), \
-                  sum(tm_number(seats, properties, 'seats')) FROM tm.`default.events`";
-    let rollups = by_country("tm.`default.rollups_1m`");
-    for (name, sql) in [("rollups", rollups.as_str()), ("events", events)] {
-        let out = dir.path().join(name);
+    let outs: [PathBuf; N] = std::array::from_fn(|at| dir.path().join(format!("answer{at}")));
+    for (sql, out) in queries.iter().zip(&outs) {
         script.push_str(&format!("{sql} INTO OUTFILE '{}' FORMAT JSONCompact;", out.display()));
     }
     let mut command = Command::new(program);
@@ -154,10 +155,69 @@ async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
     command.current_dir(node.dir());
     command.arg("--path").arg(dir.path()).args(["--query", &script]);
     run("ClickHouse", command).await;
-    let [rollups, events] = ["rollups", "events"].map(|name| {
-        let text = std::fs::read(dir.path().join(name)).expect("an answer");
+    outs.map(|out| {
+        let text = std::fs::read(out).expect("an answer");
         serde_json::from_slice::<Value>(&text).expect("JSON")["data"].take()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_macros_read_properties_as_the_node_does() {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    // The usual values decide the types of the columns.
+    let usual = r#"{"event":"usual","properties":{"n":1,"t":"x","b":true}}"#;
+    let odd = ODD.split_whitespace().enumerate().map(|(at, value)| {
+        let properties = format!(r#"{{"n":{value},"t":{value},"b":{value}}}"#);
+        format!(r#"{{"event":"odd","source":"{at}","properties":{properties}}}"#)
     });
+    let events: Vec<String> = odd.chain(vec![usual.to_owned(); 50]).collect();
+    assert_eq!(node.post_ndjson(events.join("\n")).await.status, 200);
+    let of = |name: &str| {
+        format!(
+            "SELECT '{name}', source, tm_text({name}, properties, '{name}'), \
+             tm_number({name}, properties, '{name}') FROM TABLE WHERE event = 'odd'"
+        )
+    };
+    let sql = format!("SELECT * FROM ({})", ["n", "t", "b"].map(of).join(" UNION ALL "));
+    let mut readers = Vec::new();
+    if let Some(program) = duckdb() {
+        let read = ask(&program, &node, &sql.replace("TABLE", "tm.default.events")).await;
+        readers.push(("DuckDB", read));
+    }
+    if let Some(program) = clickhouse() {
+        let sql = sql.replace("TABLE", "tm.`default.events`");
+        let [read] = ask_clickhouse(&program, &node, [sql.as_str()]).await;
+        readers.push(("ClickHouse", read));
+    }
+    for name in ["n", "t", "b"] {
+        let asked = format!(
+            "/v1/query?metric=odd&range=1h&group_by=source,{name}&agg=max(properties.{name})"
+        );
+        let right = node.get(&asked).await.body["data"].take();
+        let right = right.as_array().expect("rows");
+        assert_eq!(right.len(), ODD.split_whitespace().count());
+        for (reader, read) in &readers {
+            for row in right {
+                let (group, number) = (&row["group"], row["values"]["max"].as_f64());
+                let is_it = |got: &&Value| got[0] == name && got[1] == group["source"];
+                let got = read.as_array().expect("rows").iter().find(is_it).expect("a row");
+                assert_eq!((&got[2], got[3].as_f64()), (&group[name], number), "{reader}: {row}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clickhouse_reads_what_the_node_answers_from_memory_and_files() {
+    let Some(program) = clickhouse() else {
+        eprintln!("no ClickHouse is here; `ops/setup.sh --clickhouse` gets one");
+        return;
+    };
+    let node = filled().await;
+    let events = "SELECT count(), uniqExact(event_id), max(tm_text(seats, properties, 'seats')), \
+                  sum(tm_number(seats, properties, 'seats')) FROM tm.`default.events`";
+    let rollups = by_country("tm.`default.rollups_1m`");
+    let [rollups, events] = ask_clickhouse(&program, &node, [rollups.as_str(), events]).await;
     agrees(&node, "ClickHouse", &rollups).await;
     let sent = PAGE_VIEWS as usize + 52 + CROWD_USERS;
     assert_eq!(events, json!([[sent, sent, "n/a", CROWD_USERS - 2 + 4]]));

@@ -157,7 +157,7 @@ async fn rows_that_leave_the_range_are_removed_though_nothing_is_written() {
     let first = stream.next().await.expect("a snapshot");
     let time = first.data["answer"]["data"][0]["time"].clone();
     assert!(time.is_string(), "{first:?}");
-    clock.advance(11 * 60_000);
+    clock.jump(11 * 60_000);
     let event = stream.next().await.expect("a delta");
     assert_eq!(
         (event.kind.as_str(), &event.data["removed"]),

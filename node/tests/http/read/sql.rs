@@ -339,6 +339,7 @@ async fn properties_are_compared_with_numbers_whatever_else_was_sent() {
     let long = 9_007_199_254_740_993_u64;
     let sent = [json!(200), json!("200"), json!(1000), json!(2.5), json!("n/a")]
         .into_iter()
+        .chain([json!("NaN"), json!("inf")])
         .chain([long, long - 1].map(|id| json!(id.to_string())));
     let events = sent.map(|status| json!({"event": "call", "properties": {"status": status}}));
     assert!(node.post_json("/v1/events", &events.collect()).await.is_ok());

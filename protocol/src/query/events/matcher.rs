@@ -2,10 +2,8 @@
 
 use std::borrow::Cow;
 
-use memchr::memmem::Finder;
-use serde_json::Value;
-
 use super::ShardEventsQuery;
+use super::search::Search;
 use crate::definition::FieldRef;
 use crate::event::Event;
 use crate::event::parse::{PropertyNames, PropertyReader, bounded, field_text};
@@ -48,8 +46,7 @@ pub struct EventMatcher<'q> {
     /// Names of all properties that are needed, without duplicates.
     properties: PropertyNames,
     reader: PropertyReader,
-    search: Option<Finder<'q>>,
-    text: String,
+    search: Option<Search>,
 }
 
 /// Where a field of an event is found.
@@ -88,17 +85,9 @@ impl<'q> EventMatcher<'q> {
             .map(|filter| (Field::of(&filter.dimension, &mut properties), filter))
             .collect();
         let fields = fields.iter().map(|name| Field::of(name, &mut properties)).collect();
-        let search = asked.search.as_ref().map(|text| Finder::new(text.as_str()));
+        let search = asked.search.as_deref().map(Search::new);
         let properties = PropertyNames::new(properties);
-        Self {
-            asked,
-            filters,
-            fields,
-            properties,
-            reader: PropertyReader::default(),
-            search,
-            text: String::new(),
-        }
+        Self { asked, filters, fields, properties, reader: PropertyReader::default(), search }
     }
 
     /// Returns which text fields the matcher needs.
@@ -213,9 +202,7 @@ impl<'q> EventMatcher<'q> {
         if !self.filters.iter().all(passes) {
             return false;
         }
-        let Some(finder) = &self.search else { return true };
-        write_text(event, &mut self.text);
-        finder.find(self.text.as_bytes()).is_some()
+        self.search.as_mut().is_none_or(|search| search.is_in(event))
     }
 }
 
@@ -230,51 +217,4 @@ fn is_number(filter: &Filter, value: Option<f64>) -> bool {
         Some(text) => value.is_some() && text.parse().ok() == value,
     };
     filter.values.iter().any(is_it) != filter.negated
-}
-
-/// Writes the complete content of an event in lower case.
-fn write_text(event: &Event<'_>, out: &mut String) {
-    out.clear();
-    let ids = [&event.event_id, &event.user_id, &event.anonymous_id, &event.session_id];
-    let dimensions =
-        [&event.source, &event.device_type, &event.country_code, &event.schema_version];
-    for text in std::iter::once(&event.name).chain(ids.into_iter().chain(dimensions).flatten()) {
-        out.push_str(text);
-        out.push('\n');
-    }
-    match event.properties {
-        // Texts with escapes are searched in unescaped form.
-        Some(properties) if properties.contains('\\') => {
-            if let Ok(value) = serde_json::from_str(properties) {
-                write_texts(&value, out);
-            }
-        }
-        Some(properties) => out.push_str(properties),
-        None => {}
-    }
-    if out.is_ascii() {
-        out.make_ascii_lowercase();
-    } else {
-        *out = out.to_lowercase();
-    }
-}
-
-/// Appends all member names and values in a JSON value to `out`. The recursion is bounded, because
-/// events are nested no deeper than [`crate::limits::JSON_DEPTH_MAX`].
-fn write_texts(value: &Value, out: &mut String) {
-    let text = match value {
-        Value::Array(items) => return items.iter().for_each(|item| write_texts(item, out)),
-        Value::Object(members) => {
-            for (name, value) in members {
-                out.push_str(name);
-                out.push(':');
-                write_texts(value, out);
-            }
-            return;
-        }
-        Value::String(text) => Cow::Borrowed(text.as_str()),
-        other => Cow::Owned(other.to_string()),
-    };
-    out.push_str(&text);
-    out.push('\n');
 }

@@ -56,7 +56,7 @@ pub fn write_without(
 }
 
 /// Returns the earliest time at which an event in the file expires because of a shorter retention,
-/// UTC milliseconds. `None` if no event has a shorter retention.
+/// UTC milliseconds. `None` if all its events have the longest retention, and so go with the file.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -66,7 +66,8 @@ pub fn first_gone(
     own: &OwnRetention,
 ) -> Result<Option<i64>, ScanStopped> {
     let mut first: Option<i64> = None;
-    let is_shorter = |name: &str| own.of(tenant, name).raw < own.others.raw;
+    let longest_ms = own.longest().raw;
+    let is_shorter = |name: &str| own.of(tenant, name).raw < longest_ms;
     let looked = Looked { texts: TextsRead::default(), properties: Some(&[]), filters: &[] };
     open.read_looked(&looked, i64::MIN..i64::MAX, &is_shorter, &mut |raw| {
         let gone_ms = raw.received_ms.saturating_add_unsigned(own.of(tenant, &raw.event.name).raw);
@@ -74,6 +75,23 @@ pub fn first_gone(
         Ok(())
     })?;
     Ok(first)
+}
+
+/// Whether a file has an event for whose name and arrival `is_gone` holds.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn has_any(
+    open: &ParquetEvents,
+    is_gone: &dyn Fn(&str, i64) -> bool,
+) -> Result<bool, ScanStopped> {
+    let mut has_any = false;
+    let looked = Looked { texts: TextsRead::default(), properties: Some(&[]), filters: &[] };
+    open.read_looked(&looked, i64::MIN..i64::MAX, &|name| is_gone(name, i64::MIN), &mut |raw| {
+        has_any |= is_gone(&raw.event.name, raw.received_ms);
+        Ok(())
+    })?;
+    Ok(has_any)
 }
 
 #[cfg(test)]
@@ -108,6 +126,9 @@ mod tests {
         let mut written =
             write_some(about, &mut Typing::default(), |_| true, read).expect("writes");
         let (file, open) = opened(written.remove(0));
+        let has =
+            |gone: &str, before_ms| has_any(&open, &|name, ms| name == gone && ms < before_ms);
+        assert_eq!([has("z", 6), has("z", 5), has("y", 6)], [Ok(true), Ok(false), Ok(false)]);
         let is_gone = |raw: &RawEvent<'_>| raw.number == 0;
         let rest = write_without(&open, &file, ShardId(2), 8, &mut Typing::default(), &is_gone);
         assert_eq!(rest.expect("one file").map(|rest| rest.file.events), Some(3));
@@ -154,8 +175,14 @@ mod tests {
         )
         .expect("writes");
         let (mut file, mut open) = opened(written.remove(0));
-        for (gone, left, next) in [("none", 5, Some(2)), ("debug", 3, Some(7)), ("trace", 2, None)]
-        {
+        // `view` has the general retention, which is shorter than that of `buy`.
+        let steps = [
+            ("none", 5, Some(2)),
+            ("debug", 3, Some(7)),
+            ("trace", 2, Some(34)),
+            ("view", 1, None),
+        ];
+        for (gone, left, next) in steps {
             let rest = write_without(&open, &file, ShardId(2), 8, &mut Typing::default(), &|raw| {
                 raw.event.name == gone
             });

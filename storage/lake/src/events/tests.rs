@@ -68,6 +68,16 @@ fn found(
     open: &OpenEvents,
     names: Option<&str>,
 ) -> (Vec<serde_json::Value>, bool) {
+    found_by(state, open, names, None)
+}
+
+/// Like [`found`], for events that contain a text.
+fn found_by(
+    state: &ShardState,
+    open: &OpenEvents,
+    names: Option<&str>,
+    search: Option<&str>,
+) -> (Vec<serde_json::Value>, bool) {
     let before = Place { time_ms: T0 + 3 * DAY_MS, shard: 0, number: 0 };
     let names = names.map(|name| [name.to_owned()].into());
     let asked = ShardEventsQuery {
@@ -75,7 +85,7 @@ fn found(
         names,
         filters: Vec::new(),
         user: None,
-        search: None,
+        search: search.map(str::to_owned),
         from_ms: 0,
         before,
         limit: 1_000,
@@ -383,6 +393,21 @@ fn properties_are_restored_from_their_columns() {
     for ((question, before), after) in questions.iter().zip(answers).zip(ask(&state)) {
         assert_eq!(before, after, "{question:?}");
     }
+}
+
+#[test]
+fn a_search_finds_the_same_events_in_batches_and_in_files() {
+    let event = |(n, properties): (usize, &&str)| {
+        format!(r#"{{"event":"e","event_id":"{n}","timestamp":{T0},"properties":{properties}}}"#)
+    };
+    let mut state = shard_of(&ODD.iter().enumerate().map(event).collect::<Vec<_>>());
+    let open = OpenEvents::default();
+    let texts = [r#""price": 5"#, r#""price" : 1e3"#, "page:/aé", r#""price":0.1,"rare""#, "home"];
+    let ask = |state: &ShardState| texts.map(|text| found_by(state, &open, None, Some(text)).0);
+    let before = ask(&state);
+    assert_eq!(before.each_ref().map(Vec::len), [3, 1, 1, 1, 4]);
+    leave(&mut state, &mut Typing::default());
+    assert_eq!(ask(&state), before);
 }
 
 #[test]

@@ -157,6 +157,15 @@ fn snapshots_of_a_table_are_kept_for_an_hour_and_versions_are_never_reused() {
 }
 
 #[test]
+fn a_snapshot_from_a_clock_that_was_ahead_is_replaced() {
+    let (mut table, parts, own) = (table(), [part(0, &["f"])], PropertyColumns::default());
+    let ahead = table.next(&parts, &own, NOW_MS + 24 * SNAPSHOTS_KEPT_MS).expect("it is new");
+    let next = table.next(&parts, &own, NOW_MS).expect("although the files are the same");
+    assert_eq!(next.metadata["snapshots"][0]["timestamp-ms"], NOW_MS - SAID_OLDER_MS);
+    assert!(next.version > ahead.version && table.next(&parts, &own, NOW_MS).is_none());
+}
+
+#[test]
 fn columns_keep_the_ids_that_files_have() {
     let of = |of: TableOf, name: &str| {
         let columns = Table::new(of, String::new()).columns;

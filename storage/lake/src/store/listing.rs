@@ -1,42 +1,45 @@
-//! Lists the files that a shard has in the store.
+//! Lists the history files in the store.
+
+use std::collections::BTreeMap;
 
 use futures::TryStreamExt;
 use tallymesh_protocol::hash::ShardId;
 
-use super::{LISTED_MAX, Lake, LakeError};
+use super::{Lake, LakeError};
 
 impl Lake {
-    /// Names of up to [`LISTED_MAX`] of a shard's files in the store, current or not.
-    ///
-    /// # Errors
-    /// Errors of the store.
-    pub async fn list(&self, shard: ShardId) -> Result<Vec<String>, LakeError> {
-        self.list_where(shard, &|_| true, LISTED_MAX).await
-    }
-
-    /// Names of up to `names_max` of a shard's files. Those that are not wanted do not count, so
-    /// however many of them there are, they hide no others.
+    /// Names of up to `names_max` files of each shard, current or not. Those that are not wanted do
+    /// not count, so however many of them there are, they hide no others. Shards share their
+    /// folders, so this goes through the whole store even if only one shard's files are wanted.
     ///
     /// # Errors
     /// Errors of the store.
     pub async fn list_where(
         &self,
-        shard: ShardId,
-        is_wanted: &(dyn Fn(&str) -> bool + Sync),
+        is_wanted: &(dyn Fn(ShardId, &str) -> bool + Sync),
         names_max: usize,
-    ) -> Result<Vec<String>, LakeError> {
-        let (mut names, own) = (Vec::new(), format!("{}-", shard.0));
+    ) -> Result<BTreeMap<ShardId, Vec<String>>, LakeError> {
+        let mut found = BTreeMap::<ShardId, Vec<String>>::new();
         let mut listing = std::pin::pin!(self.store.list(Some(&self.prefix)));
-        while names.len() < names_max {
-            let Some(object) = self.call(listing.try_next()).await? else { break };
-            let is_own = |name: &str| name.starts_with(&own) && name.ends_with(".parquet");
-            if object.location.filename().is_some_and(is_own)
-                && let Some(name) = object.location.as_ref().strip_prefix(self.prefix.as_ref())
-                && is_wanted(name.trim_start_matches('/'))
+        while let Some(object) = self.call(listing.try_next()).await? {
+            let name = object.location.as_ref().strip_prefix(self.prefix.as_ref());
+            if let Some(name) = name.map(|name| name.trim_start_matches('/'))
+                && let Some(shard) = object.location.filename().and_then(shard_of)
+                && is_wanted(shard, name)
             {
-                names.push(name.trim_start_matches('/').to_owned());
+                let names = found.entry(shard).or_default();
+                if names.len() < names_max {
+                    names.push(name.to_owned());
+                }
             }
         }
-        Ok(names)
+        Ok(found)
     }
+}
+
+/// The shard that wrote a file, if that is a history file.
+fn shard_of(file_name: &str) -> Option<ShardId> {
+    let (number, _) = file_name.strip_suffix(".parquet")?.split_once('-')?;
+    // What is listed may be deleted, and `01` is no name that a shard gives.
+    number.parse().ok().filter(|shard: &u16| shard.to_string() == number).map(ShardId)
 }

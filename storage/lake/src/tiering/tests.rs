@@ -243,3 +243,34 @@ fn a_full_store_is_swept_every_minute_although_uploads_fail() {
     });
     assert_eq!(sweeps, (HOUR_MS - FIRST_HURRIED_SWEEP_MS) / HURRIED_SWEEP_EVERY_MS);
 }
+
+#[test]
+fn after_a_change_of_settings_each_shard_is_tended_once_more_even_if_it_is_being_tended() {
+    let (mut tiering, idle) = (Tiering::new(false, 2), |shard| Input::Tended { shard, did: false });
+    assert_eq!(tiering.step(Input::LedShards(vec![A, B]), 1), [Effect::Tend(A)]);
+    assert_eq!(tiering.step(idle(A), 2), [Effect::Tend(B)]);
+    tiering.tend_again(3);
+    assert_eq!(tiering.step(idle(B), 4), [Effect::Tend(A)]);
+    assert_eq!(tiering.step(idle(A), 5), [Effect::Tend(B)]);
+    assert_eq!(tiering.step(idle(B), 6), []);
+}
+
+#[test]
+fn all_work_continues_after_the_clock_is_set_back() {
+    let (mut tiering, ahead_ms) = (Tiering::new(true, 2), 24 * HOUR_MS);
+    run(&mut tiering, 1, ahead_ms..ahead_ms + 3_000, |effect, _, _| match effect {
+        Effect::Store(shard) => (away(shard), 0),
+        _ => nothing(effect),
+    });
+    let mut effects = Vec::new();
+    run(&mut tiering, 1, 3_000..3_000 + FIRST_SWEEP_MS, |effect, now_ms, _| {
+        effects.push((effect, now_ms));
+        nothing(effect)
+    });
+    let first_ms = |wanted| effects.iter().find(|(effect, _)| *effect == wanted).map(|(_, ms)| *ms);
+    // The half second between the last step before the jump and the first one after it is lost.
+    assert_eq!(
+        [Effect::Tend(A), Effect::Store(A), Effect::Sweep(A)].map(first_ms),
+        [TEND_EVERY_MS, TEND_EVERY_MS, FIRST_SWEEP_MS].map(|ms| Some(ms + TICK_MS))
+    );
+}

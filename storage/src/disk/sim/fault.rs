@@ -11,6 +11,7 @@ pub(super) struct Faults {
     pub fail_next_sync: bool,
     /// Whether syncs report success without writing.
     pub lies: bool,
+    pub lacks_descriptors: bool,
     pub capacity_bytes: Option<u64>,
 }
 

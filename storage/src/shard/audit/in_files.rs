@@ -61,7 +61,7 @@ impl InFiles {
                 Recount::new(Dedup::new(memory_bytes_max), i64::MIN, &settings, period),
             ));
         };
-        let (manifest, _) = Manifest::decode(&copy.files.manifest_path(), bytes)?;
+        let (manifest, _) = Manifest::read(copy.files, bytes)?;
         let (mut files, mut all_bytes, mut damaged) = (1, bytes.len() as u64, Vec::new());
         let left = manifest
             .windows

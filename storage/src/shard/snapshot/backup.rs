@@ -4,14 +4,25 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use bytes::Bytes;
 use tallymesh_protocol::history::HistoryFile;
 
 use super::manifest::Manifest;
 use crate::StorageError;
-use crate::files::FileRef;
+use crate::files::{FileRef, ShardFiles};
 
 /// The name that error messages use, because this manifest has no path.
 const NAME: &str = "a snapshot in a backup";
+
+/// The content of the files that [`SnapshotContents::lists`] names. It is checked when it is read.
+pub type Lists = BTreeMap<FileRef, Bytes>;
+
+fn read_list(lists: &Lists, file: &FileRef) -> Result<Bytes, StorageError> {
+    let bytes = lists.get(file).filter(|bytes| crc32fast::hash(bytes) == file.crc32);
+    bytes.cloned().ok_or_else(|| {
+        StorageError::damaged(&file.name, 0, "it is missing, or its checksum does not match")
+    })
+}
 
 /// Everything that belongs to a snapshot apart from its manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,12 +38,21 @@ pub struct SnapshotContents {
 }
 
 impl SnapshotContents {
+    /// The files that are needed to read a manifest.
+    ///
+    /// # Errors
+    /// Damage, or a version that this build does not know.
+    pub fn lists(manifest: &[u8]) -> Result<Vec<FileRef>, StorageError> {
+        Manifest::decode(Path::new(NAME), manifest).map(|(manifest, _)| manifest.lists())
+    }
+
     /// Reads a manifest.
     ///
     /// # Errors
     /// Damage, or a version that this build does not know.
-    pub fn of(manifest: &[u8]) -> Result<Self, StorageError> {
-        let (manifest, _) = Manifest::decode(Path::new(NAME), manifest)?;
+    pub fn of(manifest: &[u8], lists: &Lists) -> Result<Self, StorageError> {
+        let (mut manifest, _) = Manifest::decode(Path::new(NAME), manifest)?;
+        manifest.windows.history.read_lists(&|list| read_list(lists, list))?;
         let mut files: Vec<FileRef> = manifest.files().cloned().collect();
         files.sort();
         files.dedup();
@@ -54,8 +74,10 @@ impl SnapshotContents {
 }
 
 /// The settings that change when a snapshot is restored into a new cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Destination<'a> {
+    /// The new directory of the shard.
+    pub files: &'a ShardFiles,
     /// The metadata of the new log.
     pub log_meta: &'a [u8],
     /// Files that were in the object store and are now stored locally with the shard, by name. The
@@ -64,20 +86,27 @@ pub struct Destination<'a> {
     pub dedup_horizon_ms: u64,
 }
 
-/// Rewrites the manifest of a snapshot for its new cluster.
+/// Rewrites the manifest of a snapshot for its new cluster, and writes new lists for it.
 ///
 /// # Errors
-/// As [`SnapshotContents::of`].
-pub fn rewrite_manifest(manifest: &[u8], to: &Destination<'_>) -> Result<Vec<u8>, StorageError> {
+/// As [`SnapshotContents::of`], and I/O errors.
+pub fn rewrite_manifest(
+    manifest: &[u8],
+    lists: &Lists,
+    to: &Destination<'_>,
+) -> Result<Vec<u8>, StorageError> {
     let (mut manifest, _) = Manifest::decode(Path::new(NAME), manifest)?;
     manifest.settings.dedup_horizon_ms = to.dedup_horizon_ms;
     if let Some(journeys) = &mut manifest.journeys {
         journeys.release();
     }
-    for kept in manifest.windows.history.files.iter_mut().filter(|kept| kept.here.is_none()) {
-        // The storage class belongs to the old store.
-        kept.class = None;
-        kept.here = to.beside.get(&kept.file.name).cloned();
-    }
+    let read = |list: &FileRef| read_list(lists, list);
+    manifest.windows.history.change_entries(&read, &mut to.files.clone(), |kept| {
+        if kept.here.is_none() {
+            // The storage class belongs to the old store.
+            kept.class = None;
+            kept.here = to.beside.get(&kept.file.name).cloned();
+        }
+    })?;
     manifest.encode(to.log_meta)
 }

@@ -14,7 +14,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 
 use crate::StorageError;
 use crate::dedup::DedupManifest;
-use crate::files::FileRef;
+use crate::files::{FileRef, ImmutableFiles, ShardFiles};
 use crate::journeys::JourneysManifest;
 use crate::profiles::ProfilesManifest;
 use crate::raw::RawManifest;
@@ -44,7 +44,9 @@ const VERSION_SUPERSEDED: u32 = 8;
 /// 9: deleted raw events; written if there are any.
 const VERSION_TAKEN: u32 = 9;
 /// 10: journey rows; written if they are stored.
-const VERSION: u32 = 10;
+const VERSION_JOURNEYS: u32 = 10;
+/// 11: lists of history files; written if there are any.
+const VERSION: u32 = 11;
 const VERSION_MIN: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Offset from which the CRC covers the manifest.
@@ -71,7 +73,7 @@ pub struct Manifest {
     pub answers: SavedRequests,
     pub changes: ChangesManifest,
     pub windows: WindowsManifest,
-    #[serde(default, skip_serializing_if = "RawManifest::is_none")]
+    #[serde(default, skip_serializing_if = "RawManifest::is_empty")]
     pub raw: RawManifest,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journeys: Option<JourneysManifest>,
@@ -89,7 +91,12 @@ fn is_always(since: &WholeSince) -> bool {
 }
 
 impl Manifest {
-    /// All files that the snapshot needs.
+    /// The lists of history files.
+    pub fn lists(&self) -> Vec<FileRef> {
+        self.windows.history.lists.iter().map(|list| list.file.clone()).collect()
+    }
+
+    /// All files that the snapshot needs, if its lists have been read ([`Self::read`]).
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
         let of_windows = self
             .keys
@@ -109,7 +116,8 @@ impl Manifest {
         let has_moved =
             !self.windows.history.is_none() || self.keys.changes > 0 || self.used_keys.is_some();
         match (has_moved, self.answers.is_empty()) {
-            _ if self.journeys.is_some() => VERSION,
+            _ if !self.windows.history.lists.is_empty() => VERSION,
+            _ if self.journeys.is_some() => VERSION_JOURNEYS,
             _ if self.raw.has_taken() || self.dedup.forgotten.is_some() || self.replays.takes() => {
                 VERSION_TAKEN
             }
@@ -149,7 +157,17 @@ impl Manifest {
         Ok(out)
     }
 
-    /// Decodes a manifest, and the metadata of the log in it.
+    /// Like [`Self::decode`], and reads the lists of history files from the directory.
+    ///
+    /// # Errors
+    /// I/O errors, damage or an unknown version.
+    pub fn read<'a>(files: &ShardFiles, bytes: &'a [u8]) -> Result<(Self, &'a [u8]), StorageError> {
+        let (mut manifest, meta) = Self::decode(&files.manifest_path(), bytes)?;
+        manifest.windows.history.read_lists(&|list| files.read(list))?;
+        Ok((manifest, meta))
+    }
+
+    /// Decodes a manifest without its lists, and the metadata of the log in it.
     ///
     /// # Errors
     /// Damage or an unknown version. `path` is for the message.

@@ -73,8 +73,11 @@ proptest! {
                 }
                 store(&mut state, &files, step);
             }
-            if let Some(leaving) = state.leaving(0).filter(|_| hours % 3 == 0) {
-                let entry = left.leave(leaving);
+            let entry = match hours % 3 {
+                0 => state.leaving(0).map(|leaving| left.leave(leaving)),
+                _ => left.early(&state),
+            };
+            if let Some(entry) = entry {
                 model.apply(&mut state, |log_time_ms| {
                     let command = encode_move(log_time_ms, &entry);
                     log.push((0, command.clone()));
@@ -307,6 +310,7 @@ fn windows_in_history_files_are_audited_too() {
     let name =
         names.iter().find(|name| name.contains("rollups")).expect("a file of windows that left");
     disk.flip_bit(&files.dir().join(name), 2, 3).expect("it is there");
+    let open: Opener<'_> = &|kept| left.open_unless_damaged(kept);
     let told = audited_with(&state, &files, &pages(&entries), open).differences.told;
     assert!(
         told.len() == 1 && told[0].layer == Layer::Warm && told[0].what.contains(name),

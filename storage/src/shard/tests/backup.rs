@@ -7,7 +7,7 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 
 use super::*;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::shard::backup::{Destination, SnapshotContents, rewrite_manifest};
+use crate::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
 /// Copies a snapshot to an empty directory, as a restore does.
 fn bring(
@@ -42,17 +42,18 @@ fn events_in_a_restored_backup_count_once_within_the_horizon() {
     state.apply(2, &batch(BASE_MS)).expect("applies");
     state.save_plan().write(&files, b"theirs").expect("saves");
     let held = files.hold().expect("reads").expect("was saved");
-    let contents = SnapshotContents::of(held.manifest()).expect("decodes");
+    let contents = SnapshotContents::of(held.manifest(), &Lists::new()).expect("decodes");
     assert_eq!((contents.applied_index, contents.events, contents.log_time_ms), (2, 50, BASE_MS));
     // Ten days later, once with a dedup horizon of one day and once with a longer one.
     for (horizon_ms, counted) in [(day_ms, 100), (11 * day_ms, 50)] {
         let (_, elsewhere) = simulated();
         let to = Destination {
+            files: &elsewhere,
             log_meta: b"ours",
             beside: &BTreeMap::new(),
             dedup_horizon_ms: horizon_ms,
         };
-        let manifest = rewrite_manifest(held.manifest(), &to).expect("rewrites");
+        let manifest = rewrite_manifest(held.manifest(), &Lists::new(), &to).expect("rewrites");
         assert_eq!(ShardState::log_meta_of(&elsewhere, &manifest).expect("decodes"), b"ours");
         let mut there = bring(&files, &elsewhere, &manifest, &[]);
         assert_eq!(there.counters(), state.counters());
@@ -91,7 +92,7 @@ fn without_an_object_store_history_files_are_restored_beside_the_shard() {
             .expect("applies");
     }
     let saved = state.save_plan().write(&files, b"").expect("saves");
-    let contents = SnapshotContents::of(saved.manifest()).expect("decodes");
+    let contents = SnapshotContents::of(saved.manifest(), &Lists::new()).expect("decodes");
     assert_eq!(contents.stored, std::slice::from_ref(&file));
     let laid = FileRef {
         name: "rollups-00000000000000ab".to_owned(),
@@ -100,8 +101,9 @@ fn without_an_object_store_history_files_are_restored_beside_the_shard() {
     };
     for beside in [BTreeMap::new(), BTreeMap::from([(file.name.clone(), laid.clone())])] {
         let (_, elsewhere) = simulated();
-        let to = Destination { log_meta: b"", beside: &beside, dedup_horizon_ms: 1 };
-        let manifest = rewrite_manifest(saved.manifest(), &to).expect("rewrites");
+        let to =
+            Destination { files: &elsewhere, log_meta: b"", beside: &beside, dedup_horizon_ms: 1 };
+        let manifest = rewrite_manifest(saved.manifest(), &Lists::new(), &to).expect("rewrites");
         let there = bring(&files, &elsewhere, &manifest, &[(&laid, &content[..])]);
         let kept = there.kept_files().next().expect("is there");
         assert_eq!((&kept.file, kept.class(), kept.is_stored()), (&file, None, beside.is_empty()));

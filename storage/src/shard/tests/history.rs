@@ -11,7 +11,7 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, month_of};
 
 use super::*;
-use crate::shard::history::LeavingShard;
+use crate::shard::history::{EarlyStep, LeavingShard};
 use crate::shard::pinned::WindowsOf;
 use crate::windows::{FileKeys, KeptFile, OpenHistory, ScanStopped, WindowRow};
 use model::{Step, query, steps};
@@ -43,17 +43,23 @@ impl OpenHistory for Listed {
     }
 }
 
+fn is_damaged(kept: &KeptFile) -> bool {
+    !kept.is_stored() && kept.content().expect("it is here") != kept.file.name
+}
+
 /// Files by name. A file's name also serves as its content.
 #[derive(Default)]
 pub struct Store(RefCell<BTreeMap<String, Arc<Listed>>>);
 
 impl Store {
     pub fn open(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
-        // A real reader refuses a damaged file, too.
-        if !kept.is_stored() && kept.content().expect("it is here") != kept.file.name {
-            return None;
-        }
+        assert!(!is_damaged(kept), "the content of {} is not its name", kept.file.name);
         self.0.borrow().get(&kept.file.name).map(|file| file.clone() as Arc<dyn OpenHistory>)
+    }
+
+    /// For tests that damage a file on purpose: refuses it, as a real reader does.
+    pub fn open_unless_damaged(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
+        if is_damaged(kept) { None } else { self.open(kept) }
     }
 
     fn add(
@@ -101,6 +107,14 @@ impl Store {
         assert_eq!(files.iter().map(|file| file.events).sum::<u64>(), events);
         drop(made);
         leaving.entry(files)
+    }
+
+    /// The next entry that moves windows before their partition is closed.
+    pub fn early(&self, state: &ShardState) -> Option<HistoryEntry> {
+        Some(match state.leaving_early(0, 1)? {
+            EarlyStep::Leave(leaving) => self.leave(leaving),
+            EarlyStep::RollUp(entry) => entry,
+        })
     }
 
     /// Merges several files into one.
@@ -193,7 +207,16 @@ proptest! {
                 model.step(&mut state, &files, &Step::Advance(hours * HOUR_MS));
                 model.step(&mut state, &files, &Step::Tick);
                 late = state.leaving(0).map(|leaving| store.leave(leaving));
+            } else if hours % 3 == 1 {
+                for _ in 0..hours / 3 {
+                    let Some(entry) = store.early(&state) else { break };
+                    apply(&mut state, &mut model, &entry);
+                }
+                late = store.early(&state);
             }
+        }
+        for query in &queries {
+            model.check_answer(&store.ask(&state, query), query);
         }
         // Everything is closed and rolled up, and moved to files.
         model.step(&mut state, &files, &Step::Advance(40 * DAY_MS));

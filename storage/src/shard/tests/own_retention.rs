@@ -153,3 +153,104 @@ fn the_other_keys_of_a_metric_expire_with_it() {
     state.apply(7, &encode_history(now_ms, &entry, &[""; 0])).expect("applies");
     assert_eq!([Grain::Minute, Grain::Hour].map(|grain| first_day(&state, 0, grain).0), [0, 5]);
 }
+
+/// Applies a command as the next entry.
+fn push(state: &mut ShardState, command: &[u8]) {
+    state.apply(state.applied_index() + 1, command).expect("applies");
+}
+
+fn keep_raw(state: &mut ShardState, now_ms: i64, own: &OwnRetention) {
+    let entry = state.keeping_raw(own).expect("a change");
+    push(state, &encode_history(now_ms, &entry, &[""; 0]));
+}
+
+#[test]
+fn a_longer_retention_neither_brings_raw_events_back_nor_forgets_that_they_are_missing() {
+    let days = |days: i64| OwnTimes { raw: Some((days * DAY_MS) as u64), ..OwnTimes::default() };
+    let of = |name: &str, times| [(name.to_owned(), times)].into();
+    let others = Times { minute: FOREVER, hour: FOREVER, day: FOREVER, raw: FOREVER };
+    let none = OwnRetention { others, ..OwnRetention::default() };
+    let by_name = |times| OwnRetention { metrics: of("event1", times), ..none.clone() };
+    let but_one = OwnRetention { metrics: of("event0", days(90)), ..none.clone() };
+    let by_tenant = OwnRetention { tenants: of("default", days(1)), ..but_one.clone() };
+    let of_others = OwnRetention { others: Times { raw: DAY_MS as u64, ..others }, ..but_one };
+    for (short, long) in [
+        (by_name(days(1)), none.clone()),
+        (by_name(days(1)), by_name(days(9))),
+        (by_tenant, none.clone()),
+        (of_others, none.clone()),
+    ] {
+        let ((_, files), mut state) = (simulated(), ShardState::new(OPTIONS));
+        let settings =
+            ShardSettings { definitions_version: 1, retention_raw_ms: None, ..initial_settings() };
+        push(&mut state, &encode_configure(BASE_MS, &settings));
+        let now_ms = BASE_MS + 2 * DAY_MS;
+        for (first, time_ms) in [(0, BASE_MS), (10, now_ms)] {
+            let of = |n: u64| Event { name: (n % 2) as u8, time_ms, ..event(first + n) };
+            let events: Vec<Event> = (0..10).map(of).collect();
+            push(&mut state, &encode_batches(time_ms, &[encode(&events, 1)]));
+        }
+        keep_raw(&mut state, now_ms, &short);
+        keep_raw(&mut state, now_ms, &long);
+        push(&mut state, &encode_tick(now_ms + DAY_MS));
+        let saved = state.save_plan().write(&files, b"").expect("saves");
+        state.mark_saved(&saved);
+        let (opened, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("it was saved");
+        for state in [&state, &opened] {
+            let since = |name: Option<&str>| {
+                let mut asked = model::every_raw();
+                asked.names = name.map(|name| [name.to_owned()].into());
+                state.pin_raw(&asked).kept_since_ms()
+            };
+            let cutoff = Some(BASE_MS + DAY_MS);
+            assert_eq!([Some("event0"), Some("event1"), None].map(since), [None, cutoff, cutoff]);
+            assert_eq!(raw_events(state).len(), 15, "{short:?}");
+            let (leaving, mut left) = (state.leaving_raw(u64::MAX).expect("they are due"), 0);
+            let read = leaving.read(&mut |_, _| {
+                left += 1;
+                Ok(())
+            });
+            assert_eq!((read, left), (Ok(()), 15), "they leave the disk");
+        }
+    }
+}
+
+#[test]
+fn windows_are_deleted_a_day_after_the_own_retention_of_their_partition_at_the_latest() {
+    let mut state = ShardState::new(OPTIONS);
+    let settings = ShardSettings { definitions_version: 1, ..initial_settings() };
+    state.apply(1, &encode_configure(BASE_MS, &settings)).expect("applies");
+    state.apply(2, &encode_batches(BASE_MS, &[encode(&[event(0)], 1)])).expect("applies");
+    let end_ms = BASE_MS - BASE_MS % (32 * DAY_MS) + 32 * DAY_MS;
+    let own = Times { minute: FOREVER, hour: FOREVER, day: 20 * DAY_MS as u64, raw: FOREVER };
+    for (index, late_ms, is_gone) in [(3, DAY_MS - 1, false), (4, DAY_MS, true)] {
+        state.apply(index, &encode_tick(end_ms + 20 * DAY_MS + late_ms)).expect("applies");
+        let what = state.expiring(&|_, _| own).expect("none were deleted yet").what;
+        let tallymesh_protocol::history::Move::Expire { before_ms, .. } = what else {
+            panic!("{what:?}")
+        };
+        assert_eq!(before_ms == end_ms, is_gone);
+    }
+}
+
+#[test]
+fn other_events_leave_the_disk_in_time_although_some_are_kept_longer() {
+    let mut state = ShardState::new(OPTIONS);
+    let settings =
+        ShardSettings { definitions_version: 1, retention_raw_ms: None, ..initial_settings() };
+    state.apply(1, &encode_configure(BASE_MS, &settings)).expect("applies");
+    state.apply(2, &encode_batches(BASE_MS, &[encode(&[event(0)], 1)])).expect("applies");
+    let saved = state.save_plan().write(&simulated().1, b"").expect("saves");
+    state.mark_saved(&saved);
+    let own = OwnRetention {
+        others: Times { minute: FOREVER, hour: FOREVER, day: FOREVER, raw: DAY_MS as u64 },
+        metrics: [("buy".to_owned(), OwnTimes { raw: Some(FOREVER), ..OwnTimes::default() })]
+            .into(),
+        ..OwnRetention::default()
+    };
+    let entry = state.keeping_raw(&own).expect("it has not heard of it");
+    state.apply(3, &encode_history(BASE_MS + 2 * DAY_MS, &entry, &[""; 0])).expect("applies");
+    assert!(state.leaving_raw(u64::MAX).is_none());
+    state.apply(4, &encode_tick(BASE_MS + 2 * DAY_MS + 1)).expect("applies");
+    assert!(state.leaving_raw(u64::MAX).is_some());
+}

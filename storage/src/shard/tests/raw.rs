@@ -410,6 +410,23 @@ fn many_raw_events_are_moved_in_several_steps() {
 }
 
 #[test]
+fn events_that_arrived_days_apart_are_moved_separately() {
+    let mut state = configured(None);
+    for (index, hours) in [(2, 0), (3, 24), (4, 25), (5, 200)] {
+        let events = batch(BASE_MS + hours * HOUR_MS, index * 10..index * 10 + 10);
+        state.apply(index, &events).expect("applies");
+    }
+    save(&mut state, &simulated().1);
+    for (index, events) in [(6, 20), (7, 10), (8, 10)] {
+        let mut leaving = state.leaving_raw(0).expect("some are there");
+        assert_eq!((leaving.at_most(u64::MAX), leaving.events_max()), (Ok(()), events));
+        let entry = encode_history::<&[u8]>(BASE_MS, &leaving.entry(Vec::new()), &[]);
+        state.apply(index, &entry).expect("applies");
+    }
+    assert!(state.leaving_raw(0).is_none());
+}
+
+#[test]
 fn files_of_the_same_hour_are_moved_together_up_to_a_damaged_one() {
     let (_, files) = simulated();
     let mut state = configured(None);
@@ -516,4 +533,40 @@ fn a_merge_of_raw_files_only_applies_if_it_keeps_exactly_their_events() {
     assert_eq!(merge(&mut state, ["2", "m"], 3), "2m");
     state.apply(state.applied_index() + 1, &encode_tick(BASE_MS + 2 * DAY_MS)).expect("applies");
     assert_eq!((state.kept_files().count(), state.stats().raw.expired), (0, 3));
+}
+
+#[test]
+fn missing_events_that_were_dated_ahead_make_their_own_time_incomplete() {
+    let dated_ms = BASE_MS + HOUR_MS;
+    let ahead = |log_time_ms: i64, id: u64| {
+        encode_batches(log_time_ms, &[encode(&[Event { time_ms: dated_ms, ..event(id) }], 1)])
+    };
+    let reopened = |mut state: ShardState| {
+        let (_, files) = simulated();
+        save(&mut state, &files);
+        ShardState::open(&files, OPTIONS).expect("opens").expect("was saved").0
+    };
+    let since = |state: &ShardState| state.pin_raw(&every_raw()).kept_since_ms();
+
+    let mut state = configured(Some(0));
+    state.apply(2, &ahead(BASE_MS, 1)).expect("applies");
+    assert_eq!(state.raw.save_plan().checksum(), None, "as that of an older build");
+    let mut state = reopened(state);
+    state.apply(3, &settings(BASE_MS + 5, None)).expect("applies");
+    state.apply(4, &ahead(BASE_MS + 6, 2)).expect("applies");
+    assert_eq!(since(&state), Some(dated_ms + 1), "it was never stored");
+
+    let mut state = configured(Some(DAY_MS as u64));
+    state.apply(2, &ahead(BASE_MS, 1)).expect("applies");
+    assert_eq!(since(&state), None, "all were stored");
+    let mut state = reopened(state);
+    state.apply(3, &encode_tick(BASE_MS + DAY_MS + 1)).expect("applies");
+    assert_eq!(since(&state), Some(dated_ms + 1), "it has expired");
+
+    let mut state = configured(None);
+    state.apply(2, &ahead(BASE_MS, 1)).expect("applies");
+    let what = Move::LoseRaw { name: "a".into(), below: Some(1), arrived_ms: BASE_MS };
+    let lost = encode_history(BASE_MS, &HistoryEntry { number: 0, what }, &[""; 0]);
+    state.apply(3, &lost).expect("applies");
+    assert_eq!(since(&state), Some(dated_ms + 1), "its file is lost");
 }

@@ -1,3 +1,5 @@
+mod lists;
+
 use super::*;
 use crate::StorageError;
 use crate::disk::{Disk, RealDisk};

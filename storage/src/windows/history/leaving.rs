@@ -12,12 +12,12 @@ use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 
-use super::FileKeys;
+use super::{FileKeys, fingerprint};
 use crate::windows::WindowStore;
 use crate::windows::block::add::add_window;
 use crate::windows::block::columns::Identities;
 use crate::windows::block::{Block, WindowRef};
-use crate::windows::partition::Partition;
+use crate::windows::partition::{Partition, Stored};
 use crate::windows::scan::{ALL, WindowRow};
 
 /// Maximum total size of the blocks that are moved together, in bytes, unless a single block is
@@ -71,41 +71,41 @@ impl WindowStore {
     /// moved go into separate files, once there are enough for a file; otherwise each file would
     /// span all of history and every query would have to open it. Everything that began before
     /// `before_ms` can be moved even if there is enough memory. Returns `None` if too little is
-    /// closed yet.
+    /// closed yet; then [`Self::leaving_early`] may find more.
     pub fn leaving(&self, bytes_max: u64, before_ms: Option<i64>) -> Option<Leaving> {
-        let bytes: u64 = self.levels.iter().flat_map(BTreeMap::values).map(bytes_of).sum();
+        let bytes = self.block_bytes();
         let enough = (bytes_max / LEAVING_SHARE).clamp(1, LEAVING_BYTES_MAX);
         let kinds = || Grain::ALL.into_iter().flat_map(|grain| [(grain, false), (grain, true)]);
         let over = (bytes > bytes_max).then(|| {
             let wanted = (bytes - bytes_max + enough).min(LEAVING_BYTES_MAX);
-            let is_worth_it = |(leaving, bytes): &(Leaving, u64)| {
-                *bytes >= enough || leaving.partitions.len() >= LEAVING_PARTITIONS_MAX
-            };
-            kinds()
-                .map(|(grain, late)| self.leaving_of(grain, late, enough..wanted, None))
-                .find(is_worth_it)
+            kinds().find_map(|(grain, late)| self.leaving_of(grain, late, enough..wanted, None))
         });
         let old = || {
             let before_ms = before_ms?;
-            kinds()
-                .map(|(grain, late)| {
-                    self.leaving_of(grain, late, 1..LEAVING_BYTES_MAX, Some(before_ms))
-                })
-                .find(|(_, bytes)| *bytes > 0)
+            kinds().find_map(|(grain, late)| {
+                self.leaving_of(grain, late, 1..LEAVING_BYTES_MAX, Some(before_ms))
+            })
         };
-        over.flatten().or_else(old).map(|(leaving, _)| leaving)
+        over.flatten().or_else(old)
     }
 
-    /// Selects blocks of one grain, up to `wanted.end` bytes, and returns them with their size. The
-    /// selection stops at the end of a month if it has at least `wanted.start` bytes by then.
+    /// Size of all blocks, in bytes.
+    pub(super) fn block_bytes(&self) -> u64 {
+        let partitions = self.levels.iter().flat_map(BTreeMap::values);
+        partitions.map(|partition| bytes_of(&partition.blocks)).sum()
+    }
+
+    /// Selects blocks of one grain, up to `wanted.end` bytes. The selection stops at the end of a
+    /// month if it has at least `wanted.start` bytes by then. Returns `None` if it has fewer and
+    /// could still grow.
     fn leaving_of(
         &self,
         grain: Grain,
         late: bool,
         wanted: Range<u64>,
         before_ms: Option<i64>,
-    ) -> (Leaving, u64) {
-        let mut leaving = Leaving { grain, partitions: Vec::new(), blocks: Vec::new() };
+    ) -> Option<Leaving> {
+        let mut leaving = Leaving::new(grain);
         let mut taken = 0;
         let left_ms = self
             .history
@@ -142,29 +142,14 @@ impl WindowStore {
             {
                 break;
             }
-            let sizes = partition.blocks.iter().map(|stored| stored.block.bytes().len() as u64);
-            let fits = |bytes: &u64| {
-                let fits = taken == 0 || taken + bytes <= LEAVING_BYTES_MAX;
-                taken += if fits { *bytes } else { 0 };
-                fits
-            };
-            let blocks = sizes.take_while(fits).count();
-            if blocks == 0 {
-                break;
-            }
-            leaving.partitions.push(LeavingBlocks {
-                start_ms,
-                blocks: blocks as u32,
-                digest: partition.fingerprint(blocks),
-            });
-            leaving
-                .blocks
-                .extend(partition.blocks[..blocks].iter().map(|stored| stored.block.clone()));
+            let blocks = leaving.take(start_ms, partition, &mut taken, false);
             if blocks < partition.blocks.len() {
-                break;
+                // The next block does not fit, so waiting would not make the selection any larger.
+                return Some(leaving);
             }
         }
-        (leaving, taken)
+        (taken >= wanted.start || leaving.partitions.len() >= LEAVING_PARTITIONS_MAX)
+            .then_some(leaving)
     }
 
     /// Start of the oldest window of a grain in blocks and history files, UTC milliseconds.
@@ -190,14 +175,60 @@ impl WindowStore {
     }
 }
 
-fn bytes_of(partition: &Partition) -> u64 {
-    partition.blocks.iter().map(|stored| stored.block.bytes().len() as u64).sum()
+pub(super) fn bytes_of(blocks: &[Stored]) -> u64 {
+    blocks.iter().map(|stored| stored.block.bytes().len() as u64).sum()
 }
 
 impl Leaving {
+    pub(super) fn new(grain: Grain) -> Self {
+        Self::copy_of(grain, Vec::new())
+    }
+
     /// A selection of blocks that are copied and stay in memory.
     pub(in crate::windows) fn copy_of(grain: Grain, blocks: Vec<Arc<Block>>) -> Self {
         Self { grain, partitions: Vec::new(), blocks }
+    }
+
+    /// Adds the first blocks of a partition, as far as they are rolled up and fit, and returns
+    /// their number. `taken` is the size of the selection, in bytes.
+    pub(super) fn take(
+        &mut self,
+        start_ms: i64,
+        partition: &Partition,
+        taken: &mut u64,
+        is_early: bool,
+    ) -> usize {
+        let mut blocks = 0;
+        for stored in partition.rolled_up_first() {
+            let bytes = stored.block.bytes().len() as u64;
+            if *taken > 0 && *taken + bytes > LEAVING_BYTES_MAX {
+                break;
+            }
+            self.blocks.push(stored.block.clone());
+            (*taken, blocks) = (*taken + bytes, blocks + 1);
+        }
+        if blocks > 0 {
+            let digest = partition.fingerprint(blocks);
+            let blocks = blocks as u32;
+            self.partitions.push(LeavingBlocks { start_ms, blocks, digest, is_early });
+        }
+        blocks
+    }
+
+    /// Keeps only the first half of the blocks. Returns `false` if there is just one.
+    pub fn halve(&mut self) -> bool {
+        if self.blocks.len() < 2 {
+            return false;
+        }
+        self.blocks.truncate(self.blocks.len() / 2);
+        let mut rest = self.blocks.as_slice();
+        self.partitions.retain_mut(|of| {
+            let (own, later) = rest.split_at(rest.len().min(of.blocks as usize));
+            rest = later;
+            (of.blocks, of.digest) = (own.len() as u32, fingerprint(own.iter()));
+            !own.is_empty()
+        });
+        true
     }
 
     /// The log command that replaces the blocks by these files.

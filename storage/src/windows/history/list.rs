@@ -2,9 +2,10 @@
 //! for its status many times a second, under its lock.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use super::KeptFile;
+use crate::files::FileRef;
 use crate::windows::HistoryStats;
 
 /// Clones share the list until one of them changes. Any mutable access discards the totals.
@@ -57,6 +58,30 @@ impl<'a> IntoIterator for &'a mut FileList {
 
     fn into_iter(self) -> Self::IntoIter {
         self.iter_mut()
+    }
+}
+
+/// A file of a snapshot that lists some consecutive history files.
+pub struct SavedList {
+    pub file: FileRef,
+    /// An entry is only changed by `Arc::make_mut`, which gives it a new address while these
+    /// pointers exist. They are weak so that they do not keep deleted files readable.
+    entries: Vec<Weak<KeptFile>>,
+}
+
+impl SavedList {
+    pub fn new(file: FileRef, entries: &[Arc<KeptFile>]) -> Self {
+        Self { file, entries: entries.iter().map(Arc::downgrade).collect() }
+    }
+
+    /// The address of the first entry.
+    pub fn first(&self) -> Option<*const KeptFile> {
+        self.entries.first().map(Weak::as_ptr)
+    }
+
+    /// Whether it lists exactly these entries, and none of them has changed since.
+    pub fn is_of(&self, entries: &[Arc<KeptFile>]) -> bool {
+        self.entries.iter().map(Weak::as_ptr).eq(entries.iter().map(Arc::as_ptr))
     }
 }
 

@@ -11,8 +11,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use crate::checksum;
 use crate::windows::{
-    EXPIRED_LATE_PARTITIONS, TICK_MERGE_BYTES_MAX, WindowStore, partition_span_ms,
-    partition_start_ms,
+    TICK_MERGE_BYTES_MAX, WindowStore, dropped_before_ms, partition_span_ms, partition_start_ms,
 };
 
 /// Minute and hour windows are deleted a day at a time, so that few log entries are needed.
@@ -111,15 +110,13 @@ impl WindowStore {
     }
 
     /// Returns the time before which the windows of a metric with a retention of `kept_ms` should
-    /// now be deleted, or `None` if that is not worth a log entry. Deletion is delayed in the same
-    /// way as for the general retention.
+    /// now be deleted, or `None` if that is not worth a log entry. Deletion is delayed by a
+    /// partition, or a day at most, so that a query that was planned just before still finds them.
     pub fn expires_before_ms(&self, of: &OfMetric, grain: Grain, kept_ms: u64) -> Option<i64> {
         let span_ms = partition_span_ms(grain);
         let before_ms = partition_start_ms(
             grain,
-            self.log_time_ms
-                .saturating_sub_unsigned(kept_ms)
-                .saturating_sub(EXPIRED_LATE_PARTITIONS * span_ms),
+            self.log_time_ms.saturating_sub_unsigned(kept_ms).saturating_sub(span_ms.min(DAY_MS)),
         );
         let gone_ms = self.history.own_gone.before_ms(of, grain);
         gone_ms
@@ -164,6 +161,27 @@ impl WindowStore {
         });
         let gone = Arc::make_mut(&mut self.history.own_gone);
         metrics.iter().for_each(|of| gone.raise(of, grain, before_ms));
+    }
+
+    /// A history file, among those that `can_read` accepts, that begins with days whose windows are
+    /// no longer in blocks because of the general retention. Also returns the end of these days.
+    ///
+    /// A file may span a month, and is only dropped when all of it has expired. The returned time
+    /// advances by whole days, so a file is rewritten at most once a day. One that has a storage
+    /// class never is, because each of its versions would be billed for months.
+    pub fn file_to_trim(
+        &self,
+        can_read: impl Fn(&str) -> bool,
+    ) -> Option<(&Arc<super::KeptFile>, i64)> {
+        let borders_ms = Grain::ALL.map(|grain| {
+            let dropped_ms = dropped_before_ms(grain, self.expired_before_ms(grain)?);
+            Some(Grain::Day.floor(dropped_ms.max(i64::MIN / 2)))
+        });
+        self.history.files.iter().find_map(|kept| {
+            let border_ms = borders_ms[kept.file.grain as usize]?;
+            let is_due = kept.file.from_ms < border_ms && kept.is_whole() && kept.class().is_none();
+            (is_due && can_read(&kept.file.name)).then_some((kept, border_ms))
+        })
     }
 
     /// The first history file that has to be rewritten. Files with superseded windows come before

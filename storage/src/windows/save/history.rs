@@ -1,6 +1,7 @@
-//! History files in a snapshot. The manifest lists all of them, and each one that is not in the
-//! object store is a file of the snapshot.
+//! History files in a snapshot. The manifest lists all of them, or names [`lists`] that do. Each
+//! one that is not in the object store is a file of the snapshot.
 
+mod lists;
 #[cfg(test)]
 mod tests;
 
@@ -10,9 +11,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::history::HistoryFile;
 
+use self::lists::ListRef;
 use super::WindowsSave;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::windows::history::{Content, History, KeptFile, OwnGone, Superseded};
+use crate::windows::history::{Content, History, KeptFile, OwnGone, SavedList, Superseded};
 use crate::{StorageError, checksum};
 
 /// History files in the manifest; see [`crate::windows::history`].
@@ -20,7 +22,10 @@ use crate::{StorageError, checksum};
 pub struct HistoryManifest {
     /// Number of history changes (moves) applied so far.
     pub number: u64,
+    /// Empty if there are lists, until [`Self::read_lists`] has read them.
     pub files: Vec<HistoryRef>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lists: Vec<ListRef>,
     #[serde(default, rename = "given_up")]
     pub evicted: u64,
     #[serde(default, skip_serializing_if = "OwnGone::is_empty")]
@@ -43,6 +48,45 @@ pub struct HistoryRef {
     pub superseded: Vec<u32>,
 }
 
+/// Entries of history files, with the superseded windows that they refer to by position.
+#[derive(Default, Serialize, Deserialize)]
+struct Entries {
+    files: Vec<HistoryRef>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    superseded: Vec<Arc<Superseded>>,
+}
+
+impl Entries {
+    fn of<'a>(
+        files: impl Iterator<Item = &'a Arc<KeptFile>>,
+        left: &BTreeMap<String, Content>,
+    ) -> Self {
+        let mut superseded: Vec<Arc<Superseded>> = Vec::new();
+        let mut place_of = |of: &Arc<Superseded>| {
+            let known = superseded.iter().position(|known| Arc::ptr_eq(known, of));
+            known.unwrap_or_else(|| {
+                superseded.push(of.clone());
+                superseded.len() - 1
+            }) as u32
+        };
+        let files = files.map(|kept| HistoryRef {
+            file: kept.file.clone(),
+            here: here(kept, left).cloned(),
+            class: kept.class().map(str::to_owned),
+            superseded: kept.superseded.iter().map(&mut place_of).collect(),
+        });
+        Self { files: files.collect(), superseded }
+    }
+}
+
+/// The snapshot file with the content of a history file. `left` has those that were just written.
+fn here<'a>(kept: &'a KeptFile, left: &'a BTreeMap<String, Content>) -> Option<&'a FileRef> {
+    match left.get(&kept.file.name).unwrap_or(&kept.content) {
+        Content::Saved(here) => Some(here.file()),
+        Content::New(_) | Content::Stored(_) => None,
+    }
+}
+
 impl HistoryManifest {
     /// Whether nothing was ever moved to history. Older builds write no such section.
     pub fn is_none(&self) -> bool {
@@ -51,8 +95,11 @@ impl HistoryManifest {
 }
 
 /// The files are not opened here, so one that cannot be read does not stop the shard from counting.
-pub(super) fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFiles) -> History {
-    let HistoryManifest { number, files: refs, evicted, own_gone, superseded: all } = manifest;
+pub(super) fn load_history(
+    manifest: &HistoryManifest,
+    files: &dyn ImmutableFiles,
+) -> Result<History, StorageError> {
+    let HistoryManifest { number, files: refs, evicted, own_gone, superseded: all, .. } = manifest;
     let kept = |HistoryRef { file, here, class, superseded }: &HistoryRef| {
         let content = match here {
             Some(here) => Content::Saved(files.on_demand(here)),
@@ -62,15 +109,18 @@ pub(super) fn load_history(manifest: &HistoryManifest, files: &dyn ImmutableFile
             superseded.iter().filter_map(|place| all.get(*place as usize)).cloned().collect();
         Arc::new(KeptFile { file: file.clone(), content, superseded })
     };
-    let (raw, files): (Vec<_>, Vec<_>) = refs.iter().map(kept).partition(|kept| kept.file.is_raw());
-    History {
+    let kept: Vec<_> = refs.iter().map(kept).collect();
+    let saved_lists = manifest.saved_lists(&kept)?.into();
+    let (raw, files): (Vec<_>, Vec<_>) = kept.into_iter().partition(|kept| kept.file.is_raw());
+    Ok(History {
         number: *number,
         files: files.into(),
         raw: raw.into(),
         evicted: *evicted,
         own_gone: own_gone.clone().into(),
+        saved_lists,
         ..History::default()
-    }
+    })
 }
 
 impl History {
@@ -89,8 +139,14 @@ impl History {
         Ok(left)
     }
 
-    /// Reads the files that [`Self::write`] wrote from the disk from now on.
-    pub(super) fn mark_saved(&mut self, left: &BTreeMap<String, Content>) {
+    /// Reads the files that [`Self::write`] wrote from the disk from now on, and keeps the lists
+    /// for the next snapshot.
+    pub(super) fn mark_saved(
+        &mut self,
+        left: &BTreeMap<String, Content>,
+        lists: &Arc<Vec<Arc<SavedList>>>,
+    ) {
+        self.saved_lists = lists.clone();
         if left.is_empty() {
             return;
         }
@@ -117,37 +173,22 @@ impl History {
         left.chain((self.number > 0).then_some(self.number))
     }
 
-    pub(super) fn manifest(&self, left: &BTreeMap<String, Content>) -> HistoryManifest {
-        let mut superseded: Vec<Arc<Superseded>> = Vec::new();
-        let mut place_of = |of: &Arc<Superseded>| {
-            let known = superseded.iter().position(|known| Arc::ptr_eq(known, of));
-            known.unwrap_or_else(|| {
-                superseded.push(of.clone());
-                superseded.len() - 1
-            }) as u32
-        };
-        let kept = self.all().map(|kept| {
-            let here = match left.get(&kept.file.name).unwrap_or(&kept.content) {
-                Content::Saved(here) => Some(here.file().clone()),
-                Content::New(_) | Content::Stored(_) => None,
-            };
-            let superseded = kept.superseded.iter().map(&mut place_of).collect();
-            HistoryRef {
-                file: kept.file.clone(),
-                here,
-                class: kept.class().map(str::to_owned),
-                superseded,
-            }
-        });
-        let kept: Vec<HistoryRef> = kept.collect();
+    /// The names of the snapshot files that hold the content of history files.
+    pub(super) fn names_here(&self, left: &BTreeMap<String, Content>) -> Vec<String> {
+        self.all().filter_map(|kept| Some(here(kept, left)?.name.clone())).collect()
+    }
+
+    /// Without `lists`, the manifest has the entries itself.
+    pub(super) fn manifest(
+        &self,
+        left: &BTreeMap<String, Content>,
+        lists: Vec<ListRef>,
+    ) -> HistoryManifest {
+        let Entries { files, superseded } =
+            if lists.is_empty() { Entries::of(self.all(), left) } else { Entries::default() };
         let History { number, evicted, ref own_gone, .. } = *self;
-        HistoryManifest {
-            number,
-            files: kept,
-            evicted,
-            own_gone: OwnGone::clone(own_gone),
-            superseded,
-        }
+        let own_gone = OwnGone::clone(own_gone);
+        HistoryManifest { number, files, lists, evicted, own_gone, superseded }
     }
 }
 

@@ -1,12 +1,17 @@
-//! Checks the data directory and the configuration before anything is opened.
+//! Checks the data directory, the configuration and the clock before a node changes any data.
 
 use tallymesh_cluster::meta::group::machine::MetaMachine;
 use tallymesh_cluster::{NodeOptions, StartError};
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::limits::SHARDS_MAX;
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_replica::local::log_dir;
+use tallymesh_replica::shard::ShardParts;
 
 use super::cluster_file::ClusterFile;
+
+/// A start after a longer downtime than this is logged as a warning.
+const USUAL_DOWNTIME_MS_MAX: u64 = 3 * DAY_MS as u64;
 
 /// Checks the number of shards, and that the log exists.
 ///
@@ -77,4 +82,38 @@ pub fn check_alone(options: &NodeOptions) -> Result<(), StartError> {
         members.len(),
         members.join(", ")
     )))
+}
+
+/// Checks the clock of a node without peers against the log time of its shards. The next entry
+/// makes them follow the clock for good, and delete whatever has expired by then.
+///
+/// # Errors
+/// The clock is further ahead than the node may have been stopped for.
+pub fn check_clock(options: &NodeOptions, shards: &[&ShardParts]) -> Result<(), StartError> {
+    // Shards without events have nothing to lose, and their time stands still.
+    let times_ms = shards.iter().filter_map(|shard| {
+        let applied = shard.state.read();
+        (applied.state.counters().events > 0).then_some(applied.state.log_time_ms())
+    });
+    let Some(last_ms) = times_ms.max() else { return Ok(()) };
+    let now_ms = options.clock.wall_ms();
+    let downtime_ms = u64::try_from(now_ms.saturating_sub(last_ms)).unwrap_or(0);
+    let (now, last_ran) = (rfc3339(now_ms), rfc3339(last_ms));
+    if options.downtime_ms_max.is_some_and(|ms_max| downtime_ms > ms_max) {
+        return Err(StartError::Invalid(format!(
+            "the clock shows {now}, but this node last ran at {last_ran}, which is longer ago \
+             than node.downtime_max: correct the clock or, if it is right, start once with --set \
+             node.downtime_max=forever, which deletes all that has expired since"
+        )));
+    }
+    if downtime_ms > USUAL_DOWNTIME_MS_MAX {
+        tracing::warn!(
+            now,
+            last_ran,
+            "by its clock, this node was stopped for {} days: all that has expired since is \
+             deleted. With a lower node.downtime_max it would have refused to start",
+            downtime_ms / DAY_MS as u64
+        );
+    }
+    Ok(())
 }

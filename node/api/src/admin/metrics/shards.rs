@@ -8,7 +8,7 @@ const SHARD_UP: &str = "tallymesh_shard_up";
 
 type ShardGauge = (&'static str, Kind, &'static str, fn(&ShardStatus) -> f64);
 
-const SHARD_GAUGES: [ShardGauge; 38] = [
+const SHARD_GAUGES: [ShardGauge; 39] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
@@ -156,6 +156,13 @@ const SHARD_GAUGES: [ShardGauge; 38] = [
         "Size of open rows and blocks of windows, including memory-mapped ones, but not Parquet \
      files.",
         |s| s.window_bytes as f64,
+    ),
+    (
+        "tallymesh_shard_window_staying_bytes",
+        Kind::Gauge,
+        "The part of the windows in memory that cannot move to Parquet files yet, whatever \
+         `lake.hot` says: mostly the minutes of the current hour.",
+        |s| s.history.staying_bytes as f64,
     ),
     ("tallymesh_shard_totals_bytes", Kind::Gauge, "Memory of totals that speed up queries.", |s| {
         s.totals_bytes as f64

@@ -107,5 +107,7 @@ mod tests {
             "{text}"
         );
         assert!(text.ends_with("it cannot be written to at the moment: 403 Forbidden\n"), "{text}");
+        let trouble = "history cannot be written to s3://bucket: 403 Forbidden".to_owned();
+        assert!(cluster.troubles().contains(&trouble), "--check fails");
     }
 }

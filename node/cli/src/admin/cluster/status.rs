@@ -43,8 +43,8 @@ pub struct StatusArgs {
         requires = "watch"
     )]
     interval: u64,
-    /// Fail with an explanation unless all nodes are ready and every shard has a leader and all its
-    /// replicas
+    /// Fail with an explanation unless all nodes are ready, every shard has a leader and all its
+    /// replicas, and the node that answers can write to the history store
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]

@@ -395,6 +395,9 @@ impl Cluster {
                     .to_owned(),
             );
         }
+        if let Some(Store { place, failure: Some(why), .. }) = &self.history_store {
+            troubles.push(format!("history cannot be written to {place}: {why}"));
+        }
         troubles
     }
 

@@ -158,9 +158,10 @@ pub fn plan(held: &Held, wanted: Vec<Wanted>, prune: bool) -> Change {
     }
     for other in definitions.iter().filter(|known| !named.contains(&known.name)) {
         if prune {
-            change
-                .changes
-                .push(format!("`{}`: removed; its counts can no longer be queried", other.name));
+            change.changes.push(format!(
+                "`{}`: removed; its counts are kept, and return if the name is defined again",
+                other.name
+            ));
             change.words.push((other.name.clone(), Words::default()));
         } else {
             change.unmentioned.push(format!(

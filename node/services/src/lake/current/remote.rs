@@ -21,6 +21,8 @@ const SENT_WITHIN: Duration = Duration::from_secs(30);
 /// connections, and is refused when too much is queued on them.
 const SENT_BYTES_MAX: u64 = 4 << 20;
 pub const REMOTE_READS_MAX: usize = 4;
+/// Maximum number of files that one answer lists, with about 300 bytes each.
+const LISTED_FILES_MAX: usize = 10_000;
 /// Maximum time for which files are lent.
 const LENT_TIME_MAX: Duration = Duration::from_secs(3_600);
 
@@ -29,7 +31,17 @@ const LENT_TIME_MAX: Duration = Duration::from_secs(3_600);
 #[serde(rename_all = "snake_case")]
 enum PartRequest {
     /// Answered with a [`Part`].
-    Part { tenant: String, table: String, shard: u16, time_ms: u64 },
+    Part {
+        tenant: String,
+        table: String,
+        shard: u16,
+        time_ms: u64,
+        /// Whether the sender asks for further files. Older builds expect all in the first answer.
+        #[serde(default)]
+        in_pages: bool,
+    },
+    /// Answered with a [`Part`] that lists the files from this position on.
+    More { loan: u64, from: usize },
     /// Answered with the bytes themselves.
     Read { loan: u64, name: String, from: u64, to: u64 },
 }
@@ -39,6 +51,25 @@ struct Part {
     loan: u64,
     files: Vec<HistoryFile>,
     watermark_ms: Option<i64>,
+    /// Whether the loan has more files after these.
+    #[serde(default)]
+    has_more: bool,
+}
+
+impl Part {
+    /// Encodes at most `files_max` files of a loan, from a position on.
+    fn page(
+        loan: u64,
+        found: &TableSnapshot,
+        from: usize,
+        files_max: usize,
+    ) -> Result<Bytes, String> {
+        let mut rest = found.files.iter().skip(from);
+        let files = rest.by_ref().take(files_max).map(|(file, _)| file.clone()).collect();
+        let has_more = rest.next().is_some();
+        let part = Self { loan, files, watermark_ms: found.watermark_ms, has_more };
+        serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
+    }
 }
 
 /// A lease on files that another node is reading.
@@ -61,20 +92,36 @@ impl Current {
             table: name.table().to_owned(),
             shard: shard.0,
             time_ms: left.as_millis() as u64,
+            in_pages: true,
         };
-        let answer = self
-            .router
-            .ask_for_tables(member, serde_json::to_string(&asked).unwrap_or_default(), left)
-            .await;
-        let answer = answer
-            .map_err(|why| format!("a node with shard {shard} does not share its files: {why}"))?;
-        let Part { loan, files, watermark_ms } =
-            serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+        let Part { loan, mut files, watermark_ms, mut has_more } =
+            self.ask_for_part(member, shard, &asked, until).await?;
+        while has_more {
+            let asked = PartRequest::More { loan, from: files.len() };
+            let more = self.ask_for_part(member, shard, &asked, until).await?;
+            files.extend(more.files);
+            has_more = more.has_more;
+        }
         let there = |file: HistoryFile| {
             let source = FileSource::Remote { member, loan, name: file.name.clone() };
             (file, source)
         };
         Ok(TableSnapshot::of_shard(files.into_iter().map(there).collect(), watermark_ms))
+    }
+
+    async fn ask_for_part(
+        &self,
+        member: u64,
+        shard: ShardId,
+        asked: &PartRequest,
+        until: Instant,
+    ) -> Result<Part, String> {
+        let left = until.saturating_duration_since(Instant::now());
+        let asked = serde_json::to_string(asked).unwrap_or_default();
+        let answer = self.router.ask_for_tables(member, asked, left).await;
+        let answer = answer
+            .map_err(|why| format!("a node with shard {shard} does not share its files: {why}"))?;
+        serde_json::from_slice(&answer).map_err(|error| error.to_string())
     }
 
     pub(super) async fn read_remote(
@@ -110,6 +157,7 @@ impl Current {
         table: &str,
         shard: ShardId,
         time: Duration,
+        files_max: usize,
     ) -> Result<Bytes, String> {
         let name = TableName::new(&Tenant::new(tenant), table)
             .ok_or_else(|| format!("there is no table {table}"))?;
@@ -118,10 +166,9 @@ impl Current {
         let found =
             self.local_shard(&name, shard, since, until).await.map_err(|problem| problem.detail)?;
         let loan = self.next();
-        let files = found.files.iter().map(|(file, _)| file.clone()).collect();
-        let part = Part { loan, files, watermark_ms: found.watermark_ms };
+        let part = Part::page(loan, &found, 0, files_max);
         self.loans.lock().insert(loan, Loan { until, found });
-        serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
+        part
     }
 
     /// Returns the files of the given loans as one snapshot.
@@ -147,8 +194,14 @@ impl Current {
     /// Why the files cannot be leased or read.
     pub async fn answer(&self, asked: &str) -> Result<Bytes, String> {
         match serde_json::from_str(asked).map_err(|error| error.to_string())? {
-            PartRequest::Part { tenant, table, shard, time_ms } => {
-                self.lend(&tenant, &table, ShardId(shard), Duration::from_millis(time_ms)).await
+            PartRequest::Part { tenant, table, shard, time_ms, in_pages } => {
+                let files_max = if in_pages { LISTED_FILES_MAX } else { usize::MAX };
+                let time = Duration::from_millis(time_ms);
+                self.lend(&tenant, &table, ShardId(shard), time, files_max).await
+            }
+            PartRequest::More { loan, from } => {
+                let found = self.loan(loan)?;
+                Part::page(loan, &found, from, LISTED_FILES_MAX)
             }
             PartRequest::Read { loan, name, from, to } => {
                 let found = self.loan(loan)?;
@@ -157,5 +210,45 @@ impl Current {
                 self.read(source, from..to).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_protocol::time::Grain;
+
+    use super::*;
+
+    #[test]
+    fn the_files_of_a_loan_are_listed_in_pages_unless_the_other_build_is_older() {
+        let file = |events: u64| {
+            let file = HistoryFile {
+                tenant: "default".to_owned(),
+                grain: Grain::Day,
+                from_ms: 0,
+                to_ms: 1,
+                name: events.to_string(),
+                bytes: 1,
+                sha256: String::new(),
+                windows: 1,
+                events,
+                merges: 0,
+                arrived_ms: None,
+            };
+            (file, FileSource::Remote { member: 1, loan: 1, name: events.to_string() })
+        };
+        let found = TableSnapshot::of_shard((0..4).map(file).collect(), None);
+        let page = |from: usize| {
+            let bytes = Part::page(7, &found, from, 2).expect("encodes");
+            let part: Part = serde_json::from_slice(&bytes).expect("decodes");
+            (part.files.iter().map(|file| file.events).collect::<Vec<_>>(), part.has_more)
+        };
+        assert_eq!([page(0), page(2)], [(vec![0, 1], true), (vec![2, 3], false)]);
+
+        let asked = r#"{"part":{"tenant":"default","table":"events","shard":0,"time_ms":1}}"#;
+        let asked: PartRequest = serde_json::from_str(asked).expect("decodes");
+        assert!(matches!(asked, PartRequest::Part { in_pages: false, .. }));
+        let answer = r#"{"loan":7,"files":[],"watermark_ms":null}"#;
+        assert!(!serde_json::from_str::<Part>(answer).expect("decodes").has_more);
     }
 }

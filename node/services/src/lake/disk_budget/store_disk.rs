@@ -5,9 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::orphans::{Clearing, Orphans};
+use tallymesh_lake::orphans::{CLEARING_MS_MAX, Clearing, Orphans};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::time::Grain;
+use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::disk::Space;
 use tallymesh_storage::shard::ShardState;
@@ -15,11 +15,13 @@ use tallymesh_storage::shard::ShardState;
 use super::DiskBudget;
 use crate::lake::led;
 
-/// A time in which the disk is nearly full, and no further history is deleted.
+/// A time in which the disk is nearly full.
 pub(super) struct Shortage {
-    /// The times before which minutes, hours and raw events had been deleted when it began.
+    /// The times before which minutes, hours and raw events had been deleted at the last check.
     evicted_ms: [Option<i64>; 3],
     clearing: Clearing,
+    /// Whether the last check gave up waiting for sweeps.
+    is_overdue: bool,
 }
 
 impl DiskBudget {
@@ -35,21 +37,51 @@ impl DiskBudget {
         }
     }
 
-    /// Checks the disk of the store. Returns whether it is nearly full, and may have orphans from
-    /// before it was, or from the last time that any node had history deleted.
-    pub(super) fn awaits_sweep(&self, router: &ShardRouter, now_ms: i64) -> bool {
+    /// Records that an orphan of the shard could not be deleted.
+    pub fn note_stuck_orphans(&self, shard: ShardId) {
+        if let Some(shortage) = self.shortage.lock().as_mut() {
+            shortage.clearing.note_stuck(shard);
+        }
+    }
+
+    pub fn sweep_warning(&self) -> Option<String> {
+        let is_overdue = self.shortage.lock().as_ref().is_some_and(|shortage| shortage.is_overdue);
+        is_overdue.then(|| {
+            format!(
+                "the disk of lake.url is nearly full, and unused files there have not been deleted \
+                 within {} minutes; check that this node can list and delete files there, or make \
+                 room",
+                CLEARING_MS_MAX / MINUTE_MS
+            )
+        })
+    }
+
+    /// Checks the disk of the store. Returns `None` while it is nearly full and waits for the
+    /// deletion of orphans from before it was, or from the last time that any node had history
+    /// deleted. Otherwise returns the bytes of deleted history that sweeps have failed to free.
+    pub(super) fn unfreed_bytes(&self, router: &ShardRouter, now_ms: i64) -> Option<u64> {
         if !self.store_space().is_some_and(|space| self.is_short(space)) {
             *self.shortage.lock() = None;
-            return false;
+            return Some(0);
         }
-        let (agreed, led) = (router.agreed(), led(router));
+        let (agreed, led, shards) = (router.agreed(), led(router), router.status());
         let (windows, raw_ms) = (agreed.state().evicted, agreed.state().evicted_raw_ms);
         let evicted_ms = [windows.of(Grain::Minute), windows.of(Grain::Hour), raw_ms];
+        let running = shards.iter().filter(|shard| is_running(shard));
+        let stored: Vec<_> =
+            running.map(|shard| (ShardId(shard.shard), stored_of(shard))).collect();
         let mut shortage = self.shortage.lock();
-        shortage.take_if(|shortage| shortage.evicted_ms != evicted_ms);
-        let new = || Shortage { evicted_ms, clearing: Clearing::new(now_ms) };
-        let clearing = &shortage.get_or_insert_with(new).clearing;
-        !clearing.is_done(&led, usize::from(router.shards()), now_ms)
+        let new = || Shortage { evicted_ms, clearing: Clearing::new(now_ms), is_overdue: false };
+        let shortage = shortage.get_or_insert_with(new);
+        if std::mem::replace(&mut shortage.evicted_ms, evicted_ms) != evicted_ms {
+            shortage.clearing.begin_again(now_ms);
+        }
+        let unfreed = shortage.clearing.check(&led, usize::from(router.shards()), &stored, now_ms);
+        // The warning stays during the wait after the next step.
+        if unfreed.is_some() {
+            shortage.is_overdue = shortage.clearing.is_overdue(&led);
+        }
+        unfreed
     }
 
     pub(super) fn store_space(&self) -> Option<Space> {
@@ -80,10 +112,9 @@ pub fn has_evicted(router: &ShardRouter) -> impl FnOnce(&ShardState) -> bool + S
     }
 }
 
-/// Whether [`has_evicted`] holds for the replicas on this node that follow another.
-pub(super) fn followers_have_evicted(router: &ShardRouter, shards: &[ShardStatus]) -> bool {
-    let mut followers = shards.iter().filter(|shard| is_running(shard) && !shard.leads);
-    followers.all(|shard| {
+/// Whether [`has_evicted`] holds for all replicas on this node.
+pub(super) fn replicas_have_evicted(router: &ShardRouter, shards: &[ShardStatus]) -> bool {
+    shards.iter().filter(|shard| is_running(shard)).all(|shard| {
         router.local().glance(ShardId(shard.shard), has_evicted(router)) != Some(false)
     })
 }
@@ -92,15 +123,15 @@ fn is_running(shard: &ShardStatus) -> bool {
     shard.is_open && shard.stopped.is_none()
 }
 
+fn stored_of(shard: &ShardStatus) -> u64 {
+    shard.history.stored.bytes + shard.history.raw_stored.bytes
+}
+
 /// Bytes that all shards have in the store. Shards differ greatly in size, and too high a guess
 /// deletes history for good. So each shard that this node lacks counts like the smallest that it
 /// has, or like their average if the disk `is_full`, and never for more than is in use there.
 pub(super) fn stored_bytes(shards: &[ShardStatus], space: Space, is_full: bool) -> u64 {
-    let sizes: Vec<u64> = shards
-        .iter()
-        .filter(|shard| is_running(shard))
-        .map(|shard| shard.history.stored.bytes + shard.history.raw_stored.bytes)
-        .collect();
+    let sizes: Vec<u64> = shards.iter().filter(|shard| is_running(shard)).map(stored_of).collect();
     let Some(smallest) = sizes.iter().copied().min() else { return 0 };
     let known: u64 = sizes.iter().sum();
     let each = if is_full { known / sizes.len() as u64 } else { smallest };

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::{PublishError, PublisherState, Tables};
 use crate::config::tables::TableName;
 use crate::lake::low_priority::at_low_priority;
-use crate::lake::{SHARD_TIMEOUT, columns, each_tenant};
+use crate::lake::{SHARD_TIMEOUT, columns, name_dimensions};
 
 /// If writing takes longer than this, the publisher pauses for an equal time to leave the CPU to
 /// other work, unless a client is waiting.
@@ -46,7 +46,7 @@ impl Tables {
             self.router.look_here(shard, until, move |state| state.held(of)).await
         };
         let mut held = looked.map_err(|problem| problem.detail)?;
-        each_tenant(&self.router, |tenant, definitions| held.defined_by(tenant, definitions));
+        name_dimensions(&self.router, &mut held.dimensions);
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             // Until the files are rewritten, clients would read the replaced windows as well.

@@ -20,6 +20,7 @@ use tallymesh_protocol::hash::ShardId;
 
 use super::{ASKED_MS, PublishError, Published, PublisherState, TableState, Tables};
 use crate::config::tables::TableName;
+use crate::pause;
 
 pub const FOLDER: &str = "_tables";
 const ASKED: &str = "asked";
@@ -28,7 +29,7 @@ const CURRENT: &str = "current";
 const EXCHANGE_EVERY_MS: i64 = 15_000;
 /// A part with at most this many files is written whole. A larger one gets a new list when more
 /// files than this have changed.
-const PART_FILES_MAX: usize = 500;
+pub(super) const PART_FILES_MAX: usize = 500;
 /// A list of files is used for this long. No snapshot needs it, so the sweep deletes it when it is
 /// twice as old.
 const LIST_USED_MS: i64 = SNAPSHOTS_KEPT_MS;
@@ -113,7 +114,8 @@ impl Tables {
                 tracing::debug!("cannot notify other nodes that table {name} is in use: {why}");
             }
         }
-        if now_ms.saturating_sub(self.exchanged_ms.load(Ordering::Relaxed)) < EXCHANGE_EVERY_MS {
+        let next_ms = self.exchanged_ms.load(Ordering::Relaxed).saturating_add(EXCHANGE_EVERY_MS);
+        if pause::lasts(next_ms, EXCHANGE_EVERY_MS, now_ms) {
             return;
         }
         self.exchanged_ms.store(now_ms, Ordering::Relaxed);
@@ -186,18 +188,19 @@ impl Tables {
         Ok(SubmittedChanges { at_ms, list: place, changes })
     }
 
+    /// Reads another node's part, with the time at which it was gathered, UTC milliseconds.
     pub(super) async fn submitted_part(
         &self,
         work: &mut PublisherState,
         name: &TableName,
         shard: ShardId,
         now_ms: i64,
-    ) -> Result<ShardPart, PublishError> {
+    ) -> Result<(ShardPart, i64), PublishError> {
         let late = || old(name, &format!("shard {shard}"));
         let text = self.place.read(&place_of(name, &part_of(shard))).await?.ok_or_else(late)?;
         if let Ok(SubmittedPart { at_ms, part }) = serde_json::from_slice(&text) {
             let is_recent = self.is_recent(shard, at_ms, now_ms).await?;
-            return is_recent.then_some(part).ok_or_else(late);
+            return is_recent.then_some((part, at_ms)).ok_or_else(late);
         }
         let submitted: SubmittedChanges = serde_json::from_slice(&text).map_err(|_| late())?;
         if !self.is_recent(shard, submitted.at_ms, now_ms).await? {
@@ -213,7 +216,7 @@ impl Tables {
         };
         let part = submitted.changes.apply(&list.files);
         work.lists.insert(key, list);
-        Ok(part)
+        Ok((part, submitted.at_ms))
     }
 
     /// Announces a published table to the catalogues of other nodes.
@@ -283,8 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_an_older_build_names_no_combiner() {
+    fn a_table_of_an_older_build_names_neither_a_combiner_nor_its_oldest_part() {
         let text = r#"{"location":"","metadata":{},"files":0,"rows":0,"checked_ms":0}"#;
-        assert_eq!(serde_json::from_str::<Published>(text).unwrap().combiner, None);
+        let published: Published = serde_json::from_str(text).unwrap();
+        assert_eq!((published.combiner, published.oldest_part_ms), (None, None));
     }
 }

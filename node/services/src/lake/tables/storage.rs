@@ -60,6 +60,20 @@ impl TableStorage {
         }
     }
 
+    /// Checks the store. If it is not the right one, returns the reason, and forgets what was
+    /// uploaded: the last files may have gone to the wrong one.
+    pub async fn check(&self, router: &ShardRouter) -> Result<Option<String>, String> {
+        if !self.history.sees_store(router).await? {
+            self.put.lock().clear();
+        }
+        Ok(self.history.presence.failure())
+    }
+
+    /// Fails if the store was not the right one at the last check.
+    fn may_change(&self) -> Result<(), String> {
+        self.history.presence.failure().map_or(Ok(()), Err)
+    }
+
     /// Makes files of history available to clients.
     pub async fn publish_files(
         &self,
@@ -90,9 +104,9 @@ impl TableStorage {
         let name = &kept.file.name;
         if let Some(store) = &self.history.store {
             if !kept.is_stored() && !self.put.lock().contains(name) {
-                store
-                    .put(&kept.file, self.history.whole_content(router, kept).await?, None)
-                    .await?;
+                self.may_change()?;
+                let content = self.history.content_to_upload(router, kept).await?;
+                store.put(&kept.file, content, None).await?;
                 let mut put = self.put.lock();
                 if put.len() >= PUT_MAX {
                     put.clear();
@@ -123,6 +137,7 @@ impl TableStorage {
     /// the last write wins.
     pub async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), String> {
         if let Some(store) = &self.history.store {
+            self.may_change()?;
             return store.write(name, bytes.into()).await;
         }
         let target = folder(&self.data_dir).join(name);
@@ -185,6 +200,7 @@ impl TableStorage {
     /// Deletes a file. A missing file is not an error.
     pub async fn delete(&self, name: &str) -> Result<(), String> {
         if let Some(store) = &self.history.store {
+            self.may_change()?;
             return store.delete(name).await;
         }
         let path = folder(&self.data_dir).join(name);

@@ -45,7 +45,8 @@ impl Sweeper {
 
 impl Tables {
     pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &PublisherState) {
-        let now_ms = self.router.clock().wall_ms();
+        // A jump of the wall clock must not delete files that clients are reading.
+        let now_ms = self.router.clock().monotonic().as_millis() as i64;
         if self.is_shared() && !led(&self.router).contains(&ShardId(0)) {
             // The node that publishes now may go on using files that this one did not need.
             sweeper.unneeded.clear();
@@ -60,7 +61,7 @@ impl Tables {
         }
     }
 
-    async fn remove_unneeded(
+    pub(super) async fn remove_unneeded(
         &self,
         sweeper: &mut Sweeper,
         work: &PublisherState,

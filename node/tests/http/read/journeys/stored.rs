@@ -221,7 +221,7 @@ async fn rows_that_have_to_wait_are_told_of_and_are_in_a_backup_once() {
     let warnings = async |node: &TestNode| node.get("/health").await.body["warnings"].to_string();
     in_time("a warning", async {
         while !warnings(&node).await.contains("cannot be sent to the shards of their people") {
-            clock.advance(1_000);
+            clock.jump(1_000);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     })

@@ -352,11 +352,27 @@ async fn queries_of_sockets_are_limited_together_and_for_each_client() {
     );
 }
 
+/// Waits until this client may open so many more connections.
+async fn until_free(node: &TestNode, places: usize) {
+    let (clients, address) = (&node.node().app().clients, node.node().address().ip());
+    let take = || (0..places).map(|_| clients.connect(address)).collect::<Option<Vec<_>>>();
+    in_time("free places", async {
+        while take().is_none() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn sockets_of_one_client_are_limited_and_what_is_no_socket_is_told() {
     let node = TestNode::start_with(|c| c.clients.connections_max = 3).await;
     let open = async || Socket::open(&node, None).await;
-    let sockets = (open().await.expect("opens"), open().await.expect("opens"));
+    let first = open().await.expect("opens");
+    // The request that became a socket keeps its own place until a moment after the answer.
+    until_free(&node, 2).await;
+    let sockets = (first, open().await.expect("opens"));
+    until_free(&node, 1).await;
     // The HTTP request is the third connection; the socket would be the fourth.
     assert_eq!(refusal_to_open(&node, None).await.problem(), (429, "rate_limited"));
     drop(sockets);

@@ -143,6 +143,15 @@ async fn what_the_metric_engine_answers_is_what_files_say() {
     send(0..4_000).await;
     assert!(answer(node.request(Method::DELETE, "/v1/definitions/gone")).await.is_ok());
     send(4_000..6_000).await;
+    // The dimensions of a removed metric keep their names in files that are written afterwards.
+    let by_plan = async |metric: &str| {
+        let sql =
+            format!("select distinct plan from rollups_1d where metric = '{metric}' order by plan");
+        both(&node, &sql).await[1].body["rows"].clone()
+    };
+    let plans = by_plan("opens").await;
+    assert!(plans[0][0].is_string(), "{plans}");
+    assert_eq!(by_plan("gone").await, plans);
 
     let (mut random, mut counted) = (Random(7), 0);
     for _ in 0..QUESTIONS {

@@ -367,6 +367,19 @@ fn events_that_a_deletion_cannot_find_get_no_rows() {
     assert_eq!((found.since_ms, found.from_ms), (Some(BASE_MS + DAY_MS), BASE_MS + 3 * DAY_MS));
 }
 
+#[test]
+fn rows_that_begin_after_an_exception_was_removed_say_what_they_lack() {
+    let mut fleet = Fleet::new(1, &settings(None));
+    fleet.send(&[view(1, 0, "user1"), Happened { name: "beat", ..view(2, 1, "user1") }]);
+    fleet.keep_short(0, "beat", DAY_MS);
+    fleet.wait(2 * DAY_MS);
+    fleet.keep_short(0, "beat", 0);
+    fleet.configure(0, &settings(ON));
+    fleet.backfill_all();
+    fleet.deliver_all();
+    assert_eq!((stored(&fleet), fleet.find(&all()).since_ms), (1, Some(BASE_MS + DAY_MS)));
+}
+
 /// Events with their hour, name and user.
 struct HistoryFile(Vec<(i64, &'static str, &'static str)>);
 

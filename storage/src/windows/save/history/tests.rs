@@ -3,7 +3,7 @@ use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::*;
-use crate::disk::{PARTS_MAPPED_BYTES_ABOVE, RealDisk};
+use crate::disk::{Disk, PARTS_MAPPED_BYTES_ABOVE, RealDisk, SimDisk};
 use crate::files::ShardFiles;
 use crate::shard::{ShardOptions, ShardState};
 
@@ -81,6 +81,26 @@ fn a_history_file_is_mapped_only_while_it_is_read_and_outlives_its_deletion() {
     assert_eq!(mappings(), 0, "after the last holder");
 }
 
+/// A replica whose checksum differs from those of the others is rebuilt.
+#[test]
+fn a_lack_of_descriptors_does_not_change_the_checksum_but_a_lost_file_does() {
+    let disk = SimDisk::new();
+    let files = ShardFiles::open(Arc::new(disk.clone()), "/shard-0").expect("opens");
+    let mut state = ShardState::new(OPTIONS);
+    add(&mut state, "default/1d/0-1.parquet", b"1");
+    save(&mut state, &files);
+    let (kept, right) = (state.history_files()[0].clone(), state.save_plan().checksum_of_all());
+
+    disk.lack_descriptors(true);
+    assert_eq!((kept.content(), kept.is_excused()), (None, true));
+    assert_eq!(state.save_plan().checksum_of_all(), right);
+
+    disk.lack_descriptors(false);
+    disk.remove(&files.dir().join(kept.saved_as().expect("was saved"))).expect("removes");
+    assert_eq!((kept.content(), kept.is_excused()), (None, false));
+    assert_ne!(state.save_plan().checksum_of_all(), right);
+}
+
 #[test]
 fn totals_of_history_files_follow_every_change() {
     let mut state = ShardState::new(OPTIONS);
@@ -100,15 +120,4 @@ fn totals_of_history_files_follow_every_change() {
     apply(&mut state, Move::Rewrite { name: other.to_owned(), file: None }, &[]);
     assert_eq!(bytes(&state), (0, 1));
     assert_eq!(before.checksum(), checksum, "a copy does not change");
-}
-
-/// The documented limit on the files of a shard follows from this size.
-#[test]
-fn a_history_file_takes_about_390_bytes_of_the_manifest() {
-    let name = "default/events/data/month=2026-01/10-12345678-0123456789abcdef.parquet";
-    let file = HistoryFile { arrived_ms: Some(NOW_MS), ..file(name, 2_800_000) };
-    let here = FileRef { name: format!("rollups-{:016x}", 1), bytes: file.bytes, crc32: u32::MAX };
-    let entry = HistoryRef { file, here: Some(here), class: None, superseded: Vec::new() };
-    let bytes = serde_json::to_vec(&entry).expect("encodes").len();
-    assert!((380..=400).contains(&bytes), "{bytes} bytes");
 }

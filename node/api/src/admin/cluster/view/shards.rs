@@ -70,6 +70,10 @@ pub(super) struct ClusterShard {
 struct ClusterTiers {
     /// In memory, or in memory-mapped files.
     hot: ClusterTier,
+    /// The part of the hot windows that cannot move to files yet, whatever `lake.hot` says, in
+    /// bytes: mostly the minutes of the current hour.
+    #[schema(required = false)]
+    staying_bytes: u64,
     /// In Parquet files on the disks of all nodes with a replica.
     warm: ClusterTier,
     /// In Parquet files in the store at `lake.url`.
@@ -119,6 +123,7 @@ impl From<&ShardStatus> for ClusterTiers {
         };
         Self {
             hot,
+            staying_bytes: history.staying_bytes,
             warm: files(&history.here, &history.raw_here),
             cold: files(&history.stored, &history.raw_stored),
         }

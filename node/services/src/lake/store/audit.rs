@@ -1,19 +1,24 @@
 //! Checks that the store still has the files that shards have moved to it. Each shard's leader does
-//! this in an audit, which reports it as the layer `cold`.
+//! this in an audit, which reports it as the layer `cold`, and a backup does it for the files that
+//! it reads. Both put a lost file back if this node has it in its cache.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{Grain, rfc3339};
 use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
 
-use super::{History, look};
+use super::client::Store;
+use crate::lake::damage::is_whole;
+use crate::lake::{History, look};
 
 /// Maximum number of bytes per shard that an audit reads back, starting with the newest files: of
 /// windows, and as many again of raw events. For older files it only checks that they exist.
@@ -22,8 +27,51 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
                     the store. Restore the file from a copy of the bucket or an older version of \
                     the object: files are never changed once they are written.";
+const PUT_BACK: &str = "The file was put back from this node's cache, so nothing is lost. Check \
+                        who may delete or change objects in the store, such as a lifecycle rule.";
 
 impl History {
+    /// Reads a file that only the store has, for a backup. It is not added to the local cache. The
+    /// inner error means that this node has no way to get the file, however often it tries.
+    pub async fn stored(
+        &self,
+        router: &ShardRouter,
+        file: &HistoryFile,
+    ) -> Result<Result<Bytes, String>, String> {
+        let name = &file.name;
+        let Some(store) = &self.store else {
+            return Ok(Err(format!(
+                "{name} is in a store that is not configured on this node: set `lake.url` as on \
+                 the others"
+            )));
+        };
+        let why = match store.read(name).await? {
+            Some(bytes) if is_whole(file, &bytes) => return Ok(Ok(bytes)),
+            Some(_) => format!("{name} in {} is damaged", store.place()),
+            None => format!("{name} is missing in {}", store.place()),
+        };
+        // The copy serves the backup even if the store does not take it. If the file was deleted
+        // because its shard no longer needs it, a later sweep deletes it again.
+        Ok(self.put_back(store, router, file).await.map(|(copy, _)| copy).ok_or(why))
+    }
+
+    /// Like [`Store::put_back`], but only to the right store. With files from the cache, any other
+    /// one would pass for it from then on.
+    async fn put_back(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        file: &HistoryFile,
+    ) -> Option<(Bytes, Result<(), String>)> {
+        let copy = store.kept(file).filter(|bytes| is_whole(file, bytes))?;
+        let why = match self.sees_store(router).await {
+            Ok(true) => return store.put_back(file).await,
+            Ok(false) => "this node does not use the store, and /health says why".to_owned(),
+            Err(why) => why,
+        };
+        Some((copy, Err(why)))
+    }
+
     /// Compares the store with what the shard's log says, reading files with data of `period`
     /// (UTC milliseconds). `None` if the shard has no files in the store.
     pub async fn audit(
@@ -58,9 +106,9 @@ impl History {
             );
         };
         let named: BTreeSet<String> = stored.iter().map(|kept| kept.file.name.clone()).collect();
-        let is_named = |name: &str| named.contains(name);
-        let listed: BTreeSet<String> = match store.list_where(shard, &is_named, named.len()).await {
-            Ok(names) => names.into_iter().collect(),
+        let is_named = |_: ShardId, name: &str| named.contains(name);
+        let listed: BTreeSet<String> = match store.list_where(&is_named, named.len()).await {
+            Ok(names) => names.into_values().flatten().collect(),
             Err(why) => return unknown(why),
         };
         stored.sort_unstable_by_key(|kept| std::cmp::Reverse(kept.file.to_ms));
@@ -86,12 +134,19 @@ impl History {
             let is_right = match found {
                 Ok(Ok(())) => true,
                 Ok(Err(what)) => {
+                    let (what, advice) = match self.put_back(store, router, file).await {
+                        Some((_, Ok(()))) => (what, PUT_BACK),
+                        Some((_, Err(why))) => {
+                            (format!("{what}; the cached copy cannot be put back: {why}"), LOST)
+                        }
+                        None => (what, LOST),
+                    };
                     differences.push(Difference {
                         window: Some(rfc3339(file.from_ms)),
                         grain: (!file.is_raw()).then_some(file.grain),
                         expected: Some(file.events),
                         found: Some(0),
-                        ..Difference::of_all(Layer::Cold, what, LOST)
+                        ..Difference::of_all(Layer::Cold, what, advice)
                     });
                     false
                 }

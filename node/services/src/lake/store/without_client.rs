@@ -1,6 +1,7 @@
 //! Replaces the store in builds without the feature `lake`. History files are then stored only next
 //! to the shards, and the configuration refuses `lake.url`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -52,6 +53,10 @@ impl Store {
         match *self {}
     }
 
+    pub async fn put_back(&self, _: &HistoryFile) -> Option<(Bytes, Result<(), String>)> {
+        match *self {}
+    }
+
     pub async fn sign(&self, _: u64, _: u64) -> Result<Option<u64>, String> {
         match *self {}
     }
@@ -62,10 +67,9 @@ impl Store {
 
     pub async fn list_where(
         &self,
-        _: ShardId,
-        _: &(dyn Fn(&str) -> bool + Sync),
+        _: &(dyn Fn(ShardId, &str) -> bool + Sync),
         _: usize,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
         match *self {}
     }
 

@@ -1,0 +1,206 @@
+//! Deletes orphans: files in the store that their shard no longer refers to.
+//! [`tallymesh_lake::orphans`] decides when. A node runs one sweep at a time.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tallymesh_actors::ShardRouter;
+use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS};
+use tallymesh_protocol::hash::{ShardId, text_hash};
+use tallymesh_storage::shard::ShardState;
+
+use super::client::Store;
+use crate::lake::disk_budget::has_evicted;
+use crate::lake::{History, led, look};
+
+/// Maximum number of files that one sweep deletes. The next one follows at once.
+const SWEPT_FILES_MAX: usize = 4_096;
+/// Maximum number of requests to delete a file that run at once.
+const DELETIONS_MAX: usize = 16;
+
+/// What a node remembers from one sweep to the next.
+#[derive(Default)]
+pub struct Sweeps {
+    rounds: Mutex<Rounds>,
+    /// Lists of orphans that the store did not take. A full store takes none, and would stay full
+    /// if that kept orphans from becoming due.
+    unsaved: Mutex<BTreeMap<ShardId, Orphans>>,
+    /// Has a clone for each backup or replay that is reading files.
+    readers: Arc<()>,
+}
+
+impl Sweeps {
+    async fn load(&self, store: &Store, shard: ShardId) -> Result<Orphans, String> {
+        let unsaved = self.unsaved.lock().get(&shard).cloned();
+        if let Some(orphans) = unsaved {
+            return Ok(orphans);
+        }
+        let json = store.read(&Orphans::object_name(shard)).await?;
+        Ok(json.map(|json| Orphans::from_json(&json)).unwrap_or_default())
+    }
+
+    async fn save(&self, store: &Store, shard: ShardId, orphans: Orphans) -> Result<(), String> {
+        let json = orphans.to_json();
+        self.unsaved.lock().insert(shard, orphans);
+        store.write(&Orphans::object_name(shard), json.into()).await?;
+        self.unsaved.lock().remove(&shard);
+        Ok(())
+    }
+}
+
+/// The files that a shard refers to. Only hashes of their names are kept, since a listing needs
+/// those of all shards at once. A collision spares an orphan, and never costs a file.
+struct Named(HashSet<u64>);
+
+impl Named {
+    fn of(state: &ShardState) -> Self {
+        Self(state.kept_files().map(|kept| text_hash(kept.file.name.as_bytes())).collect())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.contains(&text_hash(name.as_bytes()))
+    }
+}
+
+impl History {
+    /// Announces a reader that takes longer than a query, until the result is dropped. If the disk
+    /// of the store is nearly full, this node merges no files meanwhile: the old ones would be
+    /// deleted within minutes, and the reader might have to start again for ever.
+    #[must_use]
+    pub fn reading(&self) -> Arc<()> {
+        self.sweeps.readers.clone()
+    }
+
+    pub(in crate::lake) fn may_merge(&self) -> bool {
+        Arc::strong_count(&self.sweeps.readers) == 1 || !self.disk_budget.is_store_short()
+    }
+
+    /// Deletes some of the shard's files in the store that it has not referred to for long enough,
+    /// and returns their number. If none is due, searches the store for more, unless another
+    /// shard has done that in this round.
+    pub(in crate::lake) async fn sweep(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> Result<u64, String> {
+        let Some(store) = &self.store else { return Ok(0) };
+        if self.users.have_duplicate() || !self.sees_store(router).await? {
+            return Ok(0);
+        }
+        let orphans = self.sweeps.load(store, shard).await?;
+        let grace_ms = if self.disk_budget.is_store_short() { SHORT_GRACE_MS } else { GRACE_MS };
+        let mut due = orphans.due(now_ms, grace_ms);
+        if !due.is_empty() {
+            let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
+            due.retain(|name| !named.has(name));
+            due.truncate(SWEPT_FILES_MAX);
+        }
+        if !due.is_empty() {
+            // Delete before writing, because a full store takes no writes.
+            let deleted = self.delete_orphans(store, shard, &due).await;
+            let saved = self.sweeps.save(store, shard, orphans.without(&due)).await;
+            if let Err(error) = saved {
+                tracing::debug!(%shard, error, "cannot write the list of unused files yet");
+            }
+            return deleted;
+        }
+        let led = led(router);
+        let begins_round = self.sweeps.rounds.lock().begins(shard, &led);
+        if begins_round {
+            self.find_orphans(store, router, &led, now_ms).await?;
+        }
+        Ok(0)
+    }
+
+    /// Returns the number of files that were deleted, or the reason if none was.
+    async fn delete_orphans(
+        &self,
+        store: &Store,
+        shard: ShardId,
+        due: &[String],
+    ) -> Result<u64, String> {
+        let (mut deleted, mut failure) = (0, None);
+        for names in due.chunks(DELETIONS_MAX) {
+            let mut deletions = Vec::with_capacity(names.len());
+            for name in names {
+                self.open.forget(name);
+                self.open_events.forget(name);
+                deletions.push(store.delete(name));
+            }
+            // One file that cannot be deleted must not keep the others. It is found again.
+            let outcomes = join_all(deletions).await;
+            let done = outcomes.iter().flatten().count() as u64;
+            (deleted, failure) = (deleted + done, outcomes.into_iter().find_map(Result::err));
+            if done == 0 {
+                break;
+            }
+        }
+        if deleted < due.len() as u64 {
+            self.disk_budget.note_stuck_orphans(shard);
+        }
+        failure.filter(|_| deleted == 0).map_or(Ok(deleted), Err)
+    }
+
+    /// Lists the store once, and records the orphans of all shards in `led` that answer. A file is
+    /// an orphan if its shard refers to it neither before the listing nor after it.
+    async fn find_orphans(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        led: &[ShardId],
+        now_ms: i64,
+    ) -> Result<(), String> {
+        self.sweeps.unsaved.lock().retain(|shard, _| led.contains(shard));
+        // All at once, so that shards without a majority do not add up their timeouts.
+        let mut looks = Vec::with_capacity(led.len());
+        for shard in led {
+            let is_current = has_evicted(router);
+            looks.push(look(router, *shard, move |state| (Named::of(state), is_current(state))));
+        }
+        let looked = join_all(looks).await;
+        let seen: BTreeMap<ShardId, (Named, bool)> =
+            led.iter().zip(looked).filter_map(|(shard, seen)| Some((*shard, seen?))).collect();
+        if seen.is_empty() {
+            return Ok(());
+        }
+        let is_orphan = |shard: ShardId, name: &str| {
+            seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
+        };
+        let mut found = store.list_where(&is_orphan, ORPHANS_MAX).await?;
+        let mut outcome = Ok(());
+        for (&shard, &(_, is_current)) in &seen {
+            let found = found.remove(&shard).unwrap_or_default();
+            let recorded =
+                self.record_orphans(store, router, shard, found, is_current, now_ms).await;
+            // One list that cannot be read or written must not keep the others.
+            outcome = outcome.and(recorded);
+        }
+        outcome
+    }
+
+    /// Records what a listing that began at `listed_ms` has found. `is_current` says whether the
+    /// shard had by then deleted all that the cluster had agreed to delete.
+    async fn record_orphans(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        shard: ShardId,
+        mut found: Vec<String>,
+        is_current: bool,
+        listed_ms: i64,
+    ) -> Result<(), String> {
+        let before = self.sweeps.load(store, shard).await?;
+        // Read the shard's file names again, so that files added in between are never deleted.
+        let Some(named) = look(router, shard, Named::of).await else { return Ok(()) };
+        found.retain(|name| !named.has(name));
+        let orphans = before.after_sweep(found, listed_ms);
+        if is_current {
+            self.disk_budget.note_orphans(shard, listed_ms, &orphans);
+        }
+        let is_saved = orphans == before && !self.sweeps.unsaved.lock().contains_key(&shard);
+        if is_saved { Ok(()) } else { self.sweeps.save(store, shard, orphans).await }
+    }
+}

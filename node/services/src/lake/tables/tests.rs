@@ -1,0 +1,166 @@
+//! Tests the publisher on real nodes. No actor runs it, so each test says what happens when.
+
+use serde_json::json;
+use tallymesh_protocol::history::{HistoryFile, Move};
+use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
+
+use super::*;
+use crate::lake::tests::presence::Mounted;
+use crate::lake::tests::{Node, file, until};
+
+/// The publisher of the table of events on one node.
+struct Publisher {
+    tables: Arc<Tables>,
+    work: PublisherState,
+    name: TableName,
+}
+
+impl Publisher {
+    fn on(node: &Node) -> Self {
+        let tables = Tables::new(node.history.clone(), node.router.clone(), node.dir.path(), []);
+        let name = TableName::new(&Tenant::default(), "events").expect("a table");
+        assert!(tables.ask(&name, node.now_ms()).is_none());
+        Self { tables, work: PublisherState::default(), name }
+    }
+
+    /// Updates the table as if it were this time. Returns its status then.
+    async fn update(&mut self, at_ms: i64) -> TableStatus {
+        let outcome = Box::pin(self.tables.update(&mut self.work, &self.name, at_ms)).await;
+        self.tables.record_outcome(&self.name, at_ms, Duration::ZERO, outcome);
+        self.tables.status().remove(0)
+    }
+
+    /// Hands over the part of the second shard. Returns whether it was written as changes.
+    async fn submits_changes(&mut self, at_ms: i64) -> bool {
+        self.update(at_ms).await;
+        let text = self.tables.place.read("_tables/default/events/part-1").await.expect("reads");
+        let part: Value = serde_json::from_slice(&text.expect("a part")).expect("JSON");
+        part["changes"].is_object()
+    }
+
+    /// Sweeps twice, a day apart. Returns the copies that are left in the store.
+    async fn sweep(&self) -> BTreeSet<String> {
+        let mut sweeper = Sweeper::default();
+        for now_ms in [0, DAY_MS] {
+            self.tables.remove_unneeded(&mut sweeper, &self.work, now_ms).await.expect("sweeps");
+        }
+        let found = self.tables.place.find("default/events/recent").await.expect("lists");
+        found.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// The copies that the next version of the table will name.
+    fn copies(&self) -> BTreeSet<String> {
+        self.work.copies.values().flat_map(Copies::files).map(|file| file.name.clone()).collect()
+    }
+}
+
+#[test]
+fn updates_stay_frequent_when_their_work_grows_with_the_pause() {
+    let mut pause_ms = PUBLISH_EVERY_MS;
+    for _ in 0..20 {
+        pause_ms = interval_ms(pause_ms / 5);
+        assert!(pause_ms < busy::OLD_MS / 2, "{pause_ms}");
+    }
+    assert_eq!([0, 4_000].map(interval_ms), [PUBLISH_EVERY_MS, 80_000]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_only_as_recent_as_its_oldest_part() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[0].send(0..16).await;
+    let (mut first, mut slow) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
+    let now_ms = nodes[0].now_ms();
+    let old_ms = now_ms - 19 * MINUTE_MS;
+    slow.update(old_ms).await;
+    let busy = json!({"from_ms": old_ms, "to_ms": now_ms}).to_string();
+    slow.tables.place.write("_tables/busy-1", busy.into_bytes()).await.expect("writes");
+
+    let told = |status: TableStatus| (status.checked_ms, status.failure);
+    assert_eq!(told(first.update(now_ms).await), (Some(old_ms), None));
+    assert_eq!(told(first.update(now_ms + 1).await), (Some(old_ms), None), "nothing has changed");
+    assert_eq!(told(slow.update(now_ms + 2).await), (Some(old_ms), None), "on the other node");
+    assert_eq!(told(first.update(now_ms + 3).await), (Some(now_ms + 2), None));
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_part_reaches_the_other_node_as_changes() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[0].send(0..16).await;
+    let (shard, now_ms) = (ShardId(1), nodes[0].now_ms());
+    // One event of the shard is replaced by these files, which claim to have one each.
+    let name = |number: usize| format!("default/events/data/1-{number}.parquet");
+    let raw = |number: usize| HistoryFile { arrived_ms: Some(now_ms), ..file(&name(number)) };
+    let files: Vec<HistoryFile> = (0..shared::PART_FILES_MAX + 2).map(raw).collect();
+    let rows = 15 + files.len() as u64;
+    nodes[1].apply(shard, Move::LeaveRaw { below: 1, files }).await;
+
+    let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
+    let told = |status: TableStatus| (status.rows, status.failure);
+    assert!(!other.submits_changes(now_ms).await, "the first node may run an older build");
+    assert_eq!(told(first.update(now_ms).await), (rows, None));
+    // The node needs a recent heartbeat to know who leads the first shard.
+    until("changes", async || other.submits_changes(now_ms).await).await;
+    assert_eq!(told(first.update(now_ms).await), (rows, None));
+
+    let file = Some(HistoryFile { events: 3, ..raw(usize::MAX) });
+    nodes[1].apply(shard, Move::Rewrite { name: name(7), file }).await;
+    until("changes", async || other.submits_changes(now_ms).await).await;
+    assert_eq!(told(first.update(now_ms).await), (rows + 2, None));
+    let mut restarted = Publisher::on(&nodes[0]);
+    assert_eq!(told(restarted.update(now_ms).await), (rows + 2, None), "it reads the list again");
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_table_are_kept_while_its_updates_fail() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (mut publisher, now_ms) = (Publisher::on(&node), node.now_ms());
+    node.send(0..2).await;
+    assert_eq!(publisher.update(now_ms).await.rows, 2);
+
+    // An update copies the new events, and then fails.
+    node.send(2..4).await;
+    let Publisher { tables, work, name } = &mut publisher;
+    tables.part(work, name, ShardId(0)).await.expect("copies");
+    tables.record_outcome(name, now_ms, Duration::ZERO, Err("it fails".to_owned().into()));
+    let copies = publisher.copies();
+    assert!(!copies.is_empty() && publisher.sweep().await.is_superset(&copies));
+
+    assert_eq!(publisher.update(now_ms).await.rows, 4);
+    assert_eq!(publisher.sweep().await, publisher.copies(), "the others are deleted now");
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_table_is_written_to_a_store_while_it_is_not_mounted() {
+    let mounted = Mounted::start().await;
+    let (mut publisher, now_ms) = (Publisher::on(&mounted.node), mounted.node.now_ms());
+    mounted.node.send(0..2).await;
+    mounted.unmount();
+    let failure = publisher.update(now_ms).await.failure.expect("fails");
+    assert!(failure.contains("mount it"), "{failure}");
+    assert!(publisher.tables.place.write("_tables/busy-0", Vec::new()).await.is_err());
+    assert!(!mounted.folder().exists());
+
+    mounted.mount();
+    let status = publisher.update(now_ms).await;
+    assert_eq!((status.rows, status.failure), (2, None));
+    mounted.node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_updated_after_the_clock_was_set_back() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let mut publisher = Publisher::on(&node);
+    node.send(0..2).await;
+    assert_eq!(publisher.update(node.now_ms() + DAY_MS).await.failure, None);
+    assert!(publisher.tables.next_due(&mut publisher.work).is_some());
+    assert!(publisher.tables.ask(&publisher.name, node.now_ms()).is_none());
+    node.router.shutdown().await;
+}

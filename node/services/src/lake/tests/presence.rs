@@ -1,0 +1,167 @@
+//! Tests a store that is not mounted, was copied, or is lost.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tallymesh_protocol::completeness::WholeSince;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::Move;
+use tallymesh_protocol::time::DAY_MS;
+use tallymesh_replica::local::HistoryReader;
+use tallymesh_storage::disk::RealDisk;
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use super::{Node, file, until};
+use crate::config::Config;
+use crate::config::units::Share;
+use crate::lake::History;
+
+const SHARD: ShardId = ShardId(0);
+
+fn name(number: u32) -> String {
+    format!("default/rollups_1d/data/0-{number}.parquet")
+}
+
+/// A node with the files 1 and 2 in its store. File 3 waits to be uploaded.
+pub(in crate::lake) struct Mounted {
+    pub node: Node,
+    dir: TempDir,
+}
+
+impl Mounted {
+    pub async fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mounted = Self { node: Node::alone(&dir.path().join("store")).await, dir };
+        for number in 1..=3 {
+            let adding = Move::Merge { names: Vec::new(), file: file(&name(number)) };
+            mounted.node.apply(SHARD, adding).await;
+        }
+        for _ in 0..2 {
+            assert!(mounted.uploads(&mounted.node.history).await);
+        }
+        mounted
+    }
+
+    fn store(&self) -> PathBuf {
+        self.dir.path().join("store")
+    }
+
+    /// Where the store is while it is not mounted.
+    fn away(&self) -> PathBuf {
+        self.dir.path().join("away")
+    }
+
+    /// The cluster's folder in the store.
+    pub fn folder(&self) -> PathBuf {
+        self.store().join(self.node.router.cluster_id())
+    }
+
+    pub fn unmount(&self) {
+        std::fs::rename(self.store(), self.away()).expect("renames");
+        std::fs::create_dir(self.store()).expect("creates");
+    }
+
+    pub fn mount(&self) {
+        std::fs::remove_dir_all(self.store()).expect("removes");
+        std::fs::rename(self.away(), self.store()).expect("renames");
+    }
+
+    fn plant(&self, name: &str) -> PathBuf {
+        let path = self.folder().join(name);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+        std::fs::write(&path, "").expect("writes");
+        path
+    }
+
+    /// The service as a new process has it, with no share of any disk.
+    fn reopen(&self, url: &Path) -> Arc<History> {
+        let mut config = Config::default();
+        (config.lake.url, config.lake.disk_max) = (url.display().to_string(), Share(0.0));
+        let Node { router, dir, .. } = &self.node;
+        History::open(&config, dir.path(), Arc::new(RealDisk), router).expect("opens")
+    }
+
+    async fn uploads(&self, history: &History) -> bool {
+        history.store_one_file(&self.node.router, SHARD, self.node.now_ms()).await.expect("answers")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_written_to_a_store_while_it_is_not_mounted() {
+    let mounted = Mounted::start().await;
+    let Node { history, router, .. } = &mounted.node;
+    mounted.unmount();
+    for history in [history.clone(), mounted.reopen(&mounted.store())] {
+        assert!(!mounted.uploads(&history).await);
+        history.check_and_sign(router, &mut Instant::now()).await;
+        let failure = history.status().failure.expect("is reported");
+        assert!(failure.contains(&name(1)) && failure.contains("mount it"), "{failure}");
+        assert!(!mounted.folder().exists());
+    }
+
+    mounted.mount();
+    history.check_and_sign(router, &mut Instant::now()).await;
+    assert_eq!(history.status().failure, None);
+    assert!(mounted.uploads(history).await && mounted.folder().join("_nodes").exists());
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_does_not_count_if_the_store_was_unmounted_meanwhile() {
+    let mounted = Mounted::start().await;
+    let Node { history, router, .. } = &mounted.node;
+    mounted.unmount();
+    mounted.plant(&name(3));
+    assert_eq!(history.has_arrived(router, &name(3)).await, Ok(false));
+    mounted.mount();
+    assert_eq!(history.has_arrived(router, &name(3)).await, Ok(false), "it is under the mount");
+    assert_eq!(history.has_arrived(router, &name(2)).await, Ok(true));
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_the_store_is_used_even_if_a_file_is_lost() {
+    let mounted = Mounted::start().await;
+    std::fs::remove_file(mounted.folder().join(name(1))).expect("removes");
+    assert_eq!(mounted.node.history.sees_store(&mounted.node.router).await, Ok(true));
+    mounted.unmount();
+    assert!(mounted.uploads(&mounted.reopen(&mounted.away())).await);
+    mounted.node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_store_is_swept_and_written_to_only_once_it_is_accepted() {
+    let mounted = Mounted::start().await;
+    let Node { history, router, .. } = &mounted.node;
+    mounted.unmount();
+    let orphan = mounted.plant("0-orphan.parquet");
+    for is_accepted in [false, true] {
+        for now_ms in [0, DAY_MS] {
+            history.sweep(router, SHARD, now_ms).await.expect("answers");
+        }
+        assert_eq!((!orphan.exists(), mounted.uploads(history).await), (is_accepted, is_accepted));
+        mounted.plant("_accepted");
+    }
+    assert_eq!(history.status().failure, None);
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_history_is_deleted_for_the_size_of_the_disk_under_the_mount() {
+    let mounted = Mounted::start().await;
+    let router = &mounted.node.router;
+    mounted.node.send(0..2).await;
+    // A service checks its disk once a minute, so each check takes a new one.
+    let deletes = async || {
+        let history = mounted.reopen(&mounted.store());
+        history.enforce_disk_budget(router, mounted.node.now_ms() + DAY_MS).await;
+        let agreed = router.agreed();
+        agreed.state().evicted_raw_ms.is_some() || agreed.state().evicted != WholeSince::default()
+    };
+    mounted.unmount();
+    assert!(!deletes().await);
+    mounted.mount();
+    until("a deletion", deletes).await;
+    router.shutdown().await;
+}

@@ -1,0 +1,186 @@
+//! Backups of history in a store: when the store has lost a file, and how much room a restore
+//! needs.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tallymesh_node::backup::manifest::Manifest;
+use tallymesh_node::backup::place::Place;
+use tallymesh_node::backup::restore::check;
+use tallymesh_node::backup::vault::{Vault, list};
+use tallymesh_node::backup::writer::{BackupWriter, Progress, take_all};
+use tallymesh_node::boot::Machine;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::time::DAY_MS;
+
+use super::archived::{audit, serve};
+use super::postponed::{Fault, bucket};
+use super::small_files::add_file;
+use super::{NEW_YEAR_MS, files, roomy};
+use crate::http::backups::{at, back_up, bring};
+use crate::http::harness::{ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time};
+use crate::http::process::program;
+
+const DECEMBER: &str = "/v1/events?metric=buy&from=2025-12-01&to=2025-12-31";
+const JANUARY: &str = "/v1/events?metric=buy&from=2026-01-01&to=2026-01-11";
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+/// A node with one file of raw events for December and one for January, which are never merged.
+async fn two_files(lake_url: String) -> TestNode {
+    let mut node = TestNode::start_with(|config| {
+        roomy(config);
+        config.lake.url = lake_url;
+    })
+    .await;
+    add_file(&mut node, 1, NEW_YEAR_MS - 2 * DAY_MS).await;
+    add_file(&mut node, 2, NEW_YEAR_MS).await;
+    node
+}
+
+/// Deletes the file for January from a store, and returns its path.
+fn lose_january(lake: &Path) -> PathBuf {
+    let is_it = |path: &PathBuf| text(path).contains("/events/data/month=2026-01/");
+    let path = files(lake).into_iter().find(is_it).expect("it is there");
+    std::fs::remove_file(&path).expect("removes");
+    path
+}
+
+async fn newest(backups: &Path) -> Manifest {
+    let place = Place::open(&text(backups)).expect("opens");
+    let newest = list(&place).await.expect("lists").pop().expect("there is one");
+    Vault::new(&place, &newest.cluster).read(&newest.id).await.expect("reads")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_object_is_put_back_from_the_cache_and_a_restore_fills_no_cache() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [lake, backups, restored] = ["lake", "backups", "new"].map(|name| dir.path().join(name));
+    let mut node = two_files(String::new()).await;
+    node.stop().await;
+    let (url, _uploads) = bucket(lake.clone(), Fault::None).await;
+    let (running, client) = (serve(&node, &url, &[]), client());
+    let has_both = |layer: &Value| layer["layer"] == "cold" && layer["items"] == 2;
+    in_time("both uploads", async {
+        while !audit(&running).await["layers"].as_array().expect("a list").iter().any(has_both) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+
+    let path = lose_january(&lake);
+    let found = audit(&running).await;
+    assert!(found["differs_in"] == "cold" && found.to_string().contains("was put back"), "{found}");
+    assert!(path.exists());
+
+    lose_january(&lake);
+    let route = format!("{}/v1/backups", running.url);
+    assert!(answer(client.post(&route).json(&json!({"url": text(&backups)}))).await.is_ok());
+    let made = in_time("a backup", async {
+        loop {
+            let state = answer(client.get(&route)).await.body;
+            if state["running"].is_null() {
+                return state;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    assert!(made["last"]["missing_files"] == 0 && path.exists(), "{made}");
+
+    // A bucket with none of the files may be the wrong one, so nothing is put there.
+    for lost in files(&lake).iter().filter(|path| text(path).ends_with(".parquet")) {
+        std::fs::remove_file(lost).expect("removes");
+    }
+    let found = audit(&running).await;
+    assert!(found.to_string().contains("cannot be put back") && !path.exists(), "{found}");
+
+    let mut command = tokio::process::Command::from(program());
+    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
+    command.arg("restore").arg(&backups).arg("--data-dir").arg(&restored);
+    for setting in [format!("lake.url={url}").as_str(), "cluster.shards=1", "dedup.memory=16MiB"] {
+        command.args(["--set", setting]);
+    }
+    let output = in_time("a restore", command.output()).await.expect("runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(files(&restored.join("history")).len(), 1, "only the last file is cached");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_lacks_a_lost_file_only_if_that_is_allowed_and_the_gap_is_restored_too() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [lake, backups, restored] = ["lake", "backups", "new"].map(|name| dir.path().join(name));
+    let mut node = two_files(text(&lake)).await;
+    lose_january(&lake);
+    node.restart_with(|_| {}).await;
+    let url = text(&backups);
+    let refused = back_up(&node, json!({"url": url})).await;
+    assert!(refused["failure"]["why"].to_string().contains("--allow-missing"), "{refused}");
+    // Once the loss is accepted, later backups need no permission.
+    for allow_missing in [true, false] {
+        let made = back_up(&node, json!({"url": url, "allow_missing": allow_missing})).await;
+        assert_eq!(made["outcome"]["backup"]["missing_files"], 1, "{made}");
+    }
+    let health = node.get("/health").await.body;
+    assert!(health["warnings"].to_string().contains("lacks 1 history files"), "{health}");
+    assert!(newest(&backups).await.gap().is_some_and(|gap| gap.contains("month=2026-01")));
+
+    let mut config = at(&node, &restored);
+    config.lake.url = text(&lake);
+    bring(&node, &backups, &config).await.expect("restored");
+    for config in [node.config.clone(), config] {
+        node.restart_with(|own| *own = config).await;
+        assert_eq!(node.get(DECEMBER).await.body["data"].as_array().map(Vec::len), Some(1));
+        let gap = node.get(JANUARY).await;
+        assert_eq!(gap.problem(), (503, "shard_unavailable"), "{gap:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_its_shard_drops_during_a_backup_is_not_missing() {
+    let lake = tempfile::tempdir().expect("a directory");
+    let mut node = two_files(text(lake.path())).await;
+    let path = lose_january(lake.path());
+    node.restart_with(|_| {}).await;
+    let app = node.node().app();
+    let (router, history) = (&app.router, app.tables.history());
+    let taken = take_all(router).await.expect("saves").swap_remove(0);
+    let name = path.strip_prefix(lake.path().join(router.cluster_id())).expect("is in it");
+    history.give_up(router, ShardId(0), &text(name)).await.expect("is dropped");
+
+    let place = Place::open(&text(&node.dir().join("backups"))).expect("opens");
+    let (vault, progress) = (Vault::new(&place, router.cluster_id()), Progress::default());
+    let writer = BackupWriter::new(router, history, &vault, &progress).await.expect("begins");
+    let saved = writer.allowing_missing(true).copy(taken).await.expect("copies");
+    assert!(saved.missing.is_empty(), "{:?}", saved.missing);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_needs_room_for_history_only_where_that_goes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [lake, backups, huge] =
+        ["lake", "backups", ON_A_HUGE_DISK].map(|name| dir.path().join(name));
+    std::fs::create_dir(&huge).expect("a folder");
+    let node = two_files(text(&lake)).await;
+    back_up(&node, json!({"url": text(&backups)})).await;
+    let manifest = newest(&backups).await;
+    let fits = |lake_url: &str, free_bytes: u64| {
+        let mut config = at(&node, &dir.path().join("new"));
+        lake_url.clone_into(&mut config.lake.url);
+        let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(free_bytes)) });
+        check(&config, &Machine { disk, ..Machine::this_one() }, &manifest).is_ok()
+    };
+    // A node needs 64 MiB to start.
+    let all = manifest.bytes() + (64 << 20);
+    let own = all - manifest.stored_bytes();
+    assert!(own < all);
+    let (here, there) = (text(&lake), text(&huge));
+    for (url, needed) in [("", all), (&*here, all), (&*there, own), ("s3://bucket", own)] {
+        assert!(fits(url, needed) && !fits(url, needed - 1), "{url}");
+    }
+}

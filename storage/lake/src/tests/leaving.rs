@@ -1,0 +1,62 @@
+//! Windows that leave in smaller pieces than whole partitions.
+
+use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
+
+use super::*;
+use crate::write::write_at_most;
+
+/// Moves as much of a selection as fits into `bytes_max`. Returns the size of the files.
+fn leave_some(shard: &mut Shard, mut leaving: LeavingShard, bytes_max: usize) -> usize {
+    let written = write_at_most(&mut leaving, SHARD, bytes_max).expect("writes");
+    let (contents, files): (Vec<_>, Vec<_>) =
+        written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
+    let entry = leaving.entry(files);
+    apply(shard, T0, &entry, &contents);
+    assert_eq!(shard.state.moves(), entry.number + 1, "the shard accepts the entry");
+    contents.iter().map(Vec::len).sum()
+}
+
+fn assert_same_answers(left: &Shard, kept: &Shard) {
+    block_on(async {
+        compare(left, kept, &lake(Arc::new(InMemory::new()), &SimDisk::new(), 0)).await;
+    });
+}
+
+#[test]
+fn a_selection_is_shortened_if_its_files_are_too_large_for_an_entry() {
+    let (mut left, kept) = (golden_shard(), golden_shard());
+    // Two hours of minutes.
+    let leaving = left.state.leaving(0).expect("they are closed");
+    let all = write_leaving(&leaving, SHARD).expect("writes")[0].bytes.len();
+    assert!(leave_some(&mut left, leaving, all - 1) < all);
+    assert_same_answers(&left, &kept);
+}
+
+#[test]
+fn windows_that_left_early_are_added_to_those_that_come_later() {
+    let (mut left, mut kept) = (golden_shard(), golden_shard());
+    for round in 1..3 {
+        leave(&mut left, T0);
+        while let Some(step) = left.state.leaving_early(0, 1) {
+            match step {
+                EarlyStep::Leave(leaving) => _ = leave_some(&mut left, leaving, usize::MAX),
+                EarlyStep::RollUp(entry) => apply(&mut left, T0, &entry, &[]),
+            }
+        }
+        assert_eq!(left.state.stats().windows.bytes, 0, "the hours and the day have left, too");
+        let event = |n: u32| Event {
+            time_ms: T0 + i64::from(n) * 60_000 + round,
+            metric: (n % 3) as u8,
+            country: None,
+            user: 250 + n,
+            value: Some(f64::from(n)),
+            weight: WEIGHT_ONE,
+        };
+        let more = batch(&(0..90).map(event).collect::<Vec<_>>(), round as u64 * 10_000);
+        for shard in [&mut left, &mut kept] {
+            shard.apply(&encode_batches(T0, std::slice::from_ref(&more)));
+            shard.run_maintenance(T0 + (3 + 4 * round) * HOUR_MS);
+        }
+    }
+    assert_same_answers(&left, &kept);
+}
