@@ -24,7 +24,8 @@ use crate::clickhouse::Export;
 use crate::lake::History;
 use crate::lake::tables::Tables;
 
-/// Time limit of an audit. Layers that it does not reach are reported as unknown.
+/// Time limit of an audit. One that reaches it says so, and the next continues with the other
+/// shards.
 const TIME_MAX: Duration = Duration::from_secs(3_600);
 /// How long after its start a node runs the first scheduled audit.
 const FIRST_AFTER: Duration = Duration::from_secs(3_600);
@@ -67,12 +68,26 @@ pub fn order_of_now(now_ms: i64) -> AuditOrder {
     }
 }
 
+/// Orders the copies, which are sorted by shard, so that they begin at `first` and wrap around.
+fn in_turn(mut copies: Vec<(ShardId, bool)>, first: ShardId) -> Vec<(ShardId, bool)> {
+    let before = copies.partition_point(|(shard, _)| *shard < first);
+    copies.rotate_left(before);
+    copies
+}
+
+/// The shard with which the next audit begins, if time ran out in `shard` after `done` other
+/// copies. One that needs more than all the time must not keep the others from their turn.
+fn first_after(shard: ShardId, done: u64) -> ShardId {
+    if done == 0 { ShardId(shard.0.wrapping_add(1)) } else { shard }
+}
+
 impl Auditor {
     /// Runs audits until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let clock = self.router.clock();
         let began = clock.monotonic();
-        let mut is_in_doubt = self.remember().await && !self.every.is_zero();
+        let (differed, mut first) = self.remember().await;
+        let mut is_in_doubt = differed && !self.every.is_zero();
         loop {
             let next = async {
                 tokio::select! {
@@ -83,7 +98,9 @@ impl Auditor {
             let Some(next) = context.wait(next).await else { return };
             let work = async {
                 match next {
-                    Some((order, should_stop)) => self.audit(&*clock, order, should_stop).await,
+                    Some((order, should_stop)) => {
+                        self.audit(&*clock, order, &mut first, should_stop).await
+                    }
                     None if is_in_doubt
                         && clock.monotonic().saturating_sub(began)
                             >= AGAIN_AFTER.min(self.every) =>
@@ -106,15 +123,17 @@ impl Auditor {
         }
     }
 
-    /// Loads the results of the last audit. Returns whether it found differences.
-    async fn remember(&self) -> bool {
+    /// Loads the results of the last audit. Returns whether it found differences, and the shard
+    /// with which the next one begins.
+    async fn remember(&self) -> (bool, ShardId) {
         let (disk, dir) = (self.disk.clone(), self.data_dir.clone());
         let kept = tokio::task::spawn_blocking(move || saved_audit::read(&*disk, &dir))
             .await
             .ok()
             .flatten();
-        let differs = kept.as_ref().is_some_and(|audit| audit.differences.total > 0);
-        kept.is_some_and(|audit| self.router.audits().remember(audit)) && differs
+        let Some((audit, first)) = kept else { return (false, ShardId(0)) };
+        let differs = audit.differences.total > 0;
+        (self.router.audits().remember(audit) && differs, first)
     }
 
     /// Starts an audit on all nodes if one is due. Only the leader of the metadata group does this.
@@ -155,7 +174,14 @@ impl Auditor {
         }
     }
 
-    async fn audit(&self, clock: &dyn Clock, order: AuditOrder, should_stop: Arc<AtomicBool>) {
+    /// Runs an audit that begins with the shard `first`, and advances that if time runs out.
+    async fn audit(
+        &self,
+        clock: &dyn Clock,
+        order: AuditOrder,
+        first: &mut ShardId,
+        should_stop: Arc<AtomicBool>,
+    ) {
         let _stop = StopOnDrop(should_stop.clone());
         let began = clock.monotonic();
         let took = || clock.monotonic().saturating_sub(began);
@@ -166,12 +192,13 @@ impl Auditor {
         self.router.audits().progress(progress);
         let led: Vec<ShardId> =
             copies.iter().filter(|(_, leads)| *leads).map(|(shard, _)| *shard).collect();
-        for (shard, leads) in copies {
+        for (shard, leads) in in_turn(copies, *first) {
             let copy = self.copy(shard, leads, order, should_stop.clone());
             match tokio::time::timeout(TIME_MAX.saturating_sub(took()), copy).await {
                 Ok(copy) => self.take(&mut found, shard, copy),
                 Err(_) => {
                     let (done, copies) = (progress.done, progress.copies);
+                    *first = first_after(shard, done);
                     found.ended_early = Some(format!(
                         "it ran out of time after {} min, with {done} of {copies} copies checked",
                         TIME_MAX.as_secs() / 60
@@ -225,9 +252,11 @@ impl Auditor {
         }
         let (disk, dir, kept) = (self.disk.clone(), self.data_dir.clone(), found.clone());
         if self.router.audits().done(found) {
+            let first = *first;
             // Ignore a panic: it has been logged, and the next audit writes the file again.
             let _ =
-                tokio::task::spawn_blocking(move || saved_audit::write(&*disk, &dir, kept)).await;
+                tokio::task::spawn_blocking(move || saved_audit::write(&*disk, &dir, kept, first))
+                    .await;
         }
     }
 
@@ -276,6 +305,7 @@ impl Auditor {
                     (layer.events.map(|_| 0), layer.expected.map(|_| 0));
             }
         }
+        // The layer `tables` relies on this for its files that were moved to the store.
         if leads
             && let Some(stored) =
                 self.history.audit(&self.router, shard, &period, &should_stop).await
@@ -306,5 +336,30 @@ impl Auditor {
         let audited =
             export.audit(led, order.from_ms..order.to_ms.min(closed_ms), should_stop).await;
         audited.into_iter().map(|(shard, rows)| (shard, rows.unwrap_or_else(unknown))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The shards that four audits begin to check, if each runs out of time after `done` copies.
+    fn begun(done: usize) -> Vec<Vec<u16>> {
+        let copies = [1, 4, 5, 9].map(|shard| (ShardId(shard), true));
+        let (mut first, mut audits) = (ShardId(0), Vec::new());
+        for _ in 0..4 {
+            let turn = in_turn(copies.to_vec(), first);
+            first = first_after(turn[done].0, done as u64);
+            audits.push(turn[..=done].iter().map(|(shard, _)| shard.0).collect());
+        }
+        audits
+    }
+
+    #[test]
+    fn an_audit_continues_where_the_last_one_ran_out_of_time() {
+        assert_eq!(begun(2), [[1, 4, 5], [5, 9, 1], [1, 4, 5], [5, 9, 1]]);
+        assert_eq!(begun(0), [[1], [4], [5], [9]], "no copy fits into the time");
+        let after_last = in_turn(vec![(ShardId(1), true), (ShardId(4), false)], ShardId(5));
+        assert_eq!(after_last, [(ShardId(1), true), (ShardId(4), false)]);
     }
 }

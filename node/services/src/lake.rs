@@ -38,6 +38,7 @@ use tallymesh_lake::tiering::{Effect, Input, Tiering};
 use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::log_format::FORMAT_EARLY;
 use tallymesh_replica::ShardStatus;
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 use tallymesh_storage::disk::Disk;
@@ -329,11 +330,16 @@ impl History {
         duplicate.into_iter().chain(postponed).chain(backlog).chain(of_disk).collect()
     }
 
-    /// Merges small files into one. Returns whether there were any.
+    /// Merges small files, or the parts of an hour or day, into one. Returns whether there were
+    /// any.
     async fn merge_small_files(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
         let postponed = self.postponed(now_ms);
+        // Parts may turn out to be too large, and older versions cannot apply the entry for that.
+        let with_parts = router.agreed().state().all_read(FORMAT_EARLY);
         let found = look(router, shard, move |state| {
-            let (number, files) = state.mergeable(|name| !postponed.contains(name))?;
+            let can_read = |name: &str| !postponed.contains(name);
+            let parts = || if with_parts { state.mergeable_parts(can_read) } else { None };
+            let (number, files) = state.mergeable(can_read).or_else(parts)?;
             Some((state.applied_index(), number, files))
         })
         .await;
@@ -360,21 +366,22 @@ impl History {
                 open.iter().map(|open| &**open).zip(kept.iter().map(|kept| &kept.file)).collect();
             merge(&files, shard, applied_index)
         });
-        match merged.await {
+        let (what, contents) = match merged.await {
             Ok(Ok(Written { bytes, file })) if bytes.len() <= ENTRY_FILES_BYTES_MAX => {
-                let entry = HistoryEntry { number, what: Move::Merge { names, file } };
-                let has_merged = apply(router, shard, &entry, &[bytes]).await;
-                if has_merged {
-                    self.recheck_at(shard, FILES, 0);
-                }
-                has_merged
+                (Move::Merge { names, file }, vec![bytes])
             }
+            Ok(Ok(_)) if with_parts => (Move::KeepApart { names }, Vec::new()),
             Ok(Err(error)) => {
                 tracing::error!(%shard, %error, "cannot merge history files");
-                false
+                return false;
             }
-            _ => false,
+            _ => return false,
+        };
+        let is_applied = apply(router, shard, &HistoryEntry { number, what }, &contents).await;
+        if is_applied {
+            self.recheck_at(shard, FILES, 0);
         }
+        is_applied
     }
 
     /// Reads a file from this node's disk or from the store.

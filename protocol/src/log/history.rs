@@ -30,7 +30,8 @@ pub struct HistoryFile {
     pub sha256: String,
     pub windows: u64,
     pub events: u64,
-    /// Number of times that its windows or events were merged from several files.
+    /// Number of times that its windows or events were merged from several files. The greatest
+    /// value also marks a file that is never merged again ([`Move::KeepApart`]).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub merges: u8,
     /// Arrival time of the last event, in UTC milliseconds. Only set for files of raw events.
@@ -60,6 +61,9 @@ pub struct LeavingBlocks {
     /// Whether the blocks leave even if later ones of the partition are not rolled up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_early: bool,
+    /// If set, only the windows of keys with a lower id leave, and the others stay in the blocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_below: Option<u32>,
 }
 
 /// Identifies a metric, such as one with a shorter retention than others.
@@ -80,6 +84,9 @@ pub enum Move {
     RollUp { grain: Grain, start_ms: i64 },
     /// Replaces several files of windows, or of raw events, by a merged one.
     Merge { names: Vec<String>, file: HistoryFile },
+    /// Records that merging these files of windows gave one that is too large for an entry, so that
+    /// no leader tries it again.
+    KeepApart { names: Vec<String> },
     /// Records that a file is in the object store that all nodes share. Replicas can delete their
     /// copy.
     Store {
@@ -136,6 +143,7 @@ impl Move {
             Self::Rewrite { file, .. } => file.as_slice(),
             Self::Store { .. }
             | Self::RollUp { .. }
+            | Self::KeepApart { .. }
             | Self::EvictWindows { .. }
             | Self::Forget { .. }
             | Self::EvictRaw { .. }
@@ -155,7 +163,11 @@ impl Move {
             Self::LoseRaw { .. } => FORMAT_LOST,
             // An older build would look for the names among windows, and keep the small files.
             Self::Merge { file, .. } if file.is_raw() => FORMAT_JOURNEYS,
-            Self::RollUp { .. } => FORMAT_EARLY,
+            Self::RollUp { .. } | Self::KeepApart { .. } => FORMAT_EARLY,
+            // An older build would drop the windows that the others keep.
+            Self::Leave { blocks, .. } if blocks.iter().any(|of| of.keys_below.is_some()) => {
+                FORMAT_EARLY
+            }
             // An older build might keep the blocks that the others drop.
             Self::Leave { blocks, .. } if blocks.iter().any(|of| of.is_early) => FORMAT_EARLY,
             _ => FORMAT_HISTORY,
@@ -174,14 +186,16 @@ mod tests {
             assert_eq!(serde_json::from_str::<Move>(text).expect("reads"), what);
             assert_eq!(what.format(), format);
         };
-        let leave = |is_early| Move::Leave {
+        let leave = |is_early, keys_below| Move::Leave {
             grain: Grain::Hour,
-            blocks: vec![LeavingBlocks { start_ms: 0, blocks: 1, digest: 2, is_early }],
+            blocks: vec![LeavingBlocks { start_ms: 0, blocks: 1, digest: 2, is_early, keys_below }],
             files: Vec::new(),
         };
         let head = r#"{"leave":{"grain":"1h","blocks":[{"start_ms":0,"blocks":1,"digest":2"#;
-        of(leave(false), 6, &[head, r#"}],"files":[]}}"#].concat());
-        of(leave(true), 22, &[head, r#","is_early":true}],"files":[]}}"#].concat());
+        of(leave(false, None), 6, &[head, r#"}],"files":[]}}"#].concat());
+        of(leave(true, None), 22, &[head, r#","is_early":true}],"files":[]}}"#].concat());
+        of(leave(false, Some(3)), 22, &[head, r#","keys_below":3}],"files":[]}}"#].concat());
+        of(Move::KeepApart { names: vec!["a".into()] }, 22, r#"{"keep_apart":{"names":["a"]}}"#);
         let roll_up = Move::RollUp { grain: Grain::Hour, start_ms: 0 };
         of(roll_up, 22, r#"{"roll_up":{"grain":"1h","start_ms":0}}"#);
     }

@@ -60,7 +60,8 @@ pub const FORMAT_HOLDERS: u16 = 20;
 /// Only written if all members run a build that supports it.
 pub const FORMAT_LISTS: u16 = 21;
 /// 22: windows can be rolled up and moved to history files while their partition is still written
-/// to. Only proposed if all members run a build that supports it.
+/// to, a block can be moved in pieces, and files can be excluded from merges. Only proposed if all
+/// members run a build that supports it.
 pub const FORMAT_EARLY: u16 = 22;
 /// The newest format that this build reads.
 pub const FORMAT: u16 = FORMAT_EARLY;

@@ -24,6 +24,9 @@ use column::Column;
 const GROUP_ROWS_MAX: i64 = 1 << 24;
 /// Maximum size of the keys of a file, in bytes.
 const KEYS_BYTES_MAX: usize = 1 << 30;
+/// Number of rows whose sketches are decoded at a time. Each takes 64 KiB then, and a merge reads
+/// many files at once.
+const SKETCH_ROWS: usize = 64;
 /// Requests every aggregate of a window.
 pub(crate) const ALL: Wants =
     Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
@@ -183,7 +186,8 @@ impl Identities {
         lists: &'static str,
         registers: &'static str,
     ) -> Result<Self, ParquetError> {
-        Ok(Self { lists: Column::open(group, lists)?, registers: Column::open(group, registers)? })
+        let registers = Column::open(group, registers)?.in_pieces_of(SKETCH_ROWS);
+        Ok(Self { lists: Column::open(group, lists)?, registers })
     }
 
     fn skip(&mut self) {

@@ -18,6 +18,9 @@ use crate::schema::{KEYS_KEY, LAST_ORDER_MASK, LAST_ORDER_SHIFT, SCHEMA, VERSION
 
 /// Number of rows in a row group, which readers skip or read together.
 pub const GROUP_ROWS: usize = 131_072;
+/// A row group also ends at this many registers of sketches. Each takes ten bytes while it is
+/// written, and in the file less than half a byte.
+const GROUP_REGISTERS: usize = 1 << 21;
 /// Compression level for the keys of a file.
 const KEYS_LEVEL: i32 = 3;
 /// Room that is reserved for a window in a file, in bytes.
@@ -391,7 +394,9 @@ impl<'a> Writer<'a> {
 
     /// Adds a window. `listed` has the coupons of its users and sessions if its row does not.
     fn push(&mut self, row: &WindowRow, listed: [Option<&[u32]>; 2]) -> Result<(), ParquetError> {
-        if self.columns.key.len() >= GROUP_ROWS {
+        let registers =
+            self.columns.users_hll.values.len() + self.columns.sessions_hll.values.len();
+        if self.columns.key.len() >= GROUP_ROWS || registers >= GROUP_REGISTERS {
             self.write_group()?;
             self.columns = Columns::with_capacity(GROUP_ROWS);
         }
@@ -462,7 +467,8 @@ pub fn write_leaving(leaving: &LeavingShard, shard: ShardId) -> Result<Vec<Writt
 }
 
 /// Like [`write_leaving`], but shortens the selection until its files take at most `bytes_max`, or
-/// a single block is left. Files can be larger than their blocks, which lack the texts of keys.
+/// it cannot be shortened. Files can be larger than their blocks, which lack the texts of keys. A
+/// single block is only divided if `may_split` is set, because that needs a newer log format.
 ///
 /// # Errors
 /// As [`write()`].
@@ -470,11 +476,13 @@ pub fn write_at_most(
     leaving: &mut LeavingShard,
     shard: ShardId,
     bytes_max: usize,
+    may_split: bool,
 ) -> Result<Vec<Written>, ParquetError> {
     loop {
         let written = write_leaving(leaving, shard)?;
         let bytes: usize = written.iter().map(|written| written.bytes.len()).sum();
-        if bytes <= bytes_max || !leaving.windows.halve() {
+        let windows = &mut leaving.windows;
+        if bytes <= bytes_max || !(windows.halve() || (may_split && windows.halve_keys())) {
             return Ok(written);
         }
     }

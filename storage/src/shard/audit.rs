@@ -9,13 +9,19 @@
 //! ```
 //!
 //! Windows that were moved to history files are checked in `departed`.
+//!
+//! A busy shard writes a snapshot every few seconds, which purges the log. So memory and the log
+//! are taken first, and the snapshot's files are held until those that are compared are loaded.
+//! Reading all files takes longest and comes last (`checksums`).
 
+mod checksums;
 mod departed;
 mod in_files;
 mod in_memory;
 mod judge;
 mod recount;
 
+use std::io::ErrorKind;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -26,6 +32,7 @@ use tallymesh_protocol::time::rfc3339;
 pub use in_memory::InMemory;
 
 use super::ShardOptions;
+use super::snapshot::manifest::Manifest;
 use crate::StorageError;
 use crate::files::ShardFiles;
 use crate::windows::Opener;
@@ -33,9 +40,12 @@ use in_files::InFiles;
 use judge::Judge;
 use recount::Recount;
 
-/// Maximum number of attempts. If a snapshot is committed during the audit, it deletes the files
-/// and log entries that are being read, and the audit starts over.
+/// Maximum number of attempts. If a snapshot purges log entries before they were read, the audit
+/// starts over.
 const ATTEMPTS_MAX: usize = 5;
+/// Maximum size of the log entries that are kept in memory while the snapshot is loaded, in bytes.
+/// Further ones are read afterwards. By default a shard writes a snapshot at half of this.
+const LOG_AHEAD_BYTES_MAX: usize = 64 << 20;
 
 const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next snapshot, which was \
                           requested, makes this part of the log unnecessary. Check the disk, and \
@@ -123,35 +133,51 @@ pub fn audit(
     should_stop: &dyn Fn() -> bool,
 ) -> Result<CopyAudit, Unknown> {
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(done) = attempt(copy, period, should_stop)? {
-            return Ok(done);
+        if let Some((mut found, manifest)) = attempt(copy, period, should_stop)? {
+            if let Some(manifest) = manifest {
+                checksums::verify(copy.files, &manifest, &mut found, should_stop)?;
+            }
+            return Ok(found);
         }
     }
     Err(Unknown::Overtaken)
 }
 
-/// Makes one attempt at the audit. Returns `None` if a snapshot was committed in the meantime.
+/// Makes one attempt at the comparison. Also returns the manifest, if a snapshot could be loaded.
+/// `None` if a later snapshot took away something that was needed.
 fn attempt(
     copy: &ShardCopy<'_>,
     period: &Range<i64>,
     should_stop: &dyn Fn() -> bool,
-) -> Result<Option<CopyAudit>, Unknown> {
-    let before = copy.files.read_manifest()?;
-    let files = match InFiles::read(copy, before.as_deref(), period, should_stop) {
-        Err(Unknown::Storage(error)) => Err(error),
-        read => Ok(read?),
-    };
+) -> Result<Option<(CopyAudit, Option<Manifest>)>, Unknown> {
+    let held = copy.files.hold()?;
+    let before = held.as_ref().map(|held| held.manifest().clone());
+    let manifest = before.as_deref().map(|bytes| Ok(Manifest::read(copy.files, bytes)?.0));
+    let manifest: Result<Option<Manifest>, StorageError> = manifest.transpose();
+    let from = manifest.as_ref().ok().and_then(Option::as_ref).map(|read| read.applied_index + 1);
     let mut memory = (copy.memory)().ok_or(Unknown::Stopped)?;
-    let (files, count) = match files {
-        Ok((files, count)) => (Ok(files), Some(count)),
-        Err(error) => (Err(error), None),
+    let ahead = read_ahead(copy, from.unwrap_or(0), memory.applied_index, should_stop)?;
+    let loaded = manifest
+        .and_then(|manifest| Ok((InFiles::read(copy, manifest.as_ref(), period)?, manifest)));
+    drop(held);
+    if from.is_some_and(|from| from > memory.applied_index + 1) {
+        // The snapshot of another replica reaches the disk a moment before it reaches memory.
+        memory = (copy.memory)().ok_or(Unknown::Stopped)?;
+    }
+    let to = memory.applied_index;
+    let (files, manifest, log) = match loaded {
+        Ok(((files, count), manifest)) => {
+            (Ok(files), manifest, read_log(copy, ahead, from, to, Some(count), should_stop)?)
+        }
+        Err(error) => (Err(error), None, read_log(copy, Vec::new(), None, to, None, should_stop)?),
     };
-    let from = files.as_ref().ok().and_then(|files| files.next_index);
-    let log = read_log(copy, from, memory.applied_index, count, should_stop)?;
-    // The log is purged only once the snapshot that covers it is durable, and a snapshot's files
-    // are deleted only once the next snapshot is durable.
-    let is_whole = files.as_ref().is_ok_and(|files| files.damaged.is_empty()) && log.is_ok();
-    if !is_whole && copy.files.read_manifest()? != before {
+    // The log is purged only once the snapshot that covers it is durable. Files that are held are
+    // deleted only if the replica was closed.
+    let lacks_file = matches!(
+        &files,
+        Err(StorageError::Io { source, .. }) if source.kind() == ErrorKind::NotFound
+    );
+    if (lacks_file || log.is_err()) && copy.files.read_manifest()? != before {
         return Ok(None);
     }
     let counted = log.as_ref().ok().and_then(|log| log.count.as_ref());
@@ -185,12 +211,12 @@ fn attempt(
     );
     found.layers.push(LayerAudit { from: from.clone(), ..memory });
     found.layers.push(match &files {
-        Ok(files) => {
-            files.damaged.iter().for_each(|error| differs(Layer::Warm, error, HISTORY_ADVICE));
+        Ok(_) => {
+            // Only the manifest is counted here, and the other files when they are verified.
             let snapshot = LayerAudit::compared(
                 Layer::Snapshot,
-                files.files,
-                files.bytes,
+                u64::from(before.is_some()),
+                before.map_or(0, |bytes| bytes.len() as u64),
                 judge.events_in_files,
                 None,
             );
@@ -202,7 +228,30 @@ fn attempt(
         }
     });
     found.layers.extend(judge.warm);
-    Ok(Some(found))
+    Ok(Some((found, manifest)))
+}
+
+/// Reads the first pages of the entries `from..=to`, without looking at their content.
+fn read_ahead(
+    copy: &ShardCopy<'_>,
+    from: u64,
+    to: u64,
+    should_stop: &dyn Fn() -> bool,
+) -> Result<Vec<Result<Page, StorageError>>, Unknown> {
+    let (mut pages, mut next, mut bytes) = (Vec::new(), from, 0);
+    while next <= to && bytes < LOG_AHEAD_BYTES_MAX {
+        if should_stop() {
+            return Err(Unknown::Cancelled);
+        }
+        let page = (copy.log)(next..to + 1);
+        let entries = page.as_deref().unwrap_or_default();
+        bytes += entries.iter().map(|(_, command)| command.len()).sum::<usize>();
+        let last = entries.last().map(|(index, _)| *index);
+        pages.push(page);
+        let Some(last) = last else { break };
+        next = last + 1;
+    }
+    Ok(pages)
 }
 
 /// Result of reading the log.
@@ -213,9 +262,11 @@ struct LogRead {
     count: Option<Recount>,
 }
 
-/// Reads the entries `from..=to`, or all that exist if `from` is `None`.
+/// Reads the entries `from..=to`, or all that exist if `from` is `None`. The first pages are taken
+/// from `ahead`.
 fn read_log(
     copy: &ShardCopy<'_>,
+    ahead: Vec<Result<Page, StorageError>>,
     from: Option<u64>,
     to: u64,
     mut count: Option<Recount>,
@@ -223,11 +274,12 @@ fn read_log(
 ) -> Result<Result<LogRead, StorageError>, Unknown> {
     let (mut next, mut is_anywhere) = (from.unwrap_or(0), from.is_none());
     let (mut entries, mut bytes) = (0, 0);
+    let mut ahead = ahead.into_iter();
     while next <= to {
         if should_stop() {
             return Err(Unknown::Cancelled);
         }
-        let page = match (copy.log)(next..to + 1) {
+        let page = match ahead.next().unwrap_or_else(|| (copy.log)(next..to + 1)) {
             Ok(page) => page,
             Err(error) => return Ok(Err(error)),
         };

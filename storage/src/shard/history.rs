@@ -155,6 +155,15 @@ impl ShardState {
         Some((self.windows.moves(), self.windows.mergeable(can_read)?))
     }
 
+    /// Like [`Self::mergeable`], for large files with parts of the same hour or day. If the result
+    /// is too large for an entry, [`Move::KeepApart`] has to be applied instead.
+    pub fn mergeable_parts(
+        &self,
+        can_read: impl Fn(&str) -> bool,
+    ) -> Option<(u64, Vec<Arc<KeptFile>>)> {
+        Some((self.windows.moves(), self.windows.mergeable_parts(can_read)?))
+    }
+
     /// Like [`Self::mergeable`], for files of raw events.
     pub fn mergeable_raw(
         &self,

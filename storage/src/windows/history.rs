@@ -17,6 +17,7 @@ mod keys;
 mod leaving;
 mod list;
 mod own_retention;
+mod parts;
 mod small_raw;
 mod superseded;
 mod view;
@@ -47,9 +48,9 @@ use crate::files::OnDemandFile;
 
 /// Minimum number of files of one month for a merge.
 const MERGE_FILES_MIN: usize = 8;
-/// Maximum size of a merged file, in bytes. Files are read as a whole.
+/// Maximum size of a file that is merged from small ones, in bytes. Files are read as a whole.
 const MERGED_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of times that merges rewrite a window.
+/// Maximum number of times that merges of small files rewrite a window.
 const MERGES_MAX: u8 = 4;
 
 /// Where the content of a file is.
@@ -242,6 +243,7 @@ impl WindowStore {
                 self.history.files.retain(|kept| !is_merged(kept));
                 self.add_files(std::slice::from_ref(file), contents)
             }
+            Move::KeepApart { names } => self.keep_apart(names),
             Move::Store { name, class } => {
                 let mut all = self.history.files.iter_mut().chain(&mut self.history.raw);
                 let Some(kept) = all.find(|kept| kept.file.name == *name) else { return false };
@@ -292,7 +294,7 @@ impl WindowStore {
     /// Drops blocks that a new file contains, if they are still the same as when it was written.
     fn leave(&mut self, grain: Grain, leaving: &[LeavingBlocks]) -> bool {
         let level = &mut self.levels[grain as usize];
-        let is_same = |LeavingBlocks { start_ms, blocks, digest, is_early }: &LeavingBlocks| {
+        let is_same = |LeavingBlocks { start_ms, blocks, digest, is_early, .. }: &LeavingBlocks| {
             let blocks = *blocks as usize;
             level.get(start_ms).is_some_and(|p| {
                 (*is_early || p.is_rolled_up())
@@ -306,9 +308,19 @@ impl WindowStore {
         {
             return false;
         }
-        for LeavingBlocks { start_ms, blocks, .. } in leaving {
+        for LeavingBlocks { start_ms, blocks, is_early, keys_below, .. } in leaving {
             let Some(partition) = level.get_mut(start_ms) else { continue };
-            partition.blocks.drain(..*blocks as usize);
+            let blocks = partition.blocks.drain(..*blocks as usize).collect();
+            if let Some(below) = *keys_below {
+                let mut rest = Partition { blocks, ..Partition::default() };
+                rest.take_out(&mut self.next_block_id, &|key, _| key < below, &mut |_| ());
+                partition.blocks.splice(..0, rest.blocks);
+            }
+            // A replica that has just loaded a snapshot has the partition in its queue, so all must
+            // have. Entries that older builds apply, too, have to do what they do there.
+            if *is_early || keys_below.is_some() {
+                self.compaction_queue.insert((grain, *start_ms));
+            }
             if partition.blocks.is_empty() {
                 level.remove(start_ms);
                 self.compaction_queue.remove(&(grain, *start_ms));

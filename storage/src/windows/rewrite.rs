@@ -20,7 +20,11 @@ pub(super) fn has_any(block: &Block, is_gone: IsGone<'_>) -> bool {
 
 /// Returns the block without the removed windows, or `None` if no window remains. Passes the start
 /// of each removed window to `went`.
-fn without(block: &Block, is_gone: IsGone<'_>, went: &mut dyn FnMut(i64)) -> Option<Block> {
+pub(super) fn without(
+    block: &Block,
+    is_gone: IsGone<'_>,
+    went: &mut dyn FnMut(i64),
+) -> Option<Block> {
     let columns = block.columns();
     let mut builder = BlockBuilder::new(block.grain, block.partition_ms, block.windows());
     let mut has_rest = false;

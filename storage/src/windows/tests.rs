@@ -4,6 +4,7 @@ mod damage;
 mod golden;
 mod leaving;
 mod life;
+mod parts;
 mod property;
 mod totals;
 

@@ -1,9 +1,10 @@
-//! Saves the results of the last audit to `audit.json` in the data directory. They are only a
-//! report, so a file that cannot be read is ignored.
+//! Saves the results of the last audit, and where the next one begins, to `audit.json` in the data
+//! directory. No data depends on them, so a file that cannot be read is ignored.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::audit::NodeAudit;
 use tallymesh_storage::disk::{Disk, replace_file};
 
@@ -16,9 +17,12 @@ const BYTES_MAX: u64 = 16 << 20;
 struct SavedAudit {
     format_version: u32,
     audit: NodeAudit,
+    #[serde(default)]
+    first_shard: u16,
 }
 
-pub fn read(disk: &dyn Disk, dir: &Path) -> Option<NodeAudit> {
+/// Returns the last audit, and the shard with which the next one begins.
+pub fn read(disk: &dyn Disk, dir: &Path) -> Option<(NodeAudit, ShardId)> {
     let path = dir.join(NAME);
     if !disk.exists(&path) {
         return None;
@@ -30,7 +34,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Option<NodeAudit> {
         let bytes = disk.read(&path).map_err(|e| e.to_string())?;
         let kept: SavedAudit = serde_json::from_slice(&bytes).map_err(|e| e.to_string())?;
         if kept.format_version == VERSION {
-            Ok(kept.audit)
+            Ok((kept.audit, ShardId(kept.first_shard)))
         } else {
             Err(format!("its format is {}, not {VERSION}", kept.format_version))
         }
@@ -46,8 +50,9 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Option<NodeAudit> {
         .ok()
 }
 
-pub fn write(disk: &dyn Disk, dir: &Path, audit: NodeAudit) {
-    let json = serde_json::to_vec(&SavedAudit { format_version: VERSION, audit });
+pub fn write(disk: &dyn Disk, dir: &Path, audit: NodeAudit, first: ShardId) {
+    let saved = SavedAudit { format_version: VERSION, audit, first_shard: first.0 };
+    let json = serde_json::to_vec(&saved);
     let written = json
         .map_err(std::io::Error::other)
         .and_then(|json| replace_file(disk, &dir.join(NAME), &json));
@@ -75,9 +80,12 @@ mod tests {
         audit.differences.push(Difference::of_all(Layer::Cold, "gone", "look"));
         for run in [7, 8] {
             audit.run = run;
-            write(&disk, dir, audit.clone());
-            assert_eq!(read(&disk, dir), Some(audit.clone()));
+            write(&disk, dir, audit.clone(), ShardId(3));
+            assert_eq!(read(&disk, dir), Some((audit.clone(), ShardId(3))));
         }
+        let older = serde_json::json!({"format_version": 1, "audit": audit}).to_string();
+        replace_file(&disk, &dir.join(NAME), older.as_bytes()).expect("written");
+        assert_eq!(read(&disk, dir), Some((audit, ShardId(0))));
         replace_file(&disk, &dir.join(NAME), br#"{"format_version":1,"audit":{}}"#)
             .expect("written");
         assert_eq!(read(&disk, dir), None);

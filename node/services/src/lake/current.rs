@@ -185,8 +185,7 @@ impl Current {
     ) -> Result<TableSnapshot, Problem> {
         if !self.has_room() {
             return Err(unavailable(
-                "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), and \
-                 has no room for SQL",
+                "this node's disk is nearly full (`disk.readonly_below`), and has no room for SQL",
             ));
         }
         let shards =
@@ -207,7 +206,7 @@ impl Current {
     }
 
     fn has_room(&self) -> bool {
-        self.history.disk_budget.has_room_for_tables(self.router.clock().wall_ms())
+        self.spare_bytes() > 0
     }
 
     /// Deletes copies that were not used recently, or were made before events were deleted. If the

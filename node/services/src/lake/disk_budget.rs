@@ -1,7 +1,10 @@
 //! Keeps history within its share of the disk (`lake.disk_max`), so that it does not fill the disk
-//! and make the node refuse events. If it takes more, open tables on this disk are deleted first,
-//! because they can be written again. Then the oldest raw events go, then the oldest minute
-//! windows, then the oldest hour windows. The newest data is never deleted.
+//! and make the node refuse events. If it takes more, the oldest raw events go, then the oldest
+//! minute windows, then the oldest hour windows. The newest data is never deleted, nor are day
+//! windows, which are the last record.
+//!
+//! Open tables on this disk may take a little beyond the share. If they take more, or the disk is
+//! nearly full, they are deleted before any history, because they can be written again.
 //!
 //! Deletion goes by time, and so takes everything older with it, wherever that is. If only this
 //! node's disk is short while a store has room, years in the store must not be lost for it. Data
@@ -14,6 +17,8 @@
 //! Journey rows never leave the node, and have a share of their own (`lake.journeys_max`).
 
 mod store_disk;
+#[cfg(test)]
+mod tests;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,8 +27,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::parcel::Message;
-use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::disk::{Disk, Space};
 use tallymesh_storage::space::SpaceThresholds;
@@ -45,6 +51,12 @@ const RAW_KEPT_MIN_MS: i64 = MINUTE_MS;
 const RAW_SHARE_MIN: u64 = 8;
 /// After the open-format tables had to be deleted to free space, none are written for this long.
 const TABLES_PAUSE_MS: i64 = 3_600_000;
+/// Open tables may take 1/N of the share beyond it, where N is this value. Without a store, history
+/// alone fills the share of a busy node for good.
+const TABLES_ALLOWANCE: f64 = 8.0;
+/// A grain is passed over until a step would delete more than this much time. Some of its windows
+/// come of age between any two checks, so the next grain would never get a turn otherwise.
+const STEP_MIN_MS: i64 = HOUR_MS;
 /// Each step deletes 1/N of the total time range, where N is this value.
 const STEPS: i64 = 16;
 /// However short the disk is, a shard keeps this many bytes of windows, and of raw events, out of
@@ -80,6 +92,8 @@ pub struct DiskBudget {
     next_ms: AtomicI64,
     /// Whether history exceeded its share at the last check.
     is_over: AtomicBool,
+    /// Whether a check found nothing to delete, and there has been need to delete ever since.
+    is_exhausted: AtomicBool,
     /// Lowered limit for the windows, and for the raw events, of a shard that are not in files.
     shard_bytes_max: AtomicU64,
     /// A limit of this many bytes is no lower than `lake.hot` and `lake.raw`.
@@ -110,6 +124,7 @@ impl DiskBudget {
             thresholds,
             next_ms,
             is_over: AtomicBool::new(false),
+            is_exhausted: AtomicBool::new(false),
             shard_bytes_max: AtomicU64::new(u64::MAX),
             configured_bytes_max: config.lake.hot.0.max(config.lake.raw.0),
             tables_dir,
@@ -125,9 +140,15 @@ impl DiskBudget {
 
     pub fn warning(&self) -> Option<String> {
         self.is_over.load(Ordering::Relaxed).then(|| {
-            "history takes more than its share of a disk (lake.disk_max); use a larger disk, or \
-             lower lake.hot and lake.raw so that more of it moves to the store"
-                .to_owned()
+            let advice = if self.is_exhausted.load(Ordering::Relaxed) {
+                "nothing is left to delete, since counts by day and the latest minutes and hours \
+                 are always kept, and events will be refused once the disk is full; use a larger \
+                 disk or an object store (lake.url), or lower retention.day"
+            } else {
+                "use a larger disk, or lower lake.hot and lake.raw so that more of it moves to the \
+                 store"
+            };
+            format!("history takes more than its share of a disk (lake.disk_max); {advice}")
         })
     }
 
@@ -170,6 +191,14 @@ impl DiskBudget {
     async fn tables_bytes(&self) -> u64 {
         let dir = self.tables_dir.clone();
         tokio::task::spawn_blocking(move || unshared_bytes(dir)).await.unwrap_or(0)
+    }
+
+    /// Whether open tables of this size take more than history leaves of the share, together with
+    /// their allowance.
+    fn are_tables_over(&self, shards: &[ShardStatus], tables_bytes: u64) -> bool {
+        let total_bytes = self.disk.space(&self.data_dir).map_or(0, |space| space.total_bytes);
+        let allowed_bytes = (total_bytes as f64 * self.share / TABLES_ALLOWANCE) as u64;
+        tables_bytes > allowed_bytes && self.over(shards, tables_bytes - allowed_bytes).is_some()
     }
 
     /// Deletes the open-format tables. They go before any history, because they can be written
@@ -216,7 +245,7 @@ impl DiskBudget {
             return;
         }
         let tables_bytes = self.tables_bytes().await;
-        let needs_room = tables_bytes > 0 && self.over(&router.status(), tables_bytes).is_some();
+        let needs_room = self.are_tables_over(&router.status(), tables_bytes);
         if needs_room && self.drop_tables(router).await {
             return;
         }
@@ -227,6 +256,9 @@ impl DiskBudget {
         self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
         let over = self.over_while(&shards, 0, unfreed_bytes);
+        if over.is_none_or(|over| over == Over::Node && self.has_store) {
+            self.is_exhausted.store(false, Ordering::Relaxed);
+        }
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && self.has_store {
@@ -249,16 +281,9 @@ impl DiskBudget {
             return;
         }
         let evicted = router.agreed().state().evicted;
-        let oldest = DROPPED_LATE_MS.map(|(grain, late_ms)| {
-            // A file stays until its last window is deleted, so continue from the last step.
-            let reached_ms = evicted.of(grain).map_or(i64::MIN, |ms| ms.saturating_sub(late_ms));
-            let oldest_ms = router.local().oldest_window_ms(grain, with_stored);
-            (grain, late_ms, oldest_ms.map(|oldest_ms| oldest_ms.max(reached_ms)))
-        });
-        let before = oldest.into_iter().find_map(|(grain, late_ms, oldest_ms)| {
-            Some((grain, late_ms, drop_before(oldest_ms?, now_ms, KEPT_MIN_MS)?))
-        });
-        let Some((grain, late_ms, before_ms)) = before else {
+        let oldest_ms = |grain| router.local().oldest_window_ms(grain, with_stored);
+        let Some((grain, before_ms)) = next_step(oldest_ms, &evicted, now_ms) else {
+            self.is_exhausted.store(true, Ordering::Relaxed);
             tracing::warn!(
                 "disk limit exceeded (lake.disk_max), but no history is old enough to be deleted; \
                  raise lake.disk_max or add disk space"
@@ -266,7 +291,7 @@ impl DiskBudget {
             return;
         };
         let before = rfc3339(before_ms);
-        match router.evict_windows(grain, before_ms.saturating_add(late_ms)).await {
+        match router.evict_windows(grain, before_ms).await {
             Ok(()) => tracing::warn!(
                 grain = grain.as_str(),
                 before,
@@ -473,98 +498,25 @@ fn exceeds_budget(bytes: u64, space: Space, share: f64, read_only_below: u64) ->
     bytes as f64 > space.total_bytes as f64 * share || (is_nearly_full && would_help)
 }
 
+/// Chooses the grain to delete windows of, and the time from which it stays complete. `oldest_ms`
+/// gives the start of the oldest window of a grain.
+fn next_step(
+    oldest_ms: impl Fn(Grain) -> Option<i64>,
+    evicted: &WholeSince,
+    now_ms: i64,
+) -> Option<(Grain, i64)> {
+    DROPPED_LATE_MS.into_iter().find_map(|(grain, late_ms)| {
+        // A file stays until its last window is deleted, so continue from the last step.
+        let reached_ms = evicted.of(grain).unwrap_or(i64::MIN);
+        let from_ms = oldest_ms(grain)?.saturating_add(late_ms).max(reached_ms);
+        let before_ms = drop_before(from_ms, now_ms, KEPT_MIN_MS)?;
+        (before_ms.saturating_sub(from_ms) > STEP_MIN_MS).then_some((grain, before_ms))
+    })
+}
+
 /// Returns the time before which history should be deleted. The last `kept_min_ms` are always kept.
 fn drop_before(oldest_ms: i64, now_ms: i64, kept_min_ms: i64) -> Option<i64> {
     let newest_ms = now_ms.saturating_sub(kept_min_ms);
     let length_ms = (now_ms.saturating_sub(oldest_ms) / STEPS).max(kept_min_ms);
     (oldest_ms < newest_ms).then(|| oldest_ms.saturating_add(length_ms).min(newest_ms))
-}
-
-#[cfg(test)]
-mod tests {
-    use tallymesh_storage::disk::SimDisk;
-
-    use super::*;
-
-    #[test]
-    fn the_oldest_data_is_deleted_but_never_the_last_day() {
-        let now_ms = 1_000 * DAY_MS;
-        let goes = |oldest_ms| drop_before(oldest_ms, now_ms, KEPT_MIN_MS);
-        assert_eq!(goes(now_ms - 320 * DAY_MS), Some(now_ms - 300 * DAY_MS));
-        assert_eq!(goes(now_ms - 3 * DAY_MS), Some(now_ms - 2 * DAY_MS));
-        assert_eq!(goes(now_ms - 3 * DAY_MS / 2), Some(now_ms - DAY_MS));
-        assert_eq!([now_ms - DAY_MS, now_ms].map(goes), [None, None]);
-        // Only the last minute of raw events is protected.
-        assert_eq!(
-            drop_before(now_ms - 4 * MINUTE_MS, now_ms, RAW_KEPT_MIN_MS),
-            Some(now_ms - 3 * MINUTE_MS)
-        );
-    }
-
-    #[test]
-    fn hard_links_take_no_extra_space() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let folder = dir.path().join("tables/default");
-        std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(folder.join("copy"), [7; 100]).expect("writes");
-        std::fs::write(dir.path().join("history"), [7; 1_000]).expect("writes");
-        std::fs::hard_link(dir.path().join("history"), folder.join("history")).expect("links");
-        let bytes = || unshared_bytes(dir.path().join("tables"));
-        assert_eq!(bytes(), 100);
-        std::fs::remove_file(dir.path().join("history")).expect("removes");
-        assert_eq!((bytes(), unshared_bytes(dir.path().join("none"))), (1_100, 0));
-    }
-
-    #[test]
-    fn history_is_deleted_before_events_are_refused() {
-        let of = |bytes, free_bytes| {
-            exceeds_budget(bytes, Space { free_bytes, total_bytes: 1_000 }, 0.5, 50)
-        };
-        assert_eq!(
-            [of(500, 400), of(501, 400), of(200, 99), of(90, 99)],
-            [false, true, true, false]
-        );
-        assert_eq!([of(49, 0), of(50, 0)], [false, true], "only if that can help");
-    }
-
-    #[test]
-    fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
-        let (disk, mut config) = (SimDisk::new(), Config::default());
-        disk.create_dir_all(Path::new("/data")).expect("a folder");
-        disk.create(Path::new("/data/all")).expect("creates").append(&[7; 970]).expect("writes");
-        // Events are refused below 20 free bytes, so the disk is nearly full below 40.
-        disk.set_capacity(Some(1_000));
-        (config.lake.url, config.disk.readonly_below_percent) = ("/data".to_owned(), 2.0);
-        let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
-        let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
-        shards[0].history.raw_stored.bytes = 400;
-        let over = |unfreed_bytes| budget.over_while(&shards, 0, unfreed_bytes);
-        assert_eq!(
-            [None, Some(0), Some(9), Some(10)].map(over),
-            [None, Some(Over::Store), Some(Over::Store), None]
-        );
-    }
-
-    #[test]
-    fn shards_keep_more_again_as_far_as_the_disk_has_room() {
-        const MIB: u64 = 1 << 20;
-        let (disk, mut config) = (SimDisk::new(), Config::default());
-        disk.set_capacity(Some(100 * MIB));
-        config.lake.url = "s3://bucket".to_owned();
-        let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
-        let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
-        let settled = |shards: &[ShardStatus]| {
-            for _ in 0..20 {
-                budget.move_later(shards);
-            }
-            budget.shard_bytes_max()
-        };
-        assert_eq!(settled(&shards), u64::MAX);
-        // Files wait for the store, and take more than half of the disk.
-        shards[0].history.raw_here.bytes = 60 * MIB;
-        budget.move_sooner(&shards);
-        assert_eq!(settled(&shards), SHARD_BYTES_MIN);
-        shards[0].history.raw_here.bytes = 0;
-        assert_eq!(settled(&shards), 16 * MIB, "twice 32 MiB would be too much");
-    }
 }

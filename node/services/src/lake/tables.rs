@@ -435,8 +435,8 @@ impl Tables {
         if !self.has_room(now_ms) {
             // The files of the tables have been deleted to stay within the disk budget.
             *work = PublisherState::default();
-            let why = "this node's disk is nearly full (`lake.disk_max`, `disk.readonly_below`), \
-                       and has no room for open tables";
+            let why = "open tables pause for an hour: they took more than `lake.disk_max` allows, \
+                       or this node's disk was nearly full (`disk.readonly_below`)";
             return Err(why.to_owned().into());
         }
         if let Some(why) = self.place.check(&self.router).await? {

@@ -113,8 +113,9 @@ impl History {
         mut leaving: LeavingShard,
     ) -> bool {
         name_dimensions(router, &mut leaving.dimensions);
+        let may_split = router.agreed().state().all_read(FORMAT_EARLY);
         let written = tokio::task::spawn_blocking(move || {
-            let written = write_at_most(&mut leaving, shard, ENTRY_FILES_BYTES_MAX);
+            let written = write_at_most(&mut leaving, shard, ENTRY_FILES_BYTES_MAX, may_split);
             written.map(|written| (written, leaving))
         })
         .await;

@@ -216,6 +216,51 @@ async fn minutes_in_a_file_of_many_days_are_deleted_in_the_end() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn days_stay_when_hours_are_gone_and_health_says_that_nothing_is_left() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
+        roomy(config);
+        config.retention.raw = Keep::For(Period::ZERO);
+    })
+    .await;
+    send(&node, 0, 10_000).await;
+    node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
+    let is_told =
+        |told: String| told.contains("hours before") && told.contains("nothing is left to delete");
+    in_time("both warnings", async {
+        while !is_told(warnings(&node).await) {
+            clock.advance(10_000);
+        }
+    })
+    .await;
+    let days =
+        node.get("/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&agg=events").await;
+    assert_eq!(days.body["data"][0]["values"]["events"], 10_000, "{days:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_tables_stay_while_history_fills_its_share() {
+    let clock = ForwardClock::new();
+    let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.status, 200);
+    let table = "/iceberg/v1/namespaces/default/tables/rollups_1d";
+    assert_eq!(node.get(table).await.status, 200);
+    node.stop().await;
+    clock.advance(2 * MINUTE_MS);
+    // That is about 1 MiB.
+    node.restart_with(|config| config.lake.disk_max = Share(1e-6)).await;
+    node.until("tallymesh_shard_evicted_events_total", |events| {
+        clock.advance(1_000);
+        events > 0.0
+    })
+    .await;
+    let answer = node.get(table).await;
+    assert!(answer.is_ok(), "{answer:?}");
+}
+
 /// Days that begin at 18:15 UTC, which only minutes can tell.
 async fn days_of_kathmandu(node: &TestNode) -> Value {
     let days = node

@@ -14,6 +14,8 @@ pub struct Column<D: DataType> {
     values: std::vec::IntoIter<D::T>,
     levels: Vec<i16>,
     repeats: Vec<i16>,
+    /// Number of rows in a batch.
+    piece_rows: usize,
     /// Index of the next Parquet definition level to read.
     at: usize,
     /// Number of rows in the current batch that have not been read yet.
@@ -49,10 +51,17 @@ impl<D: DataType> Column<D> {
             values: Vec::new().into_iter(),
             levels,
             repeats,
+            piece_rows: PIECE_ROWS,
             at: 0,
             rows: 0,
             skipped: 0,
         })
+    }
+
+    /// Sets the number of rows in memory at a time, for a column of long lists.
+    #[must_use]
+    pub fn in_pieces_of(self, piece_rows: usize) -> Self {
+        Self { piece_rows, ..self }
     }
 
     /// Skips a row. This costs nothing until another row is read.
@@ -79,7 +88,7 @@ impl<D: DataType> Column<D> {
             self.repeats.clear();
             let mut values = Vec::new();
             let (rows, ..) = self.reader.read_records(
-                PIECE_ROWS,
+                self.piece_rows,
                 Some(&mut self.levels),
                 Some(&mut self.repeats),
                 &mut values,

@@ -1,5 +1,6 @@
 //! Windows that leave in smaller pieces than whole partitions.
 
+use tallymesh_protocol::log_format::FORMAT_HISTORY;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
 use super::*;
@@ -7,7 +8,7 @@ use crate::write::write_at_most;
 
 /// Moves as much of a selection as fits into `bytes_max`. Returns the size of the files.
 fn leave_some(shard: &mut Shard, mut leaving: LeavingShard, bytes_max: usize) -> usize {
-    let written = write_at_most(&mut leaving, SHARD, bytes_max).expect("writes");
+    let written = write_at_most(&mut leaving, SHARD, bytes_max, true).expect("writes");
     let (contents, files): (Vec<_>, Vec<_>) =
         written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
     let entry = leaving.entry(files);
@@ -30,6 +31,26 @@ fn a_selection_is_shortened_if_its_files_are_too_large_for_an_entry() {
     let all = write_leaving(&leaving, SHARD).expect("writes")[0].bytes.len();
     assert!(leave_some(&mut left, leaving, all - 1) < all);
     assert_same_answers(&left, &kept);
+}
+
+#[test]
+fn a_block_leaves_in_pieces_if_its_file_is_too_large_for_an_entry() {
+    let (mut left, kept) = (golden_shard(), golden_shard());
+    // No file is this small, so blocks are divided as far as possible.
+    let mut whole = left.state.leaving(0).expect("they are closed");
+    write_at_most(&mut whole, SHARD, 0, false).expect("writes");
+    let block = write_leaving(&whole, SHARD).expect("writes").swap_remove(0).file;
+    assert_eq!(whole.entry(Vec::new()).what.format(), FORMAT_HISTORY, "older builds can apply it");
+
+    let leaving = left.state.leaving(0).expect("they are closed");
+    let bytes_max = block.bytes as usize - 1;
+    assert!(leave_some(&mut left, leaving, bytes_max) <= bytes_max);
+    let leaving = left.state.leaving(0).expect("the rest is closed");
+    leave_some(&mut left, leaving, 0);
+    assert_same_answers(&left, &kept);
+    leave(&mut left, T0);
+    let events = left.state.history_files().iter().map(|kept| kept.file.events);
+    assert_eq!(events.sum::<u64>(), kept.state.counters().events);
 }
 
 #[test]

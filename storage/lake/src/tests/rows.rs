@@ -1,5 +1,6 @@
 //! Windows reach a file in two ways: straight from blocks, and as whole rows when files are merged.
 
+use parquet::file::reader::{FileReader, SerializedFileReader};
 use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::MINUTE_MS;
 
@@ -45,4 +46,35 @@ fn a_file_is_the_same_from_blocks_as_from_whole_rows() {
     let whole = write(&about, made.rows(&made.files[0]).map(Ok)).expect("writes");
     assert_eq!(whole.file.windows, 5);
     assert_eq!(write_leaving(&leaving, SHARD).expect("writes")[0].file, whole.file);
+}
+
+#[test]
+fn many_sketches_are_written_and_read_a_few_at_a_time() {
+    let leaving = golden_shard().state.leaving(0).expect("its hours are closed");
+    let made = leaving.files().expect("every key is known");
+    let (keys, rows) = (&made.files[0].keys, || made.rows(&made.files[0]));
+    let crowd = rows().max_by_key(|row| row.values.count).expect("a window");
+    let few = rows().min_by_key(|row| row.values.count).expect("a window");
+    // 130 windows have two sketches each, which is just too much for one row group.
+    let row = |minute: i64| WindowRow {
+        key: crowd.key,
+        start_ms: T0 + minute * MINUTE_MS,
+        values: if minute % 2 == 0 { crowd.values.clone() } else { few.values.clone() },
+    };
+    let (tenant, grain, packing) = ("default", Grain::Minute, Packing::Small);
+    let about = About { shard: SHARD, applied_index: 1, tenant, grain, keys, merges: 0, packing };
+    let Written { bytes, file } = write(&about, (0..260).map(row).map(Ok)).expect("writes");
+    let bytes = bytes::Bytes::from(bytes);
+    assert_eq!(SerializedFileReader::new(bytes.clone()).expect("opens").num_row_groups(), 2);
+
+    let open = OpenFiles::default().open(&file, bytes).expect("opens");
+    let users = |row: WindowRow| (row.start_ms, row.values.users.estimate());
+    let mut read = Vec::new();
+    let times = row(171).start_ms..i64::MAX;
+    let each = open.read(times, EVERYTHING, &|_| true, &mut |row| {
+        read.push(users(row));
+        Ok(())
+    });
+    each.expect("reads");
+    assert_eq!(read, (171..260).map(row).map(users).collect::<Vec<_>>());
 }

@@ -1,6 +1,8 @@
 //! Tests that an audit finds no difference after any valid sequence of entries, and that it names
 //! the damaged layer otherwise.
 
+mod busy;
+
 use std::ops::Range;
 
 use bytes::Bytes;

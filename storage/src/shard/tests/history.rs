@@ -112,7 +112,13 @@ impl Store {
     /// The next entry that moves windows before their partition is closed.
     pub fn early(&self, state: &ShardState) -> Option<HistoryEntry> {
         Some(match state.leaving_early(0, 1)? {
-            EarlyStep::Leave(leaving) => self.leave(leaving),
+            EarlyStep::Leave(mut leaving) => {
+                // Some blocks leave in pieces.
+                if state.moves().is_multiple_of(2) {
+                    leaving.windows.halve_keys();
+                }
+                self.leave(leaving)
+            }
             EarlyStep::RollUp(entry) => entry,
         })
     }

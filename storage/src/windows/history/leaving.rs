@@ -18,6 +18,7 @@ use crate::windows::block::add::add_window;
 use crate::windows::block::columns::Identities;
 use crate::windows::block::{Block, WindowRef};
 use crate::windows::partition::{Partition, Stored};
+use crate::windows::rewrite::without;
 use crate::windows::scan::{ALL, WindowRow};
 
 /// Maximum total size of the blocks that are moved together, in bytes, unless a single block is
@@ -29,6 +30,9 @@ const LEAVING_SHARE: u64 = 16;
 /// A partition of daily windows covers a month. To free its keys earlier, it can be moved once
 /// nothing has been written to it for this long.
 const QUIET_MS: i64 = HOUR_MS;
+/// Late events may never leave it quiet for so long. It is therefore also moved once for each new
+/// day, and whenever it has this many windows, so that a few events do not make a file each.
+const UNQUIET_WINDOWS_MIN: usize = 1_024;
 /// Number of windows that are fetched into the processor's cache together.
 const FETCHED_WINDOWS: usize = 64;
 
@@ -116,10 +120,10 @@ impl WindowStore {
             .max()
             .unwrap_or(i64::MIN);
         let may_leave = |(start_ms, partition): &(&i64, &Partition)| {
-            let is_quiet = before_ms.is_some()
+            let frees_keys = before_ms.is_some()
                 && grain == Grain::Day
-                && partition.last_write_ms.saturating_add(QUIET_MS) <= self.log_time_ms;
-            let is_closed = is_quiet
+                && self.is_worth_a_file(partition, left_ms);
+            let is_closed = frees_keys
                 || partition.closes_ms(grain, **start_ms, self.settings.lateness_ms)
                     <= self.log_time_ms;
             (**start_ms < left_ms) == late
@@ -150,6 +154,15 @@ impl WindowStore {
         }
         (taken >= wanted.start || leaving.partitions.len() >= LEAVING_PARTITIONS_MAX)
             .then_some(leaving)
+    }
+
+    /// Whether a partition of days that is not closed should be moved to free its keys. The days in
+    /// files end at `left_ms`.
+    fn is_worth_a_file(&self, partition: &Partition, left_ms: i64) -> bool {
+        let blocks = || partition.blocks.iter().map(|stored| &stored.block);
+        partition.last_write_ms.saturating_add(QUIET_MS) <= self.log_time_ms
+            || blocks().any(|block| block.last_ms >= left_ms)
+            || blocks().map(|block| block.windows()).sum::<usize>() >= UNQUIET_WINDOWS_MIN
     }
 
     /// Start of the oldest window of a grain in blocks and history files, UTC milliseconds.
@@ -209,8 +222,8 @@ impl Leaving {
         }
         if blocks > 0 {
             let digest = partition.fingerprint(blocks);
-            let blocks = blocks as u32;
-            self.partitions.push(LeavingBlocks { start_ms, blocks, digest, is_early });
+            let (blocks, keys_below) = (blocks as u32, None);
+            self.partitions.push(LeavingBlocks { start_ms, blocks, digest, is_early, keys_below });
         }
         blocks
     }
@@ -228,6 +241,22 @@ impl Leaving {
             (of.blocks, of.digest) = (own.len() as u32, fingerprint(own.iter()));
             !own.is_empty()
         });
+        true
+    }
+
+    /// Keeps only the windows of the lower half of the key ids. Returns `false` unless the
+    /// selection is a single block with several keys.
+    pub fn halve_keys(&mut self) -> bool {
+        let ([block], [of]) = (&mut self.blocks[..], &mut self.partitions[..]) else {
+            return false;
+        };
+        let mut keys: Vec<u32> = block.columns().keys.iter().map(|key| key.to_native()).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let Some(&below) = keys.get(keys.len() / 2) else { return false };
+        let Some(half) = without(block, &|key, _| key >= below, &mut |_| ()) else { return false };
+        // The digest remains that of the whole block, which is what the replicas have.
+        (*block, of.keys_below) = (Arc::new(half), Some(below));
         true
     }
 

@@ -162,3 +162,61 @@ fn after_some_blocks_have_left_the_rest_is_merged_alike_with_and_without_a_snaps
     loaded.tick(now_ms);
     assert_eq!(shape(&loaded), shape(&store));
 }
+
+#[test]
+fn the_rest_of_a_divided_block_is_merged_alike_with_and_without_a_snapshot() {
+    // The first block is too large to be merged with the others, but its last key is not.
+    let mut store = WindowStore::new(settings());
+    for (now_ms, rows) in (T0..).zip([16_000, 1, 1, 1]) {
+        let key = |id: u64| u32::from(id == 0);
+        for id in 0..rows {
+            let row = row(key(id), T0 + id as i64 % 60 * MINUTE_MS, id);
+            store.append(now_ms, Row { user: mix(id) | 1, ..row });
+        }
+        store.seal_all();
+    }
+    store.levels[0].values_mut().flat_map(|p| &mut p.blocks).for_each(|b| b.rolled_up = true);
+    let now_ms = T0 + 2 * HOUR_MS;
+    store.tick(now_ms);
+    assert_eq!(store.stats().blocks, 4);
+    let mut leaving = store.leaving(0, None).expect("the hour is closed");
+    while leaving.halve() || leaving.halve_keys() {}
+    assert_eq!(leaving.events(), 15_999);
+    let what = leaving.into_move(Vec::new());
+
+    let mut files = MemoryFiles::default();
+    let saved = save(&mut store, &mut files);
+    let mut loaded = WindowStore::load(&saved.manifest, settings(), &files).expect("loads");
+    for replica in [&mut store, &mut loaded] {
+        assert!(replica.apply_move(&what, &Bytes::new()));
+        assert!(!replica.apply_move(&what, &Bytes::new()), "the block has changed");
+        replica.tick(now_ms);
+    }
+    assert_eq!(shape(&loaded), shape(&store));
+    assert_eq!((store.stats().blocks, total(&store, Grain::Minute, T0, now_ms, 2)), (1, 4));
+}
+
+#[test]
+fn days_leave_for_their_keys_although_late_events_keep_coming() {
+    let (mut store, mut now_ms) = (WindowStore::new(settings()), T0 + 5 * DAY_MS);
+    // Rolls rows up into their day, and returns the events that leave with days right afterwards.
+    let mut left_after = |day: i64, rows: u32| {
+        let day_ms = T0 + day * DAY_MS;
+        append(&mut store, now_ms, day_ms, rows);
+        for _ in 0..3 {
+            now_ms += LATENESS_MS;
+            store.tick(now_ms);
+        }
+        store.levels[..2].iter_mut().for_each(BTreeMap::clear);
+        assert!(store.leaving(0, None).is_none(), "the partition is not closed");
+        let leaving = store.leaving(u64::MAX, Some(now_ms - DAY_MS))?;
+        let events = leaving.events();
+        let what = leaving.into_move(vec![parts::file("days", day_ms + DAY_MS, 0)]);
+        assert!(store.apply_move(&what, &Bytes::new()));
+        Some(events)
+    };
+    assert_eq!(left_after(1, 10), Some(10));
+    assert_eq!(left_after(1, 1), None, "a late event is not worth a file");
+    assert_eq!(left_after(2, 10), Some(11), "it leaves with the next day");
+    assert_eq!(left_after(0, 1_024), Some(1_024));
+}

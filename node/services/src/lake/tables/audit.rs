@@ -96,7 +96,7 @@ impl Tables {
         let _ = done.send(found);
     }
 
-    async fn compare(
+    pub(super) async fn compare(
         &self,
         work: &mut PublisherState,
         shard: ShardId,
@@ -126,9 +126,13 @@ impl Tables {
                 ));
             }
             files.sort_unstable_by_key(|file| Reverse(file.to_ms));
+            let stored = self.left_to_cold(&held, &name.tenant);
             for file in &files {
                 if should_stop.load(Ordering::Relaxed) {
                     return None;
+                }
+                if stored.contains(&file.name) {
+                    continue;
                 }
                 match self.check_file(file, &mut read).await {
                     Ok(None) => {}
@@ -176,6 +180,14 @@ impl Tables {
         })
     }
 
+    /// Names of the files that the shard has moved to the store. The layer `cold` of the same audit
+    /// checks them with one listing. A request for each would stop all updates for minutes, and
+    /// writing the table again would not bring one back.
+    fn left_to_cold(&self, held: &HeldShard, tenant: &Tenant) -> BTreeSet<String> {
+        let kept = if self.is_here() { Vec::new() } else { held.files(tenant.as_str()) };
+        kept.iter().filter(|kept| kept.is_stored()).map(|kept| kept.file.name.clone()).collect()
+    }
+
     /// Checks a published file, and returns what is wrong with it, if anything. An error means that
     /// the file could not be checked.
     async fn check_file(
@@ -185,7 +197,7 @@ impl Tables {
     ) -> Result<Option<&'static str>, String> {
         read.files += 1;
         if !self.is_here() && !is_copy(&file.name) {
-            // The audit layer of the store verifies its content.
+            // The layer `cold` verifies its content once the shard has moved it to the store.
             return Ok((!self.place.has(&file.name).await?).then_some("is gone"));
         }
         if read.from_ms.is_some() || read.bytes + file.bytes > READ_BYTES_MAX {

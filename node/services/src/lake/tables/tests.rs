@@ -1,5 +1,7 @@
 //! Tests the publisher on real nodes. No actor runs it, so each test says what happens when.
 
+use std::sync::atomic::AtomicBool;
+
 use serde_json::json;
 use tallymesh_protocol::history::{HistoryFile, Move};
 use tallymesh_protocol::tenant::Tenant;
@@ -133,6 +135,33 @@ async fn the_copies_of_a_table_are_kept_while_its_updates_fail() {
 
     assert_eq!(publisher.update(now_ms).await.rows, 4);
     assert_eq!(publisher.sweep().await, publisher.copies(), "the others are deleted now");
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_audit_of_tables_leaves_the_files_that_were_moved_to_the_store_to_the_cold_layer() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.send(0..2).await;
+    let (shard, now_ms) = (ShardId(0), node.now_ms());
+    let names = ["default/events/data/0-1.parquet", "default/events/data/0-2.parquet"];
+    let files = names.map(|name| HistoryFile { arrived_ms: Some(now_ms), ..file(name) }).to_vec();
+    node.apply(shard, Move::LeaveRaw { below: 1, files }).await;
+    let mut publisher = Publisher::on(&node);
+    assert_eq!(publisher.update(now_ms).await.failure, None);
+    let [moved, published] = names;
+    node.apply(shard, Move::Store { name: moved.to_owned(), class: None }).await;
+    for name in names {
+        publisher.tables.place.delete(name).await.expect("deletes");
+    }
+
+    let should_stop = AtomicBool::new(false);
+    let tables = Box::pin(publisher.tables.compare(&mut publisher.work, shard, &should_stop)).await;
+    let cold = Box::pin(node.history.audit(&node.router, shard, &(0..1), &should_stop)).await;
+    for (found, name) in [(tables, published), (cold, moved)] {
+        let told = found.expect("a result").differences.told;
+        assert!(told.len() == 1 && told[0].what.contains(name), "{name}: {told:?}");
+    }
     node.router.shutdown().await;
 }
 

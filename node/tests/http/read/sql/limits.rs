@@ -1,14 +1,18 @@
 //! Queries that need more resources than there are, on purpose or not. The node and all other
 //! queries continue.
 
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Period};
 
-use super::{ask, node, rows};
-use crate::http::harness::TestNode;
+use super::{ask, node, program, rows};
+use crate::http::harness::{TestNode, TightDisk, in_time};
 
 async fn count(node: &TestNode) -> u64 {
     rows(node, "select count(*) from events").await[0][0].as_u64().expect("a number")
@@ -217,4 +221,32 @@ async fn a_query_that_ends_the_process_is_told_so_and_others_are_answered() {
         "{one:?} {other:?}"
     );
     assert!(!left.exists(), "what a process leaves goes before the next one");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_need_free_space_but_do_not_pause_with_open_tables() {
+    let Some(program) = program() else { return };
+    let free_bytes = Arc::new(AtomicU64::new(1 << 39));
+    let disk = Arc::new(TightDisk { free_bytes: free_bytes.clone() });
+    let mut node = TestNode::start_on(Machine { disk, ..Machine::this_one() }, |config| {
+        config.sql.program = program.display().to_string();
+    })
+    .await;
+    assert!(
+        node.post_json("/v1/events", &json!({"event": "open", "user_id": "ada"})).await.is_ok()
+    );
+    let table = "/iceberg/v1/namespaces/default/tables/rollups_1h";
+    assert_eq!(node.get(table).await.status, 200);
+    let tables = Path::new(&node.config.node.data_dir).join("tables");
+    // That is nearly full.
+    free_bytes.store(3 << 19, Ordering::Relaxed);
+    node.restart_with(|_| {}).await;
+    in_time("a pause", async { while tables.exists() || node.get(table).await.is_ok() {} }).await;
+    let users = "select user_id from events";
+    let refused = ask(&node, users).await;
+    assert!(refused.body.to_string().contains("no room for SQL"), "{refused:?}");
+
+    free_bytes.store(1 << 39, Ordering::Relaxed);
+    assert_eq!(rows(&node, users).await, json!([["ada"]]));
+    assert_eq!(node.get(table).await.status, 503);
 }

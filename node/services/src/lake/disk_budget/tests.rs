@@ -1,0 +1,117 @@
+use tallymesh_storage::disk::SimDisk;
+
+use super::*;
+
+#[test]
+fn the_oldest_data_is_deleted_but_never_the_last_day() {
+    let now_ms = 1_000 * DAY_MS;
+    let goes = |oldest_ms| drop_before(oldest_ms, now_ms, KEPT_MIN_MS);
+    assert_eq!(goes(now_ms - 320 * DAY_MS), Some(now_ms - 300 * DAY_MS));
+    assert_eq!(goes(now_ms - 3 * DAY_MS), Some(now_ms - 2 * DAY_MS));
+    assert_eq!(goes(now_ms - 3 * DAY_MS / 2), Some(now_ms - DAY_MS));
+    assert_eq!([now_ms - DAY_MS, now_ms].map(goes), [None, None]);
+    // Only the last minute of raw events is protected.
+    assert_eq!(
+        drop_before(now_ms - 4 * MINUTE_MS, now_ms, RAW_KEPT_MIN_MS),
+        Some(now_ms - 3 * MINUTE_MS)
+    );
+}
+
+#[test]
+fn hard_links_take_no_extra_space() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let folder = dir.path().join("tables/default");
+    std::fs::create_dir_all(&folder).expect("a folder");
+    std::fs::write(folder.join("copy"), [7; 100]).expect("writes");
+    std::fs::write(dir.path().join("history"), [7; 1_000]).expect("writes");
+    std::fs::hard_link(dir.path().join("history"), folder.join("history")).expect("links");
+    let bytes = || unshared_bytes(dir.path().join("tables"));
+    assert_eq!(bytes(), 100);
+    std::fs::remove_file(dir.path().join("history")).expect("removes");
+    assert_eq!((bytes(), unshared_bytes(dir.path().join("none"))), (1_100, 0));
+}
+
+#[test]
+fn history_is_deleted_before_events_are_refused() {
+    let of = |bytes, free_bytes| {
+        exceeds_budget(bytes, Space { free_bytes, total_bytes: 1_000 }, 0.5, 50)
+    };
+    assert_eq!([of(500, 400), of(501, 400), of(200, 99), of(90, 99)], [false, true, true, false]);
+    assert_eq!([of(49, 0), of(50, 0)], [false, true], "only if that can help");
+}
+
+#[test]
+fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
+    let (disk, mut config) = (SimDisk::new(), Config::default());
+    disk.create_dir_all(Path::new("/data")).expect("a folder");
+    disk.create(Path::new("/data/all")).expect("creates").append(&[7; 970]).expect("writes");
+    // Events are refused below 20 free bytes, so the disk is nearly full below 40.
+    disk.set_capacity(Some(1_000));
+    (config.lake.url, config.disk.readonly_below_percent) = ("/data".to_owned(), 2.0);
+    let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
+    let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
+    shards[0].history.raw_stored.bytes = 400;
+    let over = |unfreed_bytes| budget.over_while(&shards, 0, unfreed_bytes);
+    assert_eq!(
+        [None, Some(0), Some(9), Some(10)].map(over),
+        [None, Some(Over::Store), Some(Over::Store), None]
+    );
+}
+
+#[test]
+fn shards_keep_more_again_as_far_as_the_disk_has_room() {
+    const MIB: u64 = 1 << 20;
+    let (disk, mut config) = (SimDisk::new(), Config::default());
+    disk.set_capacity(Some(100 * MIB));
+    config.lake.url = "s3://bucket".to_owned();
+    let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
+    let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
+    let settled = |shards: &[ShardStatus]| {
+        for _ in 0..20 {
+            budget.move_later(shards);
+        }
+        budget.shard_bytes_max()
+    };
+    assert_eq!(settled(&shards), u64::MAX);
+    // Files wait for the store, and take more than half of the disk.
+    shards[0].history.raw_here.bytes = 60 * MIB;
+    budget.move_sooner(&shards);
+    assert_eq!(settled(&shards), SHARD_BYTES_MIN);
+    shards[0].history.raw_here.bytes = 0;
+    assert_eq!(settled(&shards), 16 * MIB, "twice 32 MiB would be too much");
+}
+
+#[test]
+fn hours_get_their_turn_although_a_file_of_minutes_stays() {
+    let (began_ms, mut evicted) = (1_000 * DAY_MS, WholeSince::ALWAYS);
+    // The files reach up to the present, so no step removes them.
+    let oldest_ms = |_| Some(began_ms - 5 * DAY_MS);
+    let mut grains = Vec::new();
+    for check in 0..30 {
+        let now_ms = began_ms + check * CHECK_EVERY_MS;
+        if let Some((grain, before_ms)) = next_step(oldest_ms, &evicted, now_ms) {
+            assert!(before_ms <= now_ms - DAY_MS, "the last day stays complete");
+            evicted = evicted.after_eviction(grain, before_ms);
+            grains.push(grain);
+        }
+    }
+    assert_eq!(grains, [vec![Grain::Minute; 4], vec![Grain::Hour; 2]].concat());
+    let later = next_step(oldest_ms, &evicted, began_ms + 2 * HOUR_MS);
+    assert_eq!(later, Some((Grain::Minute, began_ms + 2 * HOUR_MS - DAY_MS)));
+}
+
+#[test]
+fn tables_have_an_allowance_beyond_the_share() {
+    let disk = SimDisk::new();
+    // The share is 800 bytes.
+    disk.set_capacity(Some(1_600));
+    let budget = DiskBudget::new(&Config::default(), Path::new("/data"), Arc::new(disk));
+    let over = |(window_bytes, tables_bytes)| {
+        let shards = [ShardStatus { is_open: true, window_bytes, ..ShardStatus::default() }];
+        budget.are_tables_over(&shards, tables_bytes)
+    };
+    assert_eq!(
+        [(810, 100), (810, 101), (500, 400), (500, 401)].map(over),
+        [false, true, false, true]
+    );
+}
