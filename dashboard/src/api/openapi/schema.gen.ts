@@ -2762,6 +2762,11 @@ export interface components {
             made: string;
             /**
              * Format: int64
+             * @description Number of history files that it lacks, because the cluster had lost them.
+             */
+            missing_files: number;
+            /**
+             * Format: int64
              * @description Number of bytes newly copied for this backup.
              */
             new_bytes: number;
@@ -2804,6 +2809,11 @@ export interface components {
         };
         /** @description Where to store the backup. */
         BackupRequest: {
+            /**
+             * @description Go on without history files that the cluster has lost. Later backups to the same destination
+             *     go on without the same files.
+             */
+            allow_missing?: boolean;
             /** @description Only compute the size, without copying anything. */
             dry_run?: boolean;
             /**
@@ -3255,6 +3265,12 @@ export interface components {
             cold: components["schemas"]["ClusterTier"];
             /** @description In memory, or in memory-mapped files. */
             hot: components["schemas"]["ClusterTier"];
+            /**
+             * Format: int64
+             * @description The part of the hot windows that cannot move to files yet, whatever `lake.hot` says, in
+             *     bytes: mostly the minutes of the current hour.
+             */
+            staying_bytes?: number;
             /** @description In Parquet files on the disks of all nodes with a replica. */
             warm: components["schemas"]["ClusterTier"];
         };
@@ -3474,6 +3490,11 @@ export interface components {
              *     based on, and is rejected if that version is not current.
              */
             version: number;
+            /**
+             * @description In the answer to a change: which metrics keep counts from an earlier definition of their
+             *     name, and how to replace those. Ignored in requests.
+             */
+            warnings?: string[];
         };
         /** @description Number of deleted events for one day and event name. */
         DeletedOfDay: {
@@ -17253,7 +17274,7 @@ export interface operations {
                 partial?: "fail" | "allow";
                 /** @description Time range that ends now, such as `24h`, or a calendar period, such as `today`. Use either `range` or `from`. */
                 range?: string;
-                /** @description Only events that contain this text anywhere (case-insensitive). */
+                /** @description Only events that contain this text in one field or property (case-insensitive). A property reads as `name:value`. Properties can also be pasted as JSON, such as `"status": 500`, in any spacing and order. */
                 search?: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
