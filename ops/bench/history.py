@@ -9,6 +9,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
+With OLD=path/to/another/tallymesh, `ingest` and `parquet` run that build too, in turn.
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
 For `parquet` it gets the events twice: in the requests that the node gets, as in `clickhouse.py`, and as one file, which costs it least.
 """
@@ -87,16 +88,25 @@ def stream(program, directory, events):
     return directory / "events.ndjson"
 
 
+def builds(program):
+    """The program, and the one that OLD names to compare it with."""
+    return [program, *([pathlib.Path(os.environ["OLD"]).resolve()] if "OLD" in os.environ else [])]
+
+
 def ingest(program, _directory, events=3_000_000, times=5, what="raw"):
-    runs = {"30d": [], "0s": []}
+    runs = {build: {"30d": [], "0s": []} for build in builds(program)}
     for _ in range(times):
-        for raw, results in runs.items():
-            command = [program, "bench", "ingest", "--events", str(events), "--set", f"retention.{what}={raw}", "-o", "json"]
-            rows = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-            results.append({row["measure"]: row["value"] for row in rows})
-    for figure in ("throughput", "server CPU per million events"):
-        kept, not_kept = ([result[figure] for result in results] for results in runs.values())
-        print(f"{figure}: kept {kept}, not kept {not_kept}; ratio of medians {statistics.median(kept) / statistics.median(not_kept):.2f}")
+        for build, of_build in runs.items():
+            for raw, results in of_build.items():
+                command = [build, "bench", "ingest", "--events", str(events), "--set", f"retention.{what}={raw}", "-o", "json"]
+                rows = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+                results.append({row["measure"]: row["value"] for row in rows})
+    for build, of_build in runs.items():
+        print(build)
+        for figure in ("throughput", "server CPU per million events"):
+            kept, not_kept = ([result[figure] for result in results] for results in of_build.values())
+            medians = statistics.median(kept), statistics.median(not_kept)
+            print(f"  {figure}: kept {kept}, not kept {not_kept}; medians {medians[0]} and {medians[1]}, ratio {medians[0] / medians[1]:.2f}")
 
 
 def rows(program, directory, events=3_000_000, times=5):
@@ -111,9 +121,9 @@ def rows(program, directory, events=3_000_000, times=5):
     print(f"{stored:.0f} rows of {events} events take {size / events:.1f} bytes an event on disk")
 
 
-def parquet(program, directory, events=1_000_000):
-    import duckdb
-
+def until_parquet(program, directory, events):
+    """Returns the node, and its seconds of CPU until all events are in files."""
+    directory.mkdir()
     node = Node(program, directory, Lake("directory", directory))
     with node.start("windows.lateness=1s") as server:
         began = server.cpu_s()
@@ -126,7 +136,14 @@ def parquet(program, directory, events=1_000_000):
     with node.start(*SMALL) as server:
         leave(node)
         used += server.cpu_s()
-    print(f"Tallymesh: {acked * 1e9 / events:.0f} ns an event at the last ack, {used * 1e9 / events:.0f} until everything is in Parquet")
+    print(f"{program}: {acked * 1e9 / events:.0f} ns an event at the last ack, {used * 1e9 / events:.0f} until everything is in Parquet")
+    return node, used
+
+
+def parquet(program, directory, events=1_000_000):
+    import duckdb
+
+    (node, used), *_ = [until_parquet(build, directory / str(nth), events) for nth, build in enumerate(builds(program))]
     for table in ("events", "rollups_1m", "rollups_1h", "rollups_1d"):
         files = [str(path) for path in node.lake.directory.glob(f"*/default/{table}/data/*/*.parquet")]
         if not files:
