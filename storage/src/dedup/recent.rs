@@ -20,8 +20,7 @@ impl Entry {
     }
 }
 
-/// An entry as bytes; all zeroes is an empty slot. With plain bytes the allocator can hand out
-/// memory that is already zeroed.
+/// An entry as bytes; all zeroes is an empty slot.
 type Slot = [u8; size_of::<Entry>()];
 
 fn second_of(slot: &Slot) -> u32 {
@@ -87,7 +86,11 @@ fn home_slot(hash: u128, slots: usize) -> usize {
 
 impl Part {
     fn with_slots(slots: usize) -> Self {
-        Self { slots: vec![Slot::default(); slots], used: 0 }
+        // The zeroes are written here, and the compiler must not leave that to the allocator: slots
+        // are read before they are filled, so a fresh page would fault twice.
+        let mut empty = std::hint::black_box(Vec::with_capacity(slots));
+        empty.resize(slots, Slot::default());
+        Self { slots: empty, used: 0 }
     }
 
     /// Finds the slot of `hash`, or the empty slot where it belongs. The search ends because a part
