@@ -61,10 +61,11 @@ def leave(node):
 
     def is_over():
         names = ("window_bytes", "file_bytes", "raw_bytes", "raw_file_bytes", "applied_index")
-        seen.append([node.gauge(f"tallymesh_shard_{name}") for name in names])
-        return len(seen) > 20 and all(then == seen[-1] for then in seen[-20:]) and seen[-1][1] == seen[-1][3] == 0
+        seen.append(node.gauges(*(f"tallymesh_shard_{name}" for name in names)))
+        return len(seen) > 6 and all(then == seen[-1] for then in seen[-6:]) and seen[-1][1] == seen[-1][3] == 0
 
-    until("everything is in files", is_over)
+    # Answering costs the node CPU, which is being measured.
+    until("everything is in files", is_over, pause_s=1)
 
 
 def percentiles(ask, times):

@@ -66,12 +66,12 @@ def free_port():
         return s.getsockname()[1]
 
 
-def until(what, is_so, within_s=600):
+def until(what, is_so, within_s=600, pause_s=0.25):
     began = time.monotonic()
     while not is_so():
         if time.monotonic() - began > within_s:
             sys.exit(f"{what}: not after {within_s} s")
-        time.sleep(0.25)
+        time.sleep(pause_s)
 
 
 class Server:
@@ -180,9 +180,12 @@ class Node:
         with urllib.request.urlopen(f"{self.url}{path}?{urllib.parse.urlencode({**RANGE, **parameters})}") as answer:
             return json.load(answer)
 
-    def gauge(self, name):
+    def gauges(self, *names):
         lines = urllib.request.urlopen(f"{self.url}/metrics").read().decode().splitlines()
-        return sum(float(line.rsplit(" ", 1)[1]) for line in lines if line.split("{")[0].split(" ")[0] == name)
+        return [sum(float(line.rsplit(" ", 1)[1]) for line in lines if line.split("{")[0].split(" ")[0] == name) for name in names]
+
+    def gauge(self, name):
+        return self.gauges(name)[0]
 
     def has_left(self):
         """Whether no more than 1 MiB of windows is in memory, and the store has the rest."""
