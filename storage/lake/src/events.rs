@@ -4,6 +4,7 @@
 mod column_reader;
 pub mod columns;
 mod gather;
+mod ids;
 mod merge;
 mod read;
 mod rewrite;

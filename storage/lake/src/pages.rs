@@ -8,6 +8,8 @@
 mod bounds;
 mod dictionary;
 mod encodings;
+mod levels;
+mod numbers;
 #[cfg(test)]
 mod tests;
 
@@ -15,7 +17,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hashbrown::HashMap;
 use parquet::basic::{Encoding, PageType};
 use parquet::column::page::{CompressedPage, Page, PageWriteSpec, PageWriter};
 use parquet::column::writer::ColumnCloseResult;
@@ -33,8 +34,10 @@ use zstd::zstd_safe::CParameter;
 
 use crate::Packing;
 use bounds::{Bounds, Number, PageFacts, of_numbers, of_texts};
-pub(crate) use dictionary::{Dictionary, TextList};
+pub(crate) use dictionary::{Dictionary, ShortText, TextList};
 use encodings::{put_bits, put_deltas, put_levels, put_runs, put_text};
+pub(crate) use levels::{Levels, Optional};
+use numbers::codes_of;
 
 /// A page ends at this many rows, so that readers can skip parts of a row group.
 const PAGE_ROWS: usize = 20_000;
@@ -81,52 +84,6 @@ impl Style {
     /// Leaves out the minimum and maximum, for values without a meaningful order.
     pub const fn unordered(self) -> Self {
         Self { has_statistics: false, ..self }
-    }
-}
-
-/// Parquet's definition and repetition levels. Each is empty if the column has none.
-#[derive(Clone, Copy)]
-pub(crate) struct Levels<'a> {
-    pub defined: &'a [u8],
-    pub repeats: &'a [u8],
-}
-
-impl<'a> Levels<'a> {
-    pub const REQUIRED: Self = Self { defined: &[], repeats: &[] };
-
-    pub const fn optional(defined: &'a [u8]) -> Self {
-        Self { defined, repeats: &[] }
-    }
-}
-
-/// The values of a column that can be null.
-#[derive(Default)]
-pub(crate) struct Optional<T> {
-    pub values: Vec<T>,
-    defined: Vec<u8>,
-}
-
-impl<T> Optional<T> {
-    pub fn with_capacity(rows: usize) -> Self {
-        Self { values: Vec::with_capacity(rows), defined: Vec::with_capacity(rows) }
-    }
-
-    pub fn of(values: impl Iterator<Item = Option<T>>) -> Self {
-        let mut column = Self::with_capacity(values.size_hint().0);
-        values.for_each(|value| column.push(value));
-        column
-    }
-
-    #[inline]
-    pub fn push(&mut self, value: Option<T>) {
-        self.defined.push(u8::from(value.is_some()));
-        if let Some(value) = value {
-            self.values.push(value);
-        }
-    }
-
-    pub fn levels(&self) -> Levels<'_> {
-        Levels::optional(&self.defined)
     }
 }
 
@@ -202,17 +159,16 @@ impl Packer {
             None => self.page.clone(),
             Some(compressor) => {
                 // 0 is the default of the level.
-                let (level, match_bytes_min, hash_bits, chain_bits) = match content {
-                    Content::Any => (3, 0, 0, 0),
-                    Content::Codes => (1, 0, 0, 0),
-                    Content::Ids => (1, 7, 8, 0),
-                    Content::ListedIds => (1, 5, 8, 0),
-                    Content::Hashes => (3, 4, 0, 17),
+                let (level, match_bytes_min, hash_bits) = match content {
+                    Content::Any => (3, 0, 0),
+                    Content::Codes => (1, 0, 10),
+                    Content::Ids => (1, 7, 8),
+                    Content::ListedIds => (1, 5, 8),
+                    Content::Hashes => (1, 4, 17),
                 };
                 compressor.set_parameter(CParameter::CompressionLevel(level))?;
                 compressor.set_parameter(CParameter::MinMatch(match_bytes_min))?;
                 compressor.set_parameter(CParameter::HashLog(hash_bits))?;
-                compressor.set_parameter(CParameter::ChainLog(chain_bits))?;
                 compressor.compress(&self.page)?
             }
         };
@@ -287,27 +243,16 @@ pub(crate) struct Group<'a> {
 impl Group<'_> {
     /// Writes numbers with a dictionary.
     pub fn numbers<T: Number>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
-        let (mut known, mut last) = (HashMap::<i64, u32>::new(), None);
-        let mut codes = Vec::with_capacity(values.len());
-        for value in values {
-            let code = match last {
-                Some((rank, code)) if rank == value.rank() => code,
-                _ => {
-                    let next = known.len() as u32;
-                    *known.entry(value.rank()).or_insert_with(|| {
-                        value.put(&mut self.packer.page);
-                        next
-                    })
-                }
-            };
-            last = Some((value.rank(), code));
-            codes.push(code);
-        }
+        let (entries, codes) = codes_of(values);
+        entries.iter().for_each(|value| value.put(&mut self.packer.page));
         if self.packer.page.len() > DICTIONARY_BYTES_MAX {
             self.packer.page.clear();
             return self.plain_numbers(values, levels, Style::USUAL);
         }
-        self.codes(&codes, known.len(), levels, Style::USUAL, &mut |of| of_numbers(&values[of]))
+        self.codes(&codes, entries.len(), levels, Style::USUAL, &mut |of| {
+            let is_constant = entries.len() == 1 && !of.is_empty();
+            of_numbers(if is_constant { &entries } else { &values[of] })
+        })
     }
 
     pub fn plain_numbers<T: Number>(
@@ -361,8 +306,8 @@ impl Group<'_> {
         style: Style,
     ) -> Outcome {
         let (mut own_of, mut entries) = (vec![UNUSED; texts.len()], 0);
-        let mut own = Vec::with_capacity(codes.len());
-        for code in codes {
+        let mut own = codes.to_vec();
+        for code in &mut own {
             let slot = &mut own_of[*code as usize];
             if *slot == UNUSED {
                 (*slot, entries) = (entries, entries + 1);
@@ -373,16 +318,24 @@ impl Group<'_> {
                     return self.plain_texts(&texts, levels, style);
                 }
             }
-            own.push(*slot);
+            *code = *slot;
         }
         // Each text is compared once in a page, however often it occurs there.
         let (mut seen_in, mut page) = (own_of, 0);
         seen_in.fill(0);
         self.codes(&own, entries as usize, levels, style, &mut |of| {
             page += 1;
-            let is_new =
-                |code: &&u32| std::mem::replace(&mut seen_in[**code as usize], page) != page;
-            of_texts(codes[of].iter().filter(is_new).map(|code| texts.get(*code)))
+            let mut distinct = Vec::new();
+            for code in &codes[of] {
+                if seen_in[*code as usize] != page {
+                    seen_in[*code as usize] = page;
+                    distinct.push(texts.get(*code));
+                    if distinct.len() == entries as usize {
+                        break;
+                    }
+                }
+            }
+            of_texts(distinct.into_iter())
         })
     }
 
@@ -425,6 +378,29 @@ impl Group<'_> {
             bounds: &mut |of| of_texts(texts[of].iter().copied()),
         };
         self.chunk(column, levels, style)
+    }
+
+    /// Like [`Self::distinct_texts`], for ids that `spell` turns into texts of one length. The
+    /// column has no statistics.
+    pub fn spelled_ids<T, const BYTES: usize>(
+        &mut self,
+        ids: &[T],
+        spell: impl Fn(&T) -> [u8; BYTES],
+        levels: Levels<'_>,
+    ) -> Outcome {
+        let column = Encoded {
+            values: ids.len(),
+            encoding: Encoding::DELTA_LENGTH_BYTE_ARRAY,
+            entries: None,
+            bytes: &|of| of.len() * BYTES,
+            encode: &|of, out| {
+                put_deltas(out, &vec![BYTES as i32; of.len()]);
+                out.reserve(of.len() * BYTES);
+                ids[of].iter().for_each(|id| out.extend_from_slice(&spell(id)));
+            },
+            bounds: &mut |_| None,
+        };
+        self.chunk(column, levels, Style::IDS.unordered())
     }
 
     /// Writes positions in the dictionary that is the packer's current page.

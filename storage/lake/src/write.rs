@@ -1,20 +1,20 @@
 //! Writes windows as a Parquet file.
 
+mod columns;
+
 use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
-use tallymesh_protocol::aggregate::{Accumulator, Distinct, Members};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
-use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::{Grain, month_of};
-use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::shard::history::LeavingShard;
-use tallymesh_storage::windows::{FileKeys, WindowRow};
+use tallymesh_storage::windows::{FileKeys, LeavingRow, WindowRow};
 
 use crate::Packing;
-use crate::pages::{Dictionary, FileWriter, Group, Levels, Optional, Style, TextList};
-use crate::schema::{KEYS_KEY, LAST_ORDER_MASK, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
+use crate::pages::{Dictionary, FileWriter};
+use crate::schema::{KEYS_KEY, SCHEMA, VERSION, VERSION_KEY};
+use columns::{Columns, KeyTexts};
 
 /// Number of rows in a row group, which readers skip or read together.
 pub const GROUP_ROWS: usize = 131_072;
@@ -43,242 +43,6 @@ pub struct About<'a> {
     pub keys: &'a FileKeys,
     pub merges: u8,
     pub packing: Packing,
-}
-
-/// A column of optional lists.
-struct Lists<T> {
-    values: Vec<T>,
-    levels: Vec<u8>,
-    /// Repetition levels: 0 where a row begins.
-    repeats: Vec<u8>,
-}
-
-impl<T> Lists<T> {
-    /// Reserves room for rows that mostly have one entry.
-    fn with_capacity(rows: usize) -> Self {
-        let levels = || Vec::with_capacity(2 * rows);
-        Self { values: Vec::with_capacity(2 * rows), levels: levels(), repeats: levels() }
-    }
-
-    fn levels(&self) -> Levels<'_> {
-        Levels { defined: &self.levels, repeats: &self.repeats }
-    }
-
-    fn push(&mut self, list: Option<impl IntoIterator<Item = T>>) {
-        let Some(list) = list else {
-            self.levels.push(0);
-            return self.repeats.push(0);
-        };
-        self.extend(list, 1);
-    }
-
-    /// Appends a list. An empty list is stored as null, which means the same and takes less space.
-    fn push_filled(&mut self, list: impl Iterator<Item = T>) {
-        self.extend(list, 0);
-    }
-
-    fn extend(&mut self, list: impl IntoIterator<Item = T>, level_of_none: u8) {
-        let mut repeat = 0;
-        list.into_iter().for_each(|value| {
-            self.values.push(value);
-            self.levels.push(2);
-            self.repeats.push(std::mem::replace(&mut repeat, 1));
-        });
-        if repeat == 0 {
-            self.levels.push(level_of_none);
-            self.repeats.push(0);
-        }
-    }
-}
-
-/// The texts of a key, as codes in the dictionary of [`Texts`].
-#[derive(Clone)]
-struct KeyTexts {
-    tenant: u32,
-    metric: u32,
-    is_defined: bool,
-    usual: [Option<u32>; DEFAULT_DIMENSIONS.len()],
-    own: Vec<(u32, Option<u32>)>,
-}
-
-/// The rows of one group.
-struct Columns {
-    tenant: Vec<u32>,
-    metric: Vec<u32>,
-    defined: Vec<bool>,
-    time: Vec<i64>,
-    usual: [Optional<u32>; DEFAULT_DIMENSIONS.len()],
-    names: Lists<u32>,
-    /// The Parquet levels of this column differ from those of `names`, because values can be null.
-    texts: Lists<u32>,
-    events: Vec<i64>,
-    count: Optional<f64>,
-    value_count: Optional<i64>,
-    value_sum: Optional<f64>,
-    value_min: Optional<f64>,
-    value_max: Optional<f64>,
-    value_last: Optional<f64>,
-    value_last_after: Optional<i32>,
-    value_last_order: Optional<i32>,
-    value_weight: Optional<f64>,
-    users: Lists<i32>,
-    sessions: Lists<i32>,
-    users_hll: Lists<i32>,
-    sessions_hll: Lists<i32>,
-    bins: Lists<i32>,
-    bin_counts: Lists<i64>,
-    weighted_bins: Lists<i32>,
-    bin_weights: Lists<f64>,
-    key: Vec<i32>,
-}
-
-/// Appends the users or sessions of a window: those that are `listed`, or else those of `set`.
-fn put_identities(
-    set: &Distinct,
-    listed: Option<&[u32]>,
-    lists: &mut Lists<i32>,
-    registers: &mut Lists<i32>,
-) {
-    if let Some(coupons) = listed {
-        lists.push_filled(coupons.iter().map(|coupon| *coupon as i32));
-        return registers.push(None::<[i32; 0]>);
-    }
-    match set.members(WINDOW_EXACT_ENTRIES_MAX) {
-        Members::Coupons(coupons) => put_identities(set, Some(&coupons), lists, registers),
-        Members::Registers(values) => {
-            lists.push(None::<[i32; 0]>);
-            registers.push(Some(values.values().iter().map(|value| i32::from(*value))));
-        }
-    }
-}
-
-impl Columns {
-    /// Reserves room, because growing copies everything into new pages of memory. Room that stays
-    /// unused is never touched.
-    fn with_capacity(rows: usize) -> Self {
-        Self {
-            tenant: Vec::with_capacity(rows),
-            metric: Vec::with_capacity(rows),
-            defined: Vec::with_capacity(rows),
-            time: Vec::with_capacity(rows),
-            usual: std::array::from_fn(|_| Optional::with_capacity(rows)),
-            names: Lists::with_capacity(rows),
-            texts: Lists::with_capacity(rows),
-            events: Vec::with_capacity(rows),
-            count: Optional::with_capacity(rows),
-            value_count: Optional::with_capacity(rows),
-            value_sum: Optional::with_capacity(rows),
-            value_min: Optional::with_capacity(rows),
-            value_max: Optional::with_capacity(rows),
-            value_last: Optional::with_capacity(rows),
-            value_last_after: Optional::with_capacity(rows),
-            value_last_order: Optional::with_capacity(rows),
-            value_weight: Optional::with_capacity(rows),
-            users: Lists::with_capacity(rows),
-            sessions: Lists::with_capacity(rows),
-            users_hll: Lists::with_capacity(rows),
-            sessions_hll: Lists::with_capacity(rows),
-            bins: Lists::with_capacity(rows),
-            bin_counts: Lists::with_capacity(rows),
-            weighted_bins: Lists::with_capacity(rows),
-            bin_weights: Lists::with_capacity(rows),
-            key: Vec::with_capacity(rows),
-        }
-    }
-
-    fn push_key(&mut self, key: &KeyTexts) {
-        self.tenant.push(key.tenant);
-        self.metric.push(key.metric);
-        self.defined.push(key.is_defined);
-        self.usual.iter_mut().zip(key.usual).for_each(|(column, value)| column.push(value));
-        if key.own.is_empty() {
-            self.names.push(None::<[u32; 0]>);
-            return self.texts.push(None::<[u32; 0]>);
-        }
-        self.names.push_filled(key.own.iter().map(|(name, _)| *name));
-        // The values have the same list structure as the names, except that the definition level is
-        // one higher for values that are not null.
-        let begin = self.texts.levels.len();
-        self.texts.levels.extend_from_slice(&self.names.levels[begin..]);
-        self.texts.repeats.extend_from_slice(&self.names.repeats[begin..]);
-        self.texts.levels[begin..]
-            .iter_mut()
-            .zip(&key.own)
-            .for_each(|(level, (_, value))| *level += u8::from(value.is_some()));
-        self.texts.values.extend(key.own.iter().filter_map(|(_, value)| *value));
-    }
-
-    fn push(&mut self, row: &WindowRow, [users, sessions]: [Option<&[u32]>; 2]) {
-        let values: &Accumulator = &row.values;
-        self.time.push(row.start_ms.saturating_mul(1_000));
-        self.key.push(row.key as i32);
-        self.events.push(values.count as i64);
-        let is_weighted = values.extra.is_some();
-        self.count.push(is_weighted.then(|| values.weight()));
-        let has_values = values.value_count > 0;
-        let says_more = has_values && (values.value_count > 1 || is_weighted);
-        self.value_count.push(has_values.then_some(values.value_count as i64));
-        self.value_sum.push(has_values.then_some(values.sum));
-        self.value_min.push(says_more.then_some(values.min));
-        self.value_max.push(says_more.then_some(values.max));
-        self.value_last.push(values.last.filter(|_| says_more).map(|last| last.value));
-        // The difference is less than a day.
-        self.value_last_after
-            .push(values.last.map(|last| last.time_ms.saturating_sub(row.start_ms) as i32));
-        self.value_last_order
-            .push(values.last.map(|last| (last.id >> LAST_ORDER_SHIFT) as i32 & LAST_ORDER_MASK));
-        self.value_weight.push((has_values && is_weighted).then(|| values.value_weight()));
-        put_identities(&values.users, users, &mut self.users, &mut self.users_hll);
-        put_identities(&values.sessions, sessions, &mut self.sessions, &mut self.sessions_hll);
-        self.bins.push_filled(values.quantiles.bins().map(|(bin, _)| bin));
-        self.bin_counts.push_filled(values.quantiles.bins().map(|(_, count)| count as i64));
-        self.weighted_bins.push_filled(values.quantiles.weights().map(|(bin, _)| bin));
-        self.bin_weights.push_filled(
-            values.quantiles.weights().map(|(_, millionths)| millionths as f64 / WEIGHT_ONE as f64),
-        );
-    }
-
-    /// Writes the columns in the order of the schema.
-    fn write(
-        &self,
-        group: &mut Group<'_>,
-        texts: &TextList,
-        shard: ShardId,
-    ) -> Result<(), ParquetError> {
-        const REQUIRED: Levels<'_> = Levels::REQUIRED;
-        group.coded(texts, &self.tenant, REQUIRED, Style::USUAL)?;
-        group.coded(texts, &self.metric, REQUIRED, Style::USUAL)?;
-        group.booleans(&self.defined, REQUIRED)?;
-        // Columns that ascend within a metric, or are random, have differences and no dictionary.
-        group.deltas(&self.time, REQUIRED)?;
-        for column in &self.usual {
-            group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
-        }
-        for column in [&self.names, &self.texts] {
-            group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
-        }
-        group.numbers(&self.events, REQUIRED)?;
-        group.numbers(&self.count.values, self.count.levels())?;
-        group.numbers(&self.value_count.values, self.value_count.levels())?;
-        for column in [&self.value_sum, &self.value_min, &self.value_max, &self.value_last] {
-            group.numbers(&column.values, column.levels())?;
-        }
-        group.deltas(&self.value_last_after.values, self.value_last_after.levels())?;
-        group.numbers(&self.value_last_order.values, self.value_last_order.levels())?;
-        group.numbers(&self.value_weight.values, self.value_weight.levels())?;
-        // Most of these values are distinct, so a dictionary would only be a second copy.
-        for column in [&self.users, &self.sessions] {
-            group.plain_numbers(&column.values, column.levels(), Style::HASHES)?;
-        }
-        for column in [&self.users_hll, &self.sessions_hll, &self.bins] {
-            group.numbers(&column.values, column.levels())?;
-        }
-        group.numbers(&self.bin_counts.values, self.bin_counts.levels())?;
-        group.numbers(&self.weighted_bins.values, self.weighted_bins.levels())?;
-        group.numbers(&self.bin_weights.values, self.bin_weights.levels())?;
-        group.numbers(&vec![i32::from(shard.0); self.key.len()], REQUIRED)?;
-        group.deltas(&self.key, REQUIRED)
-    }
 }
 
 /// The texts of keys, each stored once.
@@ -352,7 +116,7 @@ pub fn write(
 ) -> Result<Written, ParquetError> {
     let mut writer = Writer::new(about, rows.size_hint().0)?;
     for row in rows {
-        writer.push(&row?, [None; 2])?;
+        writer.push(LeavingRow::Any(&row?))?;
     }
     writer.finish()
 }
@@ -392,23 +156,26 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Adds a window. `listed` has the coupons of its users and sessions if its row does not.
-    fn push(&mut self, row: &WindowRow, listed: [Option<&[u32]>; 2]) -> Result<(), ParquetError> {
-        let registers =
-            self.columns.users_hll.values.len() + self.columns.sessions_hll.values.len();
-        if self.columns.key.len() >= GROUP_ROWS || registers >= GROUP_REGISTERS {
+    fn push(&mut self, row: LeavingRow<'_>) -> Result<(), ParquetError> {
+        if self.columns.rows() >= GROUP_ROWS || self.columns.registers() >= GROUP_REGISTERS {
             self.write_group()?;
             self.columns = Columns::with_capacity(GROUP_ROWS);
         }
-        let key = self.texts.of(row.key);
-        self.columns.push_key(
-            key.ok_or_else(|| ParquetError::General(format!("there is no key {}", row.key)))?,
-        );
-        self.columns.push(row, listed);
+        let (key, start_ms, events) = match row {
+            LeavingRow::Plain(row) => (row.key, row.start_ms, row.events),
+            LeavingRow::Any(row) => (row.key, row.start_ms, row.values.count),
+        };
+        let texts = self.texts.of(key);
+        let texts = texts.ok_or_else(|| ParquetError::General(format!("there is no key {key}")))?;
+        match row {
+            LeavingRow::Plain(row) => self.columns.push_plain(row),
+            LeavingRow::Any(row) => self.columns.push_any(row),
+        }
+        self.columns.end_row(key, texts, start_ms, events);
         self.windows += 1;
-        self.events += row.values.count;
-        self.from_ms = self.from_ms.min(row.start_ms);
-        self.last_ms = self.last_ms.max(row.start_ms);
+        self.events += events;
+        self.from_ms = self.from_ms.min(start_ms);
+        self.last_ms = self.last_ms.max(start_ms);
         Ok(())
     }
 
@@ -418,7 +185,7 @@ impl<'a> Writer<'a> {
     }
 
     fn finish(mut self) -> Result<Written, ParquetError> {
-        if !self.columns.key.is_empty() {
+        if self.columns.rows() > 0 {
             self.write_group()?;
         }
         let Self { about, out, windows, events, from_ms, last_ms, .. } = self;
@@ -509,7 +276,7 @@ pub(crate) fn write_some(
             packing,
         };
         let mut writer = Writer::new(&about, file.windows.len())?;
-        made.each_row(file, |row, listed| writer.push(row, listed))?;
+        made.each_row(file, |row| writer.push(row))?;
         writer.finish()
     };
     made.files.iter().filter(|file| is_wanted(&file.tenant)).map(of).collect()

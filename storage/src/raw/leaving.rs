@@ -36,6 +36,8 @@ pub type Each<'a> = &'a mut dyn FnMut(&KeyView<'_>, &RawEvent<'_>) -> Result<(),
 pub struct StoredEvent<'a> {
     /// The encoded home key.
     pub key: &'a [u8],
+    /// Bits of the key's hash that do not choose its shard. Different keys may have the same.
+    pub key_hash: u32,
     pub row: RawRow<'a>,
     pub time_ms: i64,
     /// NaN if there is none.
@@ -207,13 +209,15 @@ impl LeavingRaw {
                 if skipped.next_if(|skipped| **skipped as usize == place).is_some() {
                     continue;
                 }
-                let (number, key) = (next, batch.key(key.to_native() as usize));
+                let entry = key.to_native() as usize;
+                let (number, key) = (next, batch.key(entry));
                 next += 1;
                 if !leaves.contains(&number) || self.taken.has(number) || has_gone(key) {
                     continue;
                 }
                 each(&StoredEvent {
                     key,
+                    key_hash: (batch.key_hashes[entry].to_native() >> 96) as u32,
                     row,
                     time_ms: batch.times[place].to_native(),
                     value: batch.values[place].to_native(),

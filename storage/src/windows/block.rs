@@ -223,6 +223,17 @@ impl<'a> WindowRef<'a> {
         self.columns.counts.get(self.index)
     }
 
+    /// Reads from the columns that most windows use, to bring them into the processor's cache. The
+    /// result means nothing. No branch depends on what is read, so calls for many windows overlap.
+    #[inline]
+    pub fn touch(&self) -> u64 {
+        let c = self.columns;
+        let of_values = c.valued_rank(self.index).map_or(0, |at| {
+            c.sums[at].to_native().to_bits() ^ c.last_ids[at].to_native() ^ c.last_offsets.get(at)
+        });
+        self.count() ^ c.users.touch(self.index) ^ c.sessions.touch(self.index) ^ of_values
+    }
+
     /// The weights of the window. `None` if all its events have the weight 1.
     #[inline]
     pub fn weights(&self) -> Option<WindowWeights> {

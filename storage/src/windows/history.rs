@@ -33,7 +33,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain, month_of};
 pub use early::{EARLY_BYTES_MIN, Early};
 pub use key_use::KeyUse;
 pub use keys::{FileKeys, order_of};
-pub use leaving::{Leaving, LeavingFile, LeavingFiles};
+pub use leaving::{Leaving, LeavingFile, LeavingFiles, LeavingRow, PlainRow, PlainValues};
 pub(super) use list::SavedList;
 pub use own_retention::OwnGone;
 pub use superseded::{NotCounted, Superseded};

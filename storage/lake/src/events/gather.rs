@@ -3,21 +3,20 @@
 
 use tallymesh_protocol::event::raw::{RawRow, RawText};
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::time::{HOUR_MS, month_of};
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS, month_of};
 use tallymesh_protocol::weight::Weight;
 use tallymesh_storage::raw::{RawEvent, StoredEvent};
 
+use super::ids::{Ids, NONE, with_text};
 use super::split::Span;
 use crate::pages::{Dictionary, TextList};
 
 /// Upper estimate of the memory for a row without its texts, in bytes.
 const ROW_BYTES: usize = 512;
-/// Length of a UUID as text, in bytes.
-const UUID_BYTES: usize = 36;
 /// An event is late if it arrives more than this long after its time, in milliseconds.
 const LATE_MS: i64 = HOUR_MS;
-/// Stands for a missing text.
-pub(super) const NONE: u32 = u32::MAX;
+/// Number of slots for keys that were seen recently.
+const RECENT_KEYS: usize = 1 << 13;
 
 /// The collected events, in order of arrival. Texts are codes. Each field is kept apart, because it
 /// is read in another order, which is slow unless it fits into the processor's cache.
@@ -26,9 +25,8 @@ pub(super) struct Rows {
     pub times_ms: Vec<i64>,
     pub received_ms: Vec<i64>,
     pub numbers: Vec<u64>,
-    pub event_ids: Vec<u32>,
-    /// User, anonymous id and session, in the dictionaries of the file.
-    pub people: [Vec<u32>; 3],
+    /// Those of the event, the user, the device (anonymous) and the session.
+    pub ids: [Ids; 4],
     /// Source, device type, country and schema version.
     pub shared: [Vec<u32>; 4],
     pub properties: Vec<Option<Span>>,
@@ -45,8 +43,7 @@ impl Rows {
             times_ms: Vec::with_capacity(rows),
             received_ms: Vec::with_capacity(rows),
             numbers: Vec::with_capacity(rows),
-            event_ids: Vec::with_capacity(rows),
-            people: std::array::from_fn(|_| Vec::with_capacity(rows)),
+            ids: [false, true, true, true].map(|repeat| Ids::new(rows, repeat)),
             shared: std::array::from_fn(|_| Vec::with_capacity(rows)),
             properties: Vec::with_capacity(rows),
             values: Vec::with_capacity(rows),
@@ -61,8 +58,6 @@ pub(super) struct FileEvents {
     pub tenant: String,
     pub month: (i64, u8),
     pub are_late: bool,
-    pub event_ids: TextList,
-    pub people: [Dictionary; 3],
     pub properties: String,
     pub rows: Rows,
 }
@@ -84,54 +79,16 @@ pub(super) struct Gathering {
     /// Encoded keys, and what each of them says.
     keys: Dictionary,
     homes: Vec<Home>,
-    /// The file of the last event. Most events go to the same one.
-    last: usize,
+    /// Codes of keys by their hash, as a guess that saves hashing them again.
+    recent_keys: Vec<u32>,
+    /// The tenant, day and lateness of the last event, and its file. Most go to the same one.
+    last: Option<((u32, i64, bool), usize)>,
     /// Number of events, and bytes of their properties, for which the first file gets room.
     expected: (usize, usize),
     bytes: usize,
     /// Whether late events get files of their own. Queries choose files by their first and last
     /// time, so one event from yesterday in each would make them read all of today's.
     pub keeps_late_apart: bool,
-}
-
-/// Spells a UUID in the usual way.
-fn spelled(uuid: &[u8; 16]) -> [u8; UUID_BYTES] {
-    const ONES: u64 = 0x0101_0101_0101_0101;
-    let mut digits = [0; 32];
-    for (digits, four) in digits.as_chunks_mut::<8>().0.iter_mut().zip(uuid.as_chunks::<4>().0) {
-        // Gives each half of a byte a byte of its own, and converts all eight at once.
-        let word = u64::from(u32::from_be_bytes(*four));
-        let word = (word | word << 16) & 0x0000_ffff_0000_ffff;
-        let word = (word | word << 8) & 0x00ff_00ff_00ff_00ff;
-        let word = (word | word << 4) & (0x0f * ONES);
-        let letters = ((word + 6 * ONES) >> 4) & ONES;
-        *digits = (word + 0x30 * ONES + 0x27 * letters).to_be_bytes();
-    }
-    let mut text = [b'-'; UUID_BYTES];
-    text[..8].copy_from_slice(&digits[..8]);
-    text[9..13].copy_from_slice(&digits[8..12]);
-    text[14..18].copy_from_slice(&digits[12..16]);
-    text[19..23].copy_from_slice(&digits[16..20]);
-    text[24..].copy_from_slice(&digits[20..]);
-    text
-}
-
-/// Passes a text to `keep`, which returns its code, and adds its length to `bytes`. `None` if the
-/// text is damaged.
-#[inline]
-fn code_of(text: RawText<'_>, bytes: &mut usize, keep: impl FnOnce(&[u8]) -> u32) -> Option<u32> {
-    let uuid;
-    let text = match text {
-        RawText::None => return Some(NONE),
-        RawText::Uuid(stored) => {
-            uuid = spelled(stored);
-            &uuid[..]
-        }
-        RawText::Text(text) if text.is_ascii() || str::from_utf8(text).is_ok() => text,
-        RawText::Text(_) => return None,
-    };
-    *bytes += text.len();
-    Some(keep(text))
 }
 
 impl Gathering {
@@ -188,6 +145,7 @@ impl Gathering {
         };
         let stored = StoredEvent {
             key: &[],
+            key_hash: 0,
             row,
             time_ms: event.timestamp_ms.unwrap_or(raw.received_ms),
             value: event.value.unwrap_or(f64::NAN),
@@ -200,7 +158,14 @@ impl Gathering {
 
     /// Adds an event as its batch has it. `None` if it is damaged.
     pub fn add_stored(&mut self, event: &StoredEvent<'_>) -> Option<()> {
-        let code = self.keys.code_of(event.key) as usize;
+        if self.recent_keys.is_empty() {
+            self.recent_keys.resize(RECENT_KEYS, NONE);
+        }
+        let guess = &mut self.recent_keys[event.key_hash as usize % RECENT_KEYS];
+        if *guess == NONE || self.keys.texts().get(*guess) != event.key {
+            *guess = self.keys.code_of(event.key);
+        }
+        let code = *guess as usize;
         if code == self.homes.len() {
             let key = KeyView::parse(event.key)?;
             let home = self.home(key.tenant, key.metric, key.dimensions());
@@ -209,43 +174,46 @@ impl Gathering {
         self.add_at(*self.homes.get(code)?, event)
     }
 
-    fn add_at(&mut self, home: Home, event: &StoredEvent<'_>) -> Option<()> {
-        let (tenant, month) = (self.shared.texts().get(home.tenant), month_of(event.time_ms));
-        let are_late =
-            self.keeps_late_apart && event.received_ms.saturating_sub(event.time_ms) > LATE_MS;
-        let is_of = |file: &FileEvents| {
+    /// The position of a file, which is added if it is new.
+    fn file_of(&mut self, tenant: u32, month: (i64, u8), are_late: bool) -> Option<usize> {
+        let tenant = self.shared.texts().get(tenant);
+        let is_it = |file: &FileEvents| {
             (file.month, file.are_late) == (month, are_late) && file.tenant.as_bytes() == tenant
         };
-        if !self.files.get(self.last).is_some_and(is_of) {
-            self.last = self.files.iter().position(is_of).unwrap_or(self.files.len());
-            if self.last == self.files.len() {
-                let (events, bytes) = std::mem::take(&mut self.expected);
-                self.files.push(FileEvents {
-                    tenant: str::from_utf8(tenant).ok()?.to_owned(),
-                    month,
-                    are_late,
-                    event_ids: TextList::with_capacity(events, events * UUID_BYTES),
-                    people: Default::default(),
-                    properties: String::with_capacity(bytes),
-                    rows: Rows::with_capacity(events),
-                });
-            }
+        if let Some(at) = self.files.iter().position(is_it) {
+            return Some(at);
         }
-        let (file, raw, bytes) = (&mut self.files[self.last], &event.row, &mut self.bytes);
-        let mut people = [NONE; 3];
-        for (at, text) in [raw.user_id, raw.anonymous_id, raw.session_id].into_iter().enumerate() {
-            people[at] = code_of(text, bytes, |text| file.people[at].code_of(text))?;
-        }
-        let version = code_of(raw.schema_version, &mut 0, |text| self.shared.code_of(text))?;
+        let (events, bytes) = std::mem::take(&mut self.expected);
+        self.files.push(FileEvents {
+            tenant: str::from_utf8(tenant).ok()?.to_owned(),
+            month,
+            are_late,
+            properties: String::with_capacity(bytes),
+            rows: Rows::with_capacity(events),
+        });
+        Some(self.files.len() - 1)
+    }
+
+    fn add_at(&mut self, home: Home, event: &StoredEvent<'_>) -> Option<()> {
+        let is_late =
+            self.keeps_late_apart && event.received_ms.saturating_sub(event.time_ms) > LATE_MS;
+        let kind = (home.tenant, event.time_ms.div_euclid(DAY_MS), is_late);
+        let at = match self.last {
+            Some((last, at)) if last == kind => at,
+            _ => self.file_of(home.tenant, month_of(event.time_ms), is_late)?,
+        };
+        self.last = Some((kind, at));
+        let (file, raw, bytes) = (&mut self.files[at], &event.row, &mut self.bytes);
+        let version = with_text(raw.schema_version, |text| self.shared.code_of(text))?;
         let [source, device_type, country] = home.dimensions;
-        let event_id = code_of(raw.event_id, bytes, |text| file.event_ids.push(text))?;
         let rows = &mut file.rows;
+        let [events, users, devices, sessions] = &mut rows.ids;
+        *bytes += events.push(raw.event_id)? + users.push(raw.user_id)?;
+        *bytes += devices.push(raw.anonymous_id)? + sessions.push(raw.session_id)?;
         rows.names.push(home.name);
         rows.times_ms.push(event.time_ms);
         rows.received_ms.push(event.received_ms);
         rows.numbers.push(event.number);
-        rows.event_ids.push(event_id);
-        rows.people.iter_mut().zip(people).for_each(|(codes, code)| codes.push(code));
         let shared = [source, device_type, country, version];
         rows.shared.iter_mut().zip(shared).for_each(|(codes, code)| codes.push(code));
         rows.properties.push(raw.properties.map(|text| {
@@ -258,19 +226,5 @@ impl Gathering {
         rows.are_cut.push(raw.is_cut);
         *bytes += ROW_BYTES + raw.properties.map_or(0, str::len);
         Some(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn uuids_are_spelled_as_they_were_sent() {
-        for first in 0..=u8::MAX {
-            let uuid = std::array::from_fn(|at| first.wrapping_add((at as u8).wrapping_mul(37)));
-            let sent = RawText::Uuid(&uuid).text().flatten().expect("a text");
-            assert_eq!(spelled(&uuid), sent.as_bytes());
-        }
     }
 }

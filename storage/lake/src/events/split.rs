@@ -1,6 +1,8 @@
 //! Splits the properties of a file's events into columns, for frequent properties, and the
 //! remaining JSON of each event.
 
+mod plain;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -9,7 +11,7 @@ use parquet::errors::ParquetError;
 use tallymesh_protocol::event::parse::{Member, each_member};
 
 use super::columns::{Kind, Known, PropertyColumn, Seen, is_common};
-use crate::pages::{Dictionary, Group, Levels, Style};
+use crate::pages::{Dictionary, Group, Levels, ShortText, Style};
 
 /// Maximum number of property names without a column that are counted per file.
 const NAMES_MAX: usize = 10_000;
@@ -70,6 +72,24 @@ impl Cells {
         Self { rows: Vec::new(), values, members: Vec::new(), is_astray: false, named: 0 }
     }
 
+    /// Records that the last value belongs to `row`, in a file of `rows` events.
+    #[inline]
+    fn assign(&mut self, row: u32, rows: usize, member: Span) {
+        if !is_common(self.rows.len(), rows) {
+            self.members.push(member);
+        }
+        self.rows.push(row);
+    }
+
+    /// Takes back the value of the last row, if it has one.
+    fn undo(&mut self, row: u32) {
+        self.named = 0;
+        if self.rows.pop_if(|last| *last == row).is_some() {
+            self.values.pop();
+            self.members.truncate(self.rows.len());
+        }
+    }
+
     /// Writes a range of rows.
     pub fn put(&self, group: &mut Group<'_>, rows: Range<u32>) -> Result<(), ParquetError> {
         let of = self.rows.partition_point(|row| *row < rows.start)
@@ -112,6 +132,8 @@ pub(super) struct Splitter<'a> {
     rows: usize,
     known: &'a Known,
     places: HashMap<&'a str, usize>,
+    /// The same for the names that are short.
+    short_places: HashMap<ShortText, usize>,
     /// Position where the next name is expected, because events usually have their properties in
     /// the same order.
     next: usize,
@@ -147,11 +169,13 @@ impl Split<'_> {
 impl<'a> Splitter<'a> {
     /// Creates a splitter for `rows` events, whose properties are in `texts`.
     pub fn new(texts: &'a str, rows: usize, known: &'a Known) -> Self {
-        let names = known.columns.iter().map(|of| of.property.as_str());
+        let names = || known.columns.iter().map(|of| of.property.as_str());
+        let short = |(name, place): (&str, usize)| Some((ShortText::of(name.as_bytes())?, place));
         Self {
             texts,
             rows,
-            places: names.zip(0..).collect(),
+            places: names().zip(0..).collect(),
+            short_places: names().zip(0..).filter_map(short).collect(),
             next: 0,
             cells: known.columns.iter().map(|of| Cells::new(of.kind)).collect(),
             known,
@@ -213,10 +237,7 @@ impl<'a> Splitter<'a> {
             }
         }
         cells.is_astray |= !leaves;
-        if !is_common(cells.rows.len(), self.rows) {
-            cells.members.push(if leaves { member } else { Span::default() });
-        }
-        cells.rows.push(row);
+        cells.assign(row, self.rows, if leaves { member } else { Span::default() });
         Some(leaves)
     }
 
@@ -238,6 +259,10 @@ impl<'a> Splitter<'a> {
         let (texts, row, begin, mut has_left, mut is_odd) =
             (self.texts, self.rests.len() as u32, self.parts.len(), false, false);
         self.touched.clear();
+        if self.take_plain(row, whole).is_some() {
+            return self.rests.push(Rest::None);
+        }
+        self.touched.drain(..).for_each(|place| self.cells[place].undo(row));
         let object = &texts[whole.range()];
         let read = each_member(object, |name, value, member| {
             let Some(place) = self.place_of(name) else {
@@ -261,10 +286,7 @@ impl<'a> Splitter<'a> {
             for place in self.touched.drain(..) {
                 let cells = &mut self.cells[place];
                 cells.is_astray = true;
-                if cells.rows.pop_if(|last| *last == row).is_some() {
-                    cells.values.pop();
-                    cells.members.truncate(cells.rows.len());
-                }
+                cells.undo(row);
             }
             has_left = false;
         }

@@ -1,4 +1,5 @@
 mod counting;
+mod round_trip;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -11,7 +11,8 @@ use tallymesh_storage::windows::ScanStopped;
 
 use super::PROPERTIES_KEY;
 use super::columns::{Kind, Known, Typing, schema};
-use super::gather::{FileEvents, Gathering, NONE, Rows};
+use super::gather::{FileEvents, Gathering, Rows};
+use super::ids::codes;
 use super::split::{Split, Splitter};
 use crate::Packing;
 use crate::pages::{FileWriter, Group, Levels, Optional, Style, TextList};
@@ -21,8 +22,6 @@ use crate::write::{GROUP_ROWS, Written};
 /// Limit for the rows that are sorted together, in bytes. Highly repetitive texts can be a hundred
 /// times as large in memory as in their source.
 pub(super) const GATHERED_BYTES_MAX: usize = 128 << 20;
-/// Share of distinct ids above which a dictionary does not pay off.
-const DIFFER_MAX: f64 = 0.8;
 /// Room that is reserved for the properties of an event, and for the event in a file, in bytes.
 const PROPERTIES_BYTES_EXPECTED: usize = 128;
 const EVENT_BYTES_EXPECTED: usize = 64;
@@ -201,35 +200,6 @@ fn pick<T: Copy>(field: &[T], order: &[u32]) -> impl Iterator<Item = T> {
     order.iter().map(move |row| field[*row as usize])
 }
 
-/// The column of a text that can be missing.
-fn codes(field: &[u32], order: &[u32]) -> Optional<u32> {
-    Optional::of(pick(field, order).map(|code| (code != NONE).then_some(code)))
-}
-
-/// Writes a column of ids, with a dictionary if at most [`DIFFER_MAX`] of them differ and
-/// `may_repeat`.
-fn put_ids(
-    group: &mut Group<'_>,
-    texts: &TextList,
-    codes: &Optional<u32>,
-    may_repeat: bool,
-    style: Style,
-) -> Result<(), ParquetError> {
-    let differ = || {
-        let mut seen = vec![false; texts.len()];
-        codes
-            .values
-            .iter()
-            .filter(|code| !std::mem::replace(&mut seen[**code as usize], true))
-            .count()
-    };
-    if may_repeat && differ() as f64 <= codes.values.len() as f64 * DIFFER_MAX {
-        return group.coded(texts, &codes.values, codes.levels(), style);
-    }
-    let texts: Vec<&[u8]> = codes.values.iter().map(|code| texts.get(*code)).collect();
-    group.distinct_texts(&texts, codes.levels(), style)
-}
-
 /// Writes the columns that come before the properties.
 fn put_fields(
     group: &mut Group<'_>,
@@ -249,17 +219,9 @@ fn put_fields(
     }
     // Nobody looks for a range of event ids or sessions.
     let unordered = Style::IDS.unordered();
-    put_ids(group, &file.event_ids, &codes(&rows.event_ids, order), false, unordered)?;
-    // A dictionary saves space, but costs time when reading.
-    let may_repeat = packing == Packing::Small;
-    for (at, style) in [Style::IDS, Style::IDS, unordered].into_iter().enumerate() {
-        put_ids(
-            group,
-            file.people[at].texts(),
-            &codes(&rows.people[at], order),
-            may_repeat,
-            style,
-        )?;
+    for (ids, style) in rows.ids.iter().zip([unordered, Style::IDS, Style::IDS, unordered]) {
+        // A dictionary saves space, but costs time when reading.
+        ids.put(group, order, packing == Packing::Small, style)?;
     }
     for field in &rows.shared {
         let codes = codes(field, order);
@@ -275,8 +237,7 @@ fn put_numbers(
     order: &[u32],
     shard: ShardId,
 ) -> Result<(), ParquetError> {
-    let values =
-        Optional::of(pick(&rows.values, order).map(|value| (!value.is_nan()).then_some(value)));
+    let values = Optional::among(pick(&rows.values, order).collect(), |value| !value.is_nan());
     group.numbers(&values.values, values.levels())?;
     let weights = Optional::of(pick(&rows.weights, order).map(|weight| {
         (weight != Weight::default()).then(|| events_of(weight.millionths().into()))

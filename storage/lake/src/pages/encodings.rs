@@ -47,6 +47,16 @@ pub(super) fn put_bits(out: &mut Vec<u8>, values: impl Iterator<Item = u64>, wid
     out.extend_from_slice(&word.to_le_bytes()[..bits.div_ceil(8) as usize]);
 }
 
+/// Like [`put_bits`], for a width of up to eight bits. Eight values then make `WIDTH` whole bytes.
+fn put_groups<T: Copy + Into<u64>, const WIDTH: usize>(out: &mut Vec<u8>, values: &[T]) {
+    let (groups, rest) = values.as_chunks::<PACKED_VALUES>();
+    for group in groups {
+        let word = group.iter().rfold(0, |word: u64, value| word << WIDTH | (*value).into());
+        out.extend_from_slice(&word.to_le_bytes()[..WIDTH]);
+    }
+    put_bits(out, rest.iter().map(|value| (*value).into()), WIDTH as u32);
+}
+
 /// `RLE`: runs of equal values, and bit-packed values between them. `width` is 1 to 32 bits.
 pub(super) fn put_runs<T: Copy + Eq + Into<u64>>(out: &mut Vec<u8>, values: &[T], width: u32) {
     let pack = |out: &mut Vec<u8>, values: &[T]| {
@@ -54,7 +64,13 @@ pub(super) fn put_runs<T: Copy + Eq + Into<u64>>(out: &mut Vec<u8>, values: &[T]
             let groups = run.len().div_ceil(PACKED_VALUES);
             put_varint(out, (groups as u64) << 1 | 1);
             let end = out.len() + groups * width as usize;
-            put_bits(out, run.iter().map(|value| (*value).into()), width);
+            match width {
+                1 => put_groups::<T, 1>(out, run),
+                2 => put_groups::<T, 2>(out, run),
+                4 => put_groups::<T, 4>(out, run),
+                8 => out.extend(run.iter().map(|value| (*value).into() as u8)),
+                _ => put_bits(out, run.iter().map(|value| (*value).into()), width),
+            }
             out.resize(end, 0);
         }
     };

@@ -200,3 +200,14 @@ fn a_column_with_a_nan_has_no_bounds() {
         assert_eq!((known.min_bytes_opt(), known.max_bytes_opt()), (None, None));
     }
 }
+
+#[test]
+fn texts_that_differ_in_one_byte_or_in_length_get_codes_of_their_own() {
+    let with_one =
+        |len: usize| (0..=len).map(move |at| (0..len).map(|n| u8::from(n == at)).collect());
+    let texts: Vec<Vec<u8>> = (0..20).flat_map(with_one).collect();
+    let mut dictionary = Dictionary::default();
+    for (code, text) in (0..).zip(&texts).cycle().take(2 * texts.len()) {
+        assert_eq!(dictionary.code_of(text), code, "{text:?}");
+    }
+}

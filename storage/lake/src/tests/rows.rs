@@ -48,6 +48,32 @@ fn a_file_is_the_same_from_blocks_as_from_whole_rows() {
     assert_eq!(write_leaving(&leaving, SHARD).expect("writes")[0].file, whole.file);
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn parts_in_several_blocks_add_up_as_they_do_in_queries(mut all in events(900..901)) {
+        // Few windows, so that most have several events, and some have weights.
+        all.iter_mut().for_each(|event| event.time_ms = T0 + event.time_ms % (9 * MINUTE_MS));
+        let mut shard = Shard::new();
+        for (round, events) in (0..).zip([&all[..800], &all[800..]]) {
+            let now_ms = T0 + (1 + 5 * round) * HOUR_MS;
+            shard.apply(&encode_batches(now_ms, &[batch(events, round as u64 * 10_000)]));
+            shard.run_maintenance(now_ms);
+        }
+        let leaving = shard.state.leaving(0).expect("minutes are closed");
+        let made = leaving.files().expect("every key is known");
+        let (file, applied_index) = (&made.files[0], leaving.applied_index);
+        let (tenant, grain, keys, packing) = ("default", Grain::Minute, &file.keys, Packing::Small);
+        let about = About { shard: SHARD, applied_index, tenant, grain, keys, merges: 0, packing };
+        let whole = write(&about, made.rows(file).map(Ok)).expect("writes").file;
+        prop_assert!(whole.windows < file.windows.len() as u64, "no window has several parts");
+        prop_assert_eq!(&write_leaving(&leaving, SHARD).expect("writes")[0].file, &whole);
+        let order = |row: WindowRow| (keys.get(row.key).expect("a key").metric, row.start_ms, row.key);
+        prop_assert!(made.rows(file).map(order).is_sorted_by(|one, next| one < next));
+    }
+}
+
 #[test]
 fn many_sketches_are_written_and_read_a_few_at_a_time() {
     let leaving = golden_shard().state.leaving(0).expect("its hours are closed");

@@ -214,6 +214,15 @@ impl ArchivedLists {
         Identities::List(&self.hashes[self.ends.range(window)])
     }
 
+    /// Reads a hash at or just before the end of a window's list.
+    #[inline]
+    pub fn touch(&self, window: usize) -> u64 {
+        if self.hashes.is_empty() {
+            return 0;
+        }
+        self.hashes[(self.ends.get(window) as usize).saturating_sub(1)].to_native()
+    }
+
     fn sketch(&self, at: usize) -> &[u8] {
         let start = if at == 0 { 0 } else { self.sketch_ends[at - 1].to_native() as usize };
         &self.sketches[start..self.sketch_ends[at].to_native() as usize]

@@ -1,25 +1,22 @@
-//! Selects the blocks to move into history files, and sorts their windows as files need them.
+//! Selects the blocks to move into history files.
+
+mod rows;
+mod sorted;
 
 use std::collections::BTreeMap;
-use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Wants, coupon_of};
 use tallymesh_protocol::history::{LEAVING_PARTITIONS_MAX, LeavingBlocks, Move};
-use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 
-use super::{FileKeys, fingerprint};
+use super::fingerprint;
 use crate::windows::WindowStore;
-use crate::windows::block::add::add_window;
-use crate::windows::block::columns::Identities;
-use crate::windows::block::{Block, WindowRef};
+use crate::windows::block::Block;
 use crate::windows::partition::{Partition, Stored};
 use crate::windows::rewrite::without;
-use crate::windows::scan::{ALL, WindowRow};
+pub use rows::{LeavingRow, PlainRow, PlainValues};
+pub use sorted::{LeavingFile, LeavingFiles};
 
 /// Maximum total size of the blocks that are moved together, in bytes, unless a single block is
 /// larger. Sorting their windows takes up to five times as much memory.
@@ -33,40 +30,12 @@ const QUIET_MS: i64 = HOUR_MS;
 /// Late events may never leave it quiet for so long. It is therefore also moved once for each new
 /// day, and whenever it has this many windows, so that a few events do not make a file each.
 const UNQUIET_WINDOWS_MIN: usize = 1_024;
-/// Number of windows that are fetched into the processor's cache together.
-const FETCHED_WINDOWS: usize = 64;
 
 /// Blocks that can be moved, at one log index.
 pub struct Leaving {
     pub grain: Grain,
     partitions: Vec<LeavingBlocks>,
     blocks: Vec<Arc<Block>>,
-}
-
-/// The windows of one tenant and month.
-pub struct LeavingFile {
-    pub tenant: String,
-    pub keys: FileKeys,
-    pub windows: Range<usize>,
-}
-
-/// All windows to move, sorted by file, metric, time and key.
-pub struct LeavingFiles<'a> {
-    blocks: &'a [Arc<Block>],
-    places: Vec<Place>,
-    pub files: Vec<LeavingFile>,
-}
-
-/// Locates the part of a window that one block holds, and gives its sort position in the output
-/// files.
-struct Place {
-    file: u32,
-    metric: u32,
-    start_ms: i64,
-    /// Position of the key among those of its file.
-    key: u32,
-    block: u32,
-    window: u32,
 }
 
 impl WindowStore {
@@ -268,191 +237,4 @@ impl Leaving {
     pub fn events(&self) -> u64 {
         self.blocks.iter().map(|block| block.events).sum()
     }
-
-    /// Sorts the windows into files. `key_of` returns the encoded key for an id, and
-    /// `dimensions_of` returns the dimension names of a tenant's defined metric. Returns `None` if
-    /// a key is unknown.
-    pub fn files<'k>(
-        &self,
-        key_of: impl Fn(u32) -> Option<&'k [u8]>,
-        dimensions_of: impl Fn(&str, &str) -> Option<Vec<String>>,
-    ) -> Option<LeavingFiles<'_>> {
-        let mut numbers: Vec<u32> = self
-            .blocks
-            .iter()
-            .flat_map(|block| block.columns().keys.iter().map(|key| key.to_native()))
-            .collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        let mut keys: Vec<(KeyView<'k>, &'k [u8], u32)> = Vec::with_capacity(numbers.len());
-        for number in numbers {
-            let bytes = key_of(number)?;
-            keys.push((KeyView::parse(bytes)?, bytes, number));
-        }
-        keys.sort_unstable_by_key(|(view, bytes, _)| (view.tenant, view.metric, view.kind, *bytes));
-        // For each key id: its position among all keys, and the positions of its tenant and metric.
-        let mut ranks: HashMap<u32, (u32, u32, u32)> = HashMap::with_capacity(keys.len());
-        let (mut tenant, mut metric) = (0, 0);
-        for (rank, (view, _, number)) in keys.iter().enumerate() {
-            if let Some((before, ..)) = rank.checked_sub(1).map(|before| &keys[before]) {
-                tenant += u32::from(before.tenant != view.tenant);
-                metric += u32::from(
-                    (before.tenant, before.metric, before.kind)
-                        != (view.tenant, view.metric, view.kind),
-                );
-            }
-            ranks.insert(*number, (rank as u32, tenant, metric));
-        }
-        let mut numbers_of: BTreeMap<(u32, (i64, u8)), u32> = BTreeMap::new();
-        let mut places = Vec::with_capacity(self.blocks.iter().map(|block| block.windows()).sum());
-        for (block, at) in self.blocks.iter().zip(0..) {
-            let columns = block.columns();
-            for start in 0..columns.starts.len() {
-                let start_ms = columns.start_ms(start);
-                let month = month_of(start_ms);
-                for window in columns.windows_of(start) {
-                    let (key, tenant, metric) = *ranks.get(&columns.keys[window].to_native())?;
-                    let next = numbers_of.len() as u32;
-                    let file = *numbers_of.entry((tenant, month)).or_insert(next);
-                    places.push(Place {
-                        file,
-                        metric,
-                        start_ms,
-                        key,
-                        block: at,
-                        window: window as u32,
-                    });
-                }
-            }
-        }
-        places.sort_unstable_by_key(|place| {
-            (place.file, place.metric, place.start_ms, place.key, place.block)
-        });
-        let mut files = Vec::with_capacity(numbers_of.len());
-        let mut begin = 0;
-        while let Some(first) = places.get(begin) {
-            let number = first.file;
-            let end = begin + places[begin..].partition_point(|place| place.file == number);
-            files.push(name_keys(&mut places[begin..end], begin, &keys, &dimensions_of)?);
-            begin = end;
-        }
-        Some(LeavingFiles { blocks: &self.blocks, places, files })
-    }
-}
-
-/// Builds the key list of a file, and replaces key ids by positions in it.
-fn name_keys(
-    places: &mut [Place],
-    begin: usize,
-    keys: &[(KeyView<'_>, &[u8], u32)],
-    dimensions_of: &impl Fn(&str, &str) -> Option<Vec<String>>,
-) -> Option<LeavingFile> {
-    let mut used: Vec<u32> = places.iter().map(|place| place.key).collect();
-    used.sort_unstable();
-    used.dedup();
-    let locals: HashMap<u32, u32> = used.iter().copied().zip(0..).collect();
-    for place in &mut *places {
-        place.key = locals.get(&place.key).copied()?;
-    }
-    let of = |rank: &u32| &keys[*rank as usize];
-    let mut dimensions = BTreeMap::new();
-    for (view, ..) in used.iter().map(of).filter(|(view, ..)| view.kind == MetricKind::Defined) {
-        if !dimensions.contains_key(view.metric)
-            && let Some(names) = dimensions_of(view.tenant, view.metric)
-        {
-            dimensions.insert(view.metric.to_owned(), names);
-        }
-    }
-    let tenant = used.first().map(|rank| of(rank).0.tenant.to_owned())?;
-    let keys = FileKeys::new(used.iter().map(|rank| of(rank).1), dimensions)?;
-    Some(LeavingFile { tenant, keys, windows: begin..begin + places.len() })
-}
-
-impl LeavingFiles<'_> {
-    /// The windows of a file. The parts of a window in several blocks are added up.
-    pub fn rows(&self, file: &LeavingFile) -> impl Iterator<Item = WindowRow> + '_ {
-        let mut places =
-            self.places.get(file.windows.clone()).unwrap_or_default().iter().peekable();
-        std::iter::from_fn(move || {
-            let &&Place { key, start_ms, .. } = places.peek()?;
-            let mut values = Accumulator::default();
-            while let Some(place) =
-                places.next_if(|place| (place.key, place.start_ms) == (key, start_ms))
-            {
-                let columns = self.blocks[place.block as usize].columns();
-                add_window(&mut values, columns.window(place.window as usize, start_ms), ALL);
-            }
-            values.join_shared(|sets| Arc::new(IdentitySet::union(sets)));
-            Some(WindowRow { key, start_ms, values })
-        })
-    }
-
-    fn window(&self, place: &Place) -> WindowRef<'_> {
-        self.blocks[place.block as usize].columns().window(place.window as usize, place.start_ms)
-    }
-
-    /// Brings windows into the processor's cache, and returns their number. Those of one metric are
-    /// scattered, and this way it waits for all of them at once.
-    fn fetch(&self, places: &[Place]) -> usize {
-        let first = |identities| match identities {
-            Identities::List(hashes) => hashes.first().map(|hash| hash.to_native()),
-            Identities::Sketch(_) => None,
-        };
-        for window in places.iter().map(|place| self.window(place)) {
-            black_box((window.values(), first(window.users()), first(window.sessions())));
-        }
-        places.len()
-    }
-
-    /// Passes the windows of [`Self::rows`] to `each`. If a window has few users, or few sessions,
-    /// they are not in its row but come beside it, as sorted coupons without duplicates. That saves
-    /// building a set for each.
-    ///
-    /// # Errors
-    /// Errors of `each`.
-    pub fn each_row<E>(
-        &self,
-        file: &LeavingFile,
-        mut each: impl FnMut(&WindowRow, [Option<&[u32]>; 2]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let places = self.places.get(file.windows.clone()).unwrap_or_default();
-        let (mut users, mut sessions) = (Vec::new(), Vec::new());
-        let (mut ahead, mut fetched) = (places.chunks(FETCHED_WINDOWS), 0);
-        for parts in places.chunk_by(|a, b| (a.key, a.start_ms) == (b.key, b.start_ms)) {
-            let Place { key, start_ms, .. } = parts[0];
-            if fetched < parts.len() {
-                fetched += ahead.next().map_or(0, |places| self.fetch(places));
-            }
-            fetched = fetched.saturating_sub(parts.len());
-            let windows = parts.iter().map(|place| self.window(place));
-            let users = coupons(windows.clone().map(|window| window.users()), &mut users);
-            let sessions = coupons(windows.clone().map(|window| window.sessions()), &mut sessions);
-            let wants = Wants { users: users.is_none(), sessions: sessions.is_none(), ..ALL };
-            let mut row = WindowRow { key, start_ms, values: Accumulator::default() };
-            windows.for_each(|window| add_window(&mut row.values, window, wants));
-            each(&row, [users, sessions])?;
-        }
-        Ok(())
-    }
-}
-
-/// The coupons of the parts of a window. `None` if they may be too many for a list.
-fn coupons<'b, 'c>(
-    parts: impl Iterator<Item = Identities<'b>>,
-    coupons: &'c mut Vec<u32>,
-) -> Option<&'c [u32]> {
-    coupons.clear();
-    for part in parts {
-        match part {
-            Identities::List(hashes)
-                if coupons.len() + hashes.len() <= WINDOW_EXACT_ENTRIES_MAX =>
-            {
-                coupons.extend(hashes.iter().map(|hash| coupon_of(hash.to_native())));
-            }
-            _ => return None,
-        }
-    }
-    coupons.sort_unstable();
-    coupons.dedup();
-    Some(coupons)
 }
