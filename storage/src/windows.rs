@@ -330,6 +330,12 @@ impl WindowStore {
             self.watermark_min_ms = self.watermark_ms(self.log_time_ms);
         }
         self.settings = settings;
+        self.reschedule();
+    }
+
+    /// Works out from the windows alone when they are sealed, rolled up and compacted. This is
+    /// needed after [`Self::take_out`], which leaves the times of what it has removed.
+    pub fn reschedule(&mut self) {
         self.idle_check_ms = i64::MIN;
         self.queue_partitions();
     }

@@ -63,5 +63,8 @@ pub const FORMAT_LISTS: u16 = 21;
 /// to, a block can be moved in pieces, and files can be excluded from merges. Only proposed if all
 /// members run a build that supports it.
 pub const FORMAT_EARLY: u16 = 22;
+/// 23: the entry that ends a replay also works out again when windows are sealed and rolled up.
+/// Only proposed if all members run a build that supports it.
+pub const FORMAT_RESCHEDULE: u16 = 23;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_EARLY;
+pub const FORMAT: u16 = FORMAT_RESCHEDULE;

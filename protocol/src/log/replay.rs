@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::log_format::{
-    FORMAT_ANEW, FORMAT_HOLDERS, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_TAKEN,
+    FORMAT_ANEW, FORMAT_HOLDERS, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_RESCHEDULE, FORMAT_TAKEN,
 };
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
@@ -156,6 +156,10 @@ pub enum ReplayStep {
         /// stands for all files with events of the same days.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         holders: Option<Vec<String>>,
+        /// Whether to work out again when the remaining windows are sealed and rolled up. Without
+        /// this, a replica that loads a snapshot may do so at other times than the rest.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        reschedules: bool,
     },
     /// Cancels the replay.
     GiveUp {
@@ -175,6 +179,7 @@ impl ReplayEntry {
     /// The first log format that supports this entry.
     pub fn format(&self) -> u16 {
         match &self.step {
+            ReplayStep::Swap { reschedules: true, .. } => FORMAT_RESCHEDULE,
             // An older build would mark other files, and its state would differ.
             ReplayStep::Swap { holders: Some(_), .. } => FORMAT_HOLDERS,
             ReplayStep::Begin(ReplayOf { metrics, .. }) | ReplayStep::Swap { metrics, .. }
@@ -208,6 +213,7 @@ mod tests {
                 parts: Vec::new(),
                 metrics: Vec::new(),
                 holders,
+                reschedules: false,
             };
             let entry = ReplayEntry { attempt: 1, step };
             let start = r#"{"attempt":1,"step":{"swap":{"tenant":"t","metric":"","moves":3,"#;
@@ -219,6 +225,17 @@ mod tests {
         of(None, 13, r#""files":[]}}}"#);
         of(Some(Vec::new()), 20, r#""files":[],"holders":[]}}}"#);
         of(Some(vec!["a".into()]), 20, r#""files":[],"holders":["a"]}}}"#);
+    }
+
+    #[test]
+    fn a_swap_that_reschedules_needs_format_23() {
+        let text = concat!(
+            r#"{"attempt":1,"step":{"swap":{"tenant":"t","metric":"","moves":3,"#,
+            r#""files":[],"holders":[],"reschedules":true}}}"#
+        );
+        let entry: ReplayEntry = serde_json::from_str(text).expect("reads");
+        assert_eq!(serde_json::to_string(&entry).expect("writes"), text);
+        assert_eq!(entry.format(), 23);
     }
 
     #[test]

@@ -207,10 +207,13 @@ impl ShardState {
                 running.pieces += u64::from(is_staged);
             }
             ReplayStep::Whole { pieces } => running.is_whole = pieces == running.pieces,
-            ReplayStep::Swap { moves, files, parts, holders, .. }
+            ReplayStep::Swap { moves, files, parts, holders, reschedules, .. }
                 if running.is_whole && moves == moves_now =>
             {
-                self.swap_in(index, &files, &parts, holders.as_deref())
+                self.swap_in(index, &files, &parts, holders.as_deref());
+                if reschedules {
+                    self.windows.reschedule();
+                }
             }
             _ => {}
         }

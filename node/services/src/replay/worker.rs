@@ -14,6 +14,7 @@ use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
+use tallymesh_protocol::log_format::FORMAT_RESCHEDULE;
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_protocol::tenant::Tenant;
@@ -295,10 +296,10 @@ impl Replays {
         let (tenant, metric, metrics) = named(tenant, order);
         let holders =
             deletion.and_then(|deletion| self.holders.names(&self.router, shard, &deletion));
-        let entry = ReplayEntry {
-            attempt: status.attempt,
-            step: ReplayStep::Swap { tenant, metric, moves, files, parts, metrics, holders },
-        };
+        let reschedules = self.router.agreed().state().all_read(FORMAT_RESCHEDULE);
+        let step =
+            ReplayStep::Swap { tenant, metric, moves, files, parts, metrics, holders, reschedules };
+        let entry = ReplayEntry { attempt: status.attempt, step };
         self.router.local().replay(shard, &entry, &[]).await?;
         self.done(shard, number).await
     }

@@ -178,6 +178,7 @@ fn recomputed_windows_replace_those_in_files_at_one_log_entry() {
                     parts,
                     metrics: Vec::new(),
                     holders: None,
+                    reschedules: true,
                 },
                 &[],
             );

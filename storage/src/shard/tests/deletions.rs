@@ -110,6 +110,7 @@ fn deleted_events_are_gone_everywhere_and_can_be_sent_again() {
         parts: Vec::new(),
         metrics,
         holders: None,
+        reschedules: true,
     };
     apply(&mut state, step(swap, &[]));
 

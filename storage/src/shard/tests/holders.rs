@@ -87,6 +87,7 @@ fn swap(state: &ShardState, holders: Option<&Holders>) -> ReplayStep {
         parts: Vec::new(),
         metrics: Vec::new(),
         holders: holders.and_then(|holders| holders.names(&deletion)),
+        reschedules: true,
     }
 }
 

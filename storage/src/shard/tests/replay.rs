@@ -59,7 +59,7 @@ fn begin(days: &[Days]) -> ReplayStep {
     })
 }
 
-fn swap(state: &ShardState) -> ReplayStep {
+pub fn swap(state: &ShardState) -> ReplayStep {
     let (tenant, metric) = ("default".to_owned(), "amounts".to_owned());
     ReplayStep::Swap {
         tenant,
@@ -69,6 +69,7 @@ fn swap(state: &ShardState) -> ReplayStep {
         parts: Vec::new(),
         metrics: Vec::new(),
         holders: None,
+        reschedules: true,
     }
 }
 
@@ -259,6 +260,7 @@ fn entries_of_format_13_are_still_read_and_written() {
                 parts: Vec::new(),
                 metrics: Vec::new(),
                 holders: None,
+                reschedules: false,
             },
             &[],
         ),

@@ -29,6 +29,7 @@ async fn erase_one(node: &Node) {
         parts: Vec::new(),
         metrics: Vec::new(),
         holders: None,
+        reschedules: true,
     };
     for (step, bytes) in [
         (ReplayStep::Begin(of), Vec::new()),

@@ -105,7 +105,16 @@ impl Shard {
         let taken = DeletedEvents { numbers: Numbers::of(numbers), ids: Vec::new() }.encode();
         let (moves, files, parts) = (self.state.moves(), Vec::new(), Vec::new());
         let (metrics, holders) = (Vec::new(), None);
-        let swap = ReplayStep::Swap { tenant, metric, moves, files, parts, metrics, holders };
+        let swap = ReplayStep::Swap {
+            tenant,
+            metric,
+            moves,
+            files,
+            parts,
+            metrics,
+            holders,
+            reschedules: false,
+        };
         for (step, bytes) in [
             (ReplayStep::Begin(of), &[][..]),
             (ReplayStep::Take { piece: 0, days }, &taken),

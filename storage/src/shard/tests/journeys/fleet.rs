@@ -367,6 +367,7 @@ impl Fleet {
             parts: Vec::new(),
             metrics: Vec::new(),
             holders: None,
+            reschedules: true,
         };
         self.replay(shard, swap, &[]);
         assert!(self.state(shard).has_replayed(deletion.number));
