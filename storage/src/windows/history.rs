@@ -316,8 +316,8 @@ impl WindowStore {
                 rest.take_out(&mut self.next_block_id, &|key, _| key < below, &mut |_| ());
                 partition.blocks.splice(..0, rest.blocks);
             }
-            // A replica that has just loaded a snapshot has the partition in its queue, so all must
-            // have. Entries that older builds apply, too, have to do what they do there.
+            // What remains may be worth merging. Entries that older builds apply, too, have to do
+            // what they do there.
             if *is_early || keys_below.is_some() {
                 self.compaction_queue.insert((grain, *start_ms));
             }

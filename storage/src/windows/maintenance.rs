@@ -221,6 +221,16 @@ impl WindowStore {
         Grain::ALL.into_iter().flat_map(of_grain).collect()
     }
 
+    /// The partitions that are queued for compaction, but have nothing to merge. That may change
+    /// before their turn comes, so a replica that loads a snapshot has to queue these and no others.
+    pub(super) fn also_queued(&self) -> Vec<(Grain, i64)> {
+        self.compaction_queue.iter().copied().filter(|&one| !self.can_compact(one)).collect()
+    }
+
+    pub(super) fn can_compact(&self, (grain, start_ms): (Grain, i64)) -> bool {
+        self.levels[grain as usize].get(&start_ms).and_then(|p| p.pick_compaction(grain)).is_some()
+    }
+
     fn roll_up_due(&mut self, budget: &mut Budget) {
         while let Some(&due @ (due_ms, grain, start_ms)) = self.roll_up_queue.first() {
             if due_ms > self.log_time_ms {

@@ -69,6 +69,9 @@ pub struct WindowsManifest {
     /// Grain and start of the partitions that could be compacted, but are not queued for it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_queued: Vec<(Grain, i64)>,
+    /// Likewise, those that are queued although they have nothing to merge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_queued: Vec<(Grain, i64)>,
 }
 
 fn no_watermark() -> i64 {
@@ -154,6 +157,7 @@ pub struct WindowsSave {
     pub(super) partitions: Vec<(Grain, i64, i64, Vec<Stored>)>,
     pub(super) open: Vec<OpenHour>,
     not_queued: Vec<(Grain, i64)>,
+    also_queued: Vec<(Grain, i64)>,
     history: History,
     /// Whether history files may be listed outside the manifest.
     pub(crate) with_lists: bool,
@@ -169,7 +173,8 @@ impl WindowStore {
         });
         let active_hours = self.active_hour_of.values().map(|&t| &self.active_hours[t]);
         let (partitions, open) = (partitions.collect(), active_hours.map(OpenHour::of).collect());
-        WindowsSave { partitions, open, not_queued: self.not_queued(), ..self.files_alone() }
+        let (not_queued, also_queued) = (self.not_queued(), self.also_queued());
+        WindowsSave { partitions, open, not_queued, also_queued, ..self.files_alone() }
     }
 
     /// Captures only the history files, without the windows in memory, so almost nothing is copied.
@@ -180,6 +185,7 @@ impl WindowStore {
             partitions: Vec::new(),
             open: Vec::new(),
             not_queued: Vec::new(),
+            also_queued: Vec::new(),
             history: self.history.clone(),
             with_lists: false,
         }
@@ -285,8 +291,9 @@ impl WindowStore {
         if let Some(file) = &manifest.open {
             store.load_open(file, &read(files, file, OPEN_MAGIC)?)?;
         }
-        store.idle_check_ms = i64::MIN;
-        store.queue_partitions();
+        store.reschedule();
+        let mergeable = store.compaction_queue.iter().filter(|&&one| store.can_compact(one));
+        store.compaction_queue = mergeable.chain(&manifest.also_queued).copied().collect();
         for partition in &manifest.not_queued {
             store.compaction_queue.remove(partition);
         }
@@ -455,6 +462,7 @@ impl WindowsSave {
             open,
             history,
             not_queued: self.not_queued.clone(),
+            also_queued: self.also_queued.clone(),
         }
     }
 

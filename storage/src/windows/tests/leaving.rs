@@ -136,8 +136,8 @@ fn after_an_early_roll_up_the_same_is_due_as_after_loading_a_snapshot() {
     assert_eq!(store.roll_up_queue, loaded.roll_up_queue);
 }
 
-#[test]
-fn after_some_blocks_have_left_the_rest_is_merged_alike_with_and_without_a_snapshot() {
+/// A store, and a move after which its remaining blocks are worth merging.
+fn with_a_block_in_the_way() -> (WindowStore, Move) {
     // Four blocks overlap in the first minute, but their sizes are too unequal for a merge. Those
     // of the other minute are only looked at once the large one has left.
     let mut store = WindowStore::new(settings());
@@ -151,7 +151,30 @@ fn after_some_blocks_have_left_the_rest_is_merged_alike_with_and_without_a_snaps
     store.tick(now_ms);
     let mut leaving = store.leaving(0, None).expect("the hour is closed");
     while leaving.halve() {}
-    assert!(store.apply_move(&leaving.into_move(Vec::new()), &Bytes::new()));
+    (store, leaving.into_move(Vec::new()))
+}
+
+#[test]
+fn blocks_that_leave_right_after_a_snapshot_was_loaded_cause_no_other_merges() {
+    for is_queued in [false, true] {
+        let (mut store, what) = with_a_block_in_the_way();
+        store.compaction_queue.extend(is_queued.then_some((Grain::Minute, T0)));
+        let mut files = MemoryFiles::default();
+        let saved = save(&mut store, &mut files);
+        let mut loaded = WindowStore::load(&saved.manifest, settings(), &files).expect("loads");
+        for replica in [&mut store, &mut loaded] {
+            assert!(replica.apply_move(&what, &Bytes::new()));
+            replica.tick(replica.log_time_ms);
+        }
+        assert_eq!(shape(&loaded), shape(&store), "queued: {is_queued}");
+    }
+}
+
+#[test]
+fn after_some_blocks_have_left_the_rest_is_merged_alike_with_and_without_a_snapshot() {
+    let (mut store, what) = with_a_block_in_the_way();
+    let now_ms = store.log_time_ms;
+    assert!(store.apply_move(&what, &Bytes::new()));
     let rest = &store.levels[0][&T0];
     assert!(rest.blocks.len() == 7 && rest.pick_compaction(Grain::Minute).is_some());
 
