@@ -30,6 +30,7 @@ use crate::lake::current::Current;
 use crate::lake::tables::Tables;
 use crate::panel_metrics;
 use crate::postgres;
+use crate::replay::uncounted;
 use crate::replay::worker::Replays;
 
 pub use tallymesh_node_services::node::machine::Machine;
@@ -150,6 +151,8 @@ impl RunningNode {
         }
         let history = History::open(&config, &data_dir, machine.disk.clone(), &router)
             .map_err(|problem| ConfigError::Invalid { key: "lake.url", problem })?;
+        // The configuration may have added metrics.
+        uncounted::survey_briefly(&router).await;
         let dead_letters = open_dead_letters(&config, data_dir.join("dead-letters")).await?;
         let letters = dead_letters.clone();
         router

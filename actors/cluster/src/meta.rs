@@ -17,6 +17,7 @@ pub mod keys;
 mod restore;
 pub mod settings;
 pub mod tenants;
+pub mod uncounted;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ use documents::{DocumentChange, Documents};
 use keys::{KeyRecord, Keys};
 use settings::{Copies, IntakeSettings, SettingsChange};
 use tenants::{TenantLimits, TenantRecord};
+use uncounted::{Narrowing, UncountedTimes};
 
 /// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +120,8 @@ pub struct MetaState {
     pub tenants: BTreeMap<Tenant, TenantRecord>,
     #[serde(default, skip_serializing_if = "DimensionHistory::is_empty")]
     pub counted: DimensionHistory,
+    #[serde(default, skip_serializing_if = "UncountedTimes::is_none")]
+    pub uncounted: UncountedTimes,
     #[serde(default)]
     pub keys: Keys,
     #[serde(default, skip_serializing_if = "Documents::is_empty")]
@@ -279,6 +283,9 @@ pub enum MetaCommand {
     /// Results of evaluating alert rules and sending notifications. Proposed only when every
     /// member's build knows documents.
     Alerts(AlertsChange),
+    /// Narrows the times that a metric has not counted. There are none until every member's build
+    /// knows this command ([`FORMAT_UNCOUNTED`](tallymesh_protocol::log_format::FORMAT_UNCOUNTED)).
+    NarrowUncounted(Narrowing),
     /// A command that a client asked for, with its entry for the audit log.
     #[serde(rename = "recorded")]
     Audited {

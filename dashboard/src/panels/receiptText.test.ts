@@ -36,6 +36,16 @@ describe("the line under a panel", () => {
     );
   });
 
+  it("says what a new metric has not counted, and how to count it", () => {
+    const { from, to } = told().receipt;
+    const backfill = "tallymesh replay --metric sales";
+    const one = told({ complete: false, uncounted: [{ metric: "sales", from, to, backfill }] });
+    expect(line([one])).toBe("partial · some was never counted · 16 of 16 shards · 3 ms");
+    expect(sentences([one, one], "UTC", false).filter((s) => s.term === "Not counted")).toEqual([
+      { term: "Not counted", text: expect.stringContaining(backfill) },
+    ]);
+  });
+
   it("is as good as the worst answer of the panel", () => {
     const partial = told({ complete: false, shards: { asked: 16, answered: 14 }, took_ms: 9 });
     for (const several of [

@@ -36,6 +36,8 @@ const gapsOf = (told: Told[]) => [
   ...new Map(told.flatMap((t) => t.receipt.archived ?? []).map((g) => [g.restore, g])).values(),
 ];
 
+const uncountedOf = (told: Told[]) => told.flatMap((t) => t.receipt.uncounted ?? []);
+
 /** The receipt mentions it if an answer was cached for longer than this, in milliseconds. */
 const OLD_MS = 5_000;
 
@@ -55,6 +57,7 @@ export function line(told: Told[]): string {
   const parts = [
     isPartial(told) ? "partial" : "complete",
     ...(gapsOf(told).length > 0 ? ["some is archived"] : []),
+    ...(uncountedOf(told).length > 0 ? ["some was never counted"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
   ];
@@ -102,12 +105,18 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
       files > 1 ? `back the first of ${number(files)} files` : "it back"
     }: ${restore}`,
   }));
+  const uncounted = uncountedOf(told).map(
+    ({ metric, from, to, backfill }) =>
+      `${metric} from ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To count the events that are still kept: ${backfill}`,
+  );
   const counted = isPartial(told)
     ? missing > 0
       ? `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`
       : archived.length > 0
         ? "Files were archived, and what they hold is missing here."
-        : "Some of what was acknowledged may be missing."
+        : uncounted.length > 0
+          ? "Events that arrived before the metric was defined are missing here."
+          : "Some of what was acknowledged may be missing."
     : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. Every acknowledged event of that time is in it, once.`;
   const rounded = estimates(told);
   const exact = rounded.length
@@ -133,6 +142,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
     ...[...new Set(told.map((t) => question(t, tz)))].map((text) => ({ term: "Asked", text })),
     { term: "Counted", text: counted },
     ...archived,
+    ...[...new Set(uncounted)].map((text) => ({ term: "Not counted", text })),
     { term: "Exactness", text: exact.join(" ") },
     { term: "Freshness", text: fresh },
   ];

@@ -12,5 +12,6 @@ mod files;
 mod holders;
 pub mod order;
 mod read;
+pub mod uncounted;
 pub mod unreadable_files;
 pub mod worker;

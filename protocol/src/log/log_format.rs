@@ -66,5 +66,8 @@ pub const FORMAT_EARLY: u16 = 22;
 /// 23: the entry that ends a replay also works out again when windows are sealed and rolled up.
 /// Only proposed if all members run a build that supports it.
 pub const FORMAT_RESCHEDULE: u16 = 23;
+/// 24: no new entries for shards, but a cluster remembers which times a new metric has not counted,
+/// which older builds would not know.
+pub const FORMAT_UNCOUNTED: u16 = 24;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_RESCHEDULE;
+pub const FORMAT: u16 = FORMAT_UNCOUNTED;

@@ -2,7 +2,7 @@
 //! a [`Receipt`].
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -251,6 +251,11 @@ pub struct Receipt {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub archived: Vec<Gap>,
+    /// Times that a metric has not counted, because their events arrived before it was defined.
+    /// Values for these times may be too low, or 0. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub uncounted: Vec<Uncounted>,
     /// Event time up to which all on-time events have been counted. It never moves backwards. Null
     /// if no event has ever arrived.
     #[schema(required, format = DateTime)]
@@ -292,6 +297,38 @@ pub struct Receipt {
     pub took_ms: u64,
 }
 
+/// The part of a query's range in which a metric may lack events from before its definition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct Uncounted {
+    /// Name of the metric.
+    pub metric: String,
+    /// Start of the first such time.
+    #[schema(format = DateTime)]
+    pub from: String,
+    /// End of the last such time. The rest of the range is counted.
+    #[schema(format = DateTime)]
+    pub to: String,
+    /// The shell command that counts the past, as far as its raw events are kept.
+    pub backfill: String,
+}
+
+impl Uncounted {
+    pub fn new(metric: &str, from_ms: i64, to_ms: i64) -> Self {
+        let is_plain = metric.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+        let word = if is_plain {
+            metric.to_owned()
+        } else {
+            format!("'{}'", metric.replace('\'', r"'\''"))
+        };
+        Self {
+            metric: metric.to_owned(),
+            from: rfc3339(from_ms),
+            to: rfc3339(to_ms),
+            backfill: format!("tallymesh replay --metric {word}"),
+        }
+    }
+}
+
 impl Receipt {
     /// Whether every shard answered and could read all its files. If not, the same query may give
     /// more later, and the values must not be combined with those of another answer.
@@ -309,7 +346,9 @@ impl Receipt {
         sources.sort_unstable();
         sources.dedup();
         sources.sort_by_key(|source| SOURCES.iter().position(|known| known == source));
+        let uncounted: BTreeSet<_> = self.uncounted.into_iter().chain(second.uncounted).collect();
         Self {
+            uncounted: uncounted.into_iter().collect(),
             complete: self.complete && second.complete,
             lacks_only_gaps: false,
             rounded: self.rounded || second.rounded,

@@ -150,6 +150,10 @@ impl MetaState {
             }
             MetaCommand::Document(change) => self.change_document(change),
             MetaCommand::Alerts(change) => self.change_alerts(change),
+            MetaCommand::NarrowUncounted(to) => {
+                self.uncounted.narrow(&to);
+                Ok(())
+            }
             MetaCommand::Recover { survivor, lost, abandoned } => {
                 self.recover(survivor, &lost, &abandoned)
             }
@@ -285,7 +289,9 @@ impl MetaState {
         let version = from_version + 1;
         DefinitionSet::compile(version, definitions.clone()).map_err(|e| e.to_string())?;
         self.counted.note(Tenant::default(), &settings.definitions, &definitions);
-        (settings.definitions_version, settings.definitions) = (version, definitions);
+        settings.definitions_version = version;
+        let before = std::mem::replace(&mut settings.definitions, definitions);
+        self.note_uncounted(&Tenant::default(), before);
         Ok(())
     }
 }

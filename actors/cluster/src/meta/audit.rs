@@ -299,6 +299,7 @@ impl Subject {
             | MetaCommand::Widen { .. }
             | MetaCommand::Widened { .. }
             | MetaCommand::Alerts(_)
+            | MetaCommand::NarrowUncounted(_)
             | MetaCommand::Audited { .. } => None,
         }
     }

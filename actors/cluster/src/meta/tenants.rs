@@ -122,6 +122,7 @@ impl MetaState {
         let before =
             std::mem::replace(&mut self.known_tenant(tenant)?.definitions, definitions.clone());
         self.counted.note(tenant.clone(), &before, &definitions);
+        self.note_uncounted(tenant, before);
         Ok(())
     }
 

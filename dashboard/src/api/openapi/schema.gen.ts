@@ -5330,6 +5330,11 @@ export interface components {
              */
             took_ms: number;
             /**
+             * @description Times that a metric has not counted, because their events arrived before it was defined.
+             *     Values for these times may be too low, or 0. Absent if there are none.
+             */
+            uncounted?: components["schemas"]["Uncounted"][];
+            /**
              * Format: date-time
              * @description Event time up to which all on-time events have been counted. It never moves backwards. Null
              *     if no event has ever arrived.
@@ -6206,6 +6211,23 @@ export interface components {
         Tenants: {
             /** @description The tenants, sorted by name. */
             data: components["schemas"]["Tenant"][];
+        };
+        /** @description The part of a query's range in which a metric may lack events from before its definition. */
+        Uncounted: {
+            /** @description The shell command that counts the past, as far as its raw events are kept. */
+            backfill: string;
+            /**
+             * Format: date-time
+             * @description Start of the first such time.
+             */
+            from: string;
+            /** @description Name of the metric. */
+            metric: string;
+            /**
+             * Format: date-time
+             * @description End of the last such time. The rest of the range is counted.
+             */
+            to: string;
         };
         /** @description Usage of a tenant. */
         Usage: {

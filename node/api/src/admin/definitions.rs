@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use serde::{Deserialize, Serialize};
+use tallymesh_node_services::replay::uncounted;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use utoipa::ToSchema;
@@ -58,6 +59,7 @@ async fn change(
         .define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions)
         .await;
     defined.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
+    uncounted::survey_briefly(&app.router).await;
     Ok(Json(Definitions { warnings, ..current(app, caller) }))
 }
 

@@ -176,12 +176,26 @@ async fn respond(
 /// Adds receipt and cursor as headers, for answers whose body cannot contain them.
 pub(super) fn put_into_headers(response: &mut Response, receipt: &Receipt, cursor: Option<String>) {
     let archived = gap::bounded(receipt.archived.clone(), HEADER_GAPS_MAX);
-    let receipt = serde_json::to_string(&Receipt { archived, ..receipt.clone() }).ok();
+    let uncounted = receipt.uncounted.iter().take(HEADER_GAPS_MAX).cloned().collect();
+    let receipt = serde_json::to_string(&Receipt { archived, uncounted, ..receipt.clone() }).ok();
+    let receipt = receipt.as_deref().map(in_ascii);
     for (name, value) in [(RECEIPT, receipt), (CURSOR, cursor)] {
         if let Some(value) = value.and_then(|v| HeaderValue::from_str(&v).ok()) {
             response.headers_mut().insert(name, value);
         }
     }
+}
+
+/// Escapes the characters of JSON that clients cannot read in a header, as in names of metrics.
+fn in_ascii(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for unit in json.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ ..0x7f) => text.push(byte.into()),
+            _ => text.push_str(&format!("\\u{unit:04x}")),
+        }
+    }
+    text
 }
 
 /// The result of one of several queries.

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tallymesh_protocol::filter::EMPTY_TEXT;
 use tallymesh_protocol::limits::ROWS_MAX;
 use tallymesh_protocol::query::answer::{
-    Answer, CURSOR_HEADER, LateOpen, RECEIPT_HEADER, Receipt, Row,
+    Answer, CURSOR_HEADER, LateOpen, RECEIPT_HEADER, Receipt, Row, Uncounted,
 };
 use tallymesh_protocol::query::request::formula::Formula;
 use tallymesh_protocol::time::rfc3339;
@@ -393,6 +393,9 @@ fn footer(receipt: &Receipt) -> String {
         (false, true) if !receipt.archived.is_empty() => {
             "INCOMPLETE: files are archived".to_owned()
         }
+        (false, true) if !receipt.uncounted.is_empty() => {
+            "INCOMPLETE: events arrived before the metric was defined".to_owned()
+        }
         (false, true) => "INCOMPLETE: the range begins before the retention".to_owned(),
         (false, false) => {
             format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)
@@ -431,7 +434,10 @@ fn footer(receipt: &Receipt) -> String {
         };
         format!("\narchived from {from} to {to}; {which}: {}", gap.restore)
     });
-    std::iter::once(parts.join(" · ")).chain(gaps).collect()
+    let uncounted = receipt.uncounted.iter().map(|Uncounted { metric, from, to, backfill }| {
+        format!("\n`{metric}` lacks events from {from} to {to}; to count those kept: {backfill}")
+    });
+    std::iter::once(parts.join(" · ")).chain(gaps).chain(uncounted).collect()
 }
 
 #[cfg(test)]
@@ -530,6 +536,7 @@ mod tests {
             sources: vec!["hot".to_owned()],
             grain: "1h".to_owned(),
             archived: Vec::new(),
+            uncounted: Vec::new(),
             cache_age_ms: None,
             took_ms: 2,
         };
@@ -550,6 +557,10 @@ mod tests {
             footer(&receipt)
         );
         receipt.complete = false;
+        let uncounted = vec![Uncounted::new("it's", 0, 60_000)];
+        let told = footer(&Receipt { uncounted, ..receipt.clone() });
+        assert!(told.contains("INCOMPLETE: events arrived before the metric"), "{told}");
+        assert!(told.ends_with(r"tallymesh replay --metric 'it'\''s'"), "{told}");
         receipt.archived =
             vec![Gap { from_ms: 0, to_ms: 60_000, restore: "aws".to_owned(), files: 1 }];
         let told = footer(&receipt);

@@ -44,6 +44,8 @@ const CLOSED_MARGIN_MS: i64 = MINUTE_MS;
 struct Versions {
     settings: u64,
     definitions: u64,
+    /// Changes to the times that metrics have not counted.
+    uncounted: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -110,6 +112,7 @@ impl CacheKey {
             agreed: Versions {
                 settings: agreed.state().settings_version,
                 definitions: agreed.settings().definitions_version,
+                uncounted: agreed.state().uncounted.changes,
             },
             ranges: std::iter::once(prepared.current.reads()).chain(earlier).collect(),
             is_closed: prepared.current.plan.range.to_ms <= closed_ms,

@@ -1,21 +1,25 @@
 //! Runs a prepared query: asks all shards, merges their answers and lays out the rows.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tallymesh_cluster::meta::uncounted::common;
 use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::query::answer::{Answer, LateOpen, PartialAnswer};
+use tallymesh_protocol::query::answer::{Answer, LateOpen, PartialAnswer, Uncounted};
 use tallymesh_protocol::query::events::{EventsPage, PreparedEvents};
 use tallymesh_protocol::query::gap::{self, GAPS_MAX};
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{
     Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
 };
-use tallymesh_protocol::query::request::{Aggregate, Fill, MetricQuery, Period, TimeRange};
+use tallymesh_protocol::query::request::{
+    Aggregate, Fill, MetricQuery, MetricSelector, Period, TimeRange,
+};
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_replica::status::ShardAnswer;
 
@@ -88,6 +92,37 @@ impl Run {
     /// Problems that only the shards can find; 503 or 504 if a shard does not answer.
     pub async fn answer(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         self.service.shared.metrics.evaluated.add(1);
+        // This comes first, because a replay may end after the shards have answered.
+        let uncounted = self.uncounted(prepared);
+        let mut answer = self.answer_from_best_source(prepared).await?;
+        answer.receipt.complete &= uncounted.is_empty();
+        answer.receipt.uncounted = uncounted;
+        Ok(answer)
+    }
+
+    /// The times that a query reads of defined metrics, and that these have not counted.
+    fn uncounted(&self, prepared: &Arc<PreparedQuery>) -> Vec<Uncounted> {
+        let agreed = self.service.agreed();
+        let of_range = |range: &QueryRange| {
+            let MetricSelector::Defined(metric) = &range.shard_query.metric else { return None };
+            let missed = agreed.state().uncounted.of(&self.caller.tenant, metric)?;
+            let read = range.reads().from_ms..range.reads().to_ms;
+            let times = common(&missed.times, &[read]);
+            Some(Uncounted::new(metric, times.first()?.start, times.last()?.end))
+        };
+        let parts = if prepared.parts().is_empty() {
+            std::slice::from_ref(prepared)
+        } else {
+            prepared.parts()
+        };
+        let ranges = parts.iter().flat_map(|part| part.earlier.iter().chain([&part.current]));
+        ranges.filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    async fn answer_from_best_source(
+        &self,
+        prepared: &Arc<PreparedQuery>,
+    ) -> Result<Answer, Problem> {
         let Some(counted) = self.by_windows(prepared).await else {
             return self.answer_as_planned(prepared).await;
         };

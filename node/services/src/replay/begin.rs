@@ -12,6 +12,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::days::{DaySurvey, survey};
 use super::order::{self, Order};
+use super::uncounted;
 use crate::node::ids::IdGenerator;
 use crate::request::caller::Caller;
 
@@ -166,5 +167,7 @@ pub async fn define_with_past(
             router.define(&caller.author(), &caller.tenant, set.version(), definitions).await;
         defined.map_err(|why| bad("as", why))?;
     }
-    start(router, ids, caller, definition, is_new, looked).await
+    let started = start(router, ids, caller, definition, is_new, looked).await;
+    uncounted::survey_briefly(router).await;
+    started
 }

@@ -51,7 +51,7 @@ fn slices(days: Days) -> ScanPlan {
     ScanPlan { buckets: slices.len() as u32, slices }
 }
 
-fn shard_query(
+pub(super) fn shard_query(
     tenant: &Tenant,
     metric: MetricSelector,
     filters: Vec<DimensionFilter>,
@@ -73,10 +73,14 @@ fn shard_query(
 
 /// A query for the number of counted events on each day.
 pub fn counted(tenant: &Tenant, names: &BTreeSet<String>, days: Days) -> ShardQuery {
+    counted_in(tenant, names, slices(days))
+}
+
+pub(super) fn counted_in(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery {
     let values = names.iter().cloned().map(Some).collect();
     let of_names =
         DimensionFilter { dimension: DimensionRef::EventName, negated: false, values, like: None };
-    shard_query(tenant, MetricSelector::All, vec![of_names], slices(days))
+    shard_query(tenant, MetricSelector::All, vec![of_names], plan)
 }
 
 /// A query for the number of stored events.
@@ -94,7 +98,10 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
 }
 
 /// Runs a query. Returns the number of events per bucket, and whether some events may be missing.
-async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
+pub(super) async fn ask(
+    router: &ShardRouter,
+    query: ShardQuery,
+) -> Result<(Vec<u64>, bool), Problem> {
     let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
     for (_, answer) in router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers {
         let answer = answer?.with_cells_only();

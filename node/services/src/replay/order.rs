@@ -18,6 +18,7 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::days::LeftOut;
+use super::uncounted::note_replayed;
 use crate::documents::replays::KIND;
 
 /// Maximum number of finished deletions to keep per tenant. The audit log lists all of them.
@@ -403,6 +404,15 @@ pub async fn update_as(
         change(&mut now);
         if now == before {
             return Ok(());
+        }
+        // This comes first, because nobody returns to an order that has ended.
+        if now.has_all(router.shards(), Stage::Done) {
+            for of in now.metrics(tenant) {
+                if of.is_defined {
+                    note_replayed(router, tenant, of.metric, now.definitions_version, &now.days)
+                        .await?;
+                }
+            }
         }
         let command = command(tenant, version, metric, Some(&now), router.clock().wall_ms())?;
         let decided = match by {

@@ -30,6 +30,7 @@ use super::files::{FilesSeen, StaleFiles, files_of};
 use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{DeletionScan, Piece, ReplayError, ShardEvents};
+use super::uncounted;
 use super::unreadable_files::next_order;
 use crate::lake::History;
 use crate::node::ids::IdGenerator;
@@ -67,8 +68,15 @@ impl Replays {
         Arc::new(Self { router, history, ids, files, holders })
     }
 
-    /// Carries out orders until the node stops.
-    pub async fn run(self: Arc<Self>, mut context: Context) {
+    /// Carries out orders, and surveys new metrics, until the node stops.
+    pub async fn run(self: Arc<Self>, context: Context) {
+        tokio::select! {
+            () = self.run_orders(context) => {}
+            () = uncounted::keep_surveying(&self.router) => {}
+        }
+    }
+
+    async fn run_orders(&self, mut context: Context) {
         let mut pause = TICK;
         while context.pause(pause).await {
             let Some(goes_on) = context.wait(self.run_next()).await else { return };

@@ -7,6 +7,7 @@ use tallymesh_node::config::units::{ByteSize, Keep, Period};
 use tallymesh_node::panel_metrics::PanelMetrics;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
+use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tallymesh_storage::shard::ShardState;
 
 use crate::http::harness::{TestNode, answer, in_time};
@@ -347,4 +348,72 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
         "whoever removed it does not get it again"
     );
     assert_eq!(node.get(question).await.body["receipt"]["sources"], json!(["raw"]));
+}
+
+async fn buy_at(node: &TestNode, time_ms: i64) {
+    let event = json!({"event": "buy", "timestamp": time_ms, "plan": "free"});
+    assert_eq!(node.post_json("/v1/events", &event).await.counts().1, 1);
+}
+
+/// What the receipt of a query lists as not counted; null if it is complete.
+async fn uncounted(node: &TestNode, question: &str) -> Value {
+    let got = node.get(&format!("/v1/query?cache=on&{question}")).await;
+    let receipt = &got.body["receipt"];
+    assert_eq!(receipt["complete"], receipt["uncounted"].is_null(), "{got:?}");
+    receipt["uncounted"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_replayed() {
+    let mut node =
+        TestNode::start_with(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    let today_ms = Grain::Day.floor(node.node().app().now_ms());
+    let ago = |days: i64| today_ms - days * DAY_MS;
+    let early = json!({"name": "early", "event": ["buy"], "filter": ["plan:pro"]});
+    assert!(node.post_json("/v1/definitions", &early).await.is_ok());
+    buy_at(&node, ago(9)).await;
+    node.set(json!({"retention.raw": "30d"})).await;
+    buy_at(&node, ago(5)).await;
+    let sales = json!({"name": "sales", "event": ["buy"]});
+    assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+    buy_at(&node, ago(2)).await;
+
+    let lacks = |from, to| {
+        let (from, to) = (rfc3339(ago(from)), rfc3339(ago(to)));
+        let backfill = "tallymesh replay --metric sales";
+        json!([{"metric": "sales", "from": from, "to": to, "backfill": backfill}])
+    };
+    assert_eq!(uncounted(&node, "metric=sales&range=30d").await, lacks(9, 4));
+    assert_eq!(uncounted(&node, "formula=sales/buy&range=30d").await, lacks(9, 4));
+    for whole in ["metric=sales&range=3d", "metric=early&range=30d", "metric=buy&range=30d"] {
+        assert_eq!(uncounted(&node, whole).await, Value::Null, "{whole}");
+    }
+
+    let replay = json!({"metric": "sales", "from": rfc3339(ago(20))});
+    assert!(node.post_json("/v1/replays", &replay).await.is_ok());
+    assert_eq!(until_done(&node, "sales").await["state"], "done");
+    assert!(answer(node.request(Method::DELETE, "/v1/replays/sales")).await.is_ok());
+    for _ in 0..2 {
+        assert_eq!(uncounted(&node, "metric=sales&range=30d").await, lacks(9, 8));
+        assert_eq!(uncounted(&node, "metric=sales&range=7d").await, Value::Null);
+        node.restart_with(|_| {}).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_that_the_configuration_adds_counts_from_after_the_last_earlier_event() {
+    let mut node = TestNode::start().await;
+    let ahead_ms = Grain::Minute.floor(node.node().app().now_ms()) + 4 * MINUTE_MS;
+    buy_at(&node, ahead_ms).await;
+    let metric = serde_json::from_value(json!({"name": "käufe", "event": ["buy"]}));
+    node.restart_with(|config| config.metrics = vec![metric.expect("a metric")]).await;
+    let [from, to] = [ahead_ms - DAY_MS, ahead_ms + DAY_MS].map(rfc3339);
+    let question = format!("metric=käufe&from={from}&to={to}");
+    let lacks = uncounted(&node, &question).await;
+    assert_eq!(lacks[0]["to"], rfc3339(ahead_ms + MINUTE_MS));
+
+    let table = node.request(Method::GET, &format!("/v1/query?format=csv&{question}"));
+    let table = table.send().await.expect("answers");
+    let receipt = table.headers()["tallymesh-receipt"].to_str().expect("ASCII");
+    assert_eq!(serde_json::from_str::<Value>(receipt).expect("JSON")["uncounted"], lacks);
 }

@@ -24,6 +24,7 @@ fn receipt(
         sources: vec!["hot".to_owned()],
         grain: "1m".to_owned(),
         archived: Vec::new(),
+        uncounted: Vec::new(),
         cache_age_ms: None,
         took_ms,
     }

@@ -257,6 +257,7 @@ impl PreparedQuery {
                     .map(|query_range| Covered::of(query_range.plan.range)),
                 shards: current.shards,
                 archived: gap::bounded(gaps, GAPS_MAX),
+                uncounted: Vec::new(),
                 late_open: None,
                 watermark: current.merged.watermark_ms.filter(|_| !is_blank).map(rfc3339),
                 freshness_ms,

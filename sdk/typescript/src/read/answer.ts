@@ -23,6 +23,11 @@ export interface Receipt extends Covered {
    * back the first of an entry's `files`.
    */
   archived?: (Covered & { restore: string; files: number })[] | undefined;
+  /**
+   * Times that a metric has not counted, because their events arrived before it was defined.
+   * `backfill` is the command that counts them.
+   */
+  uncounted?: (Covered & { metric: string; backfill: string })[] | undefined;
   watermark: string | null;
   /** Windows before the watermark that late events have opened again. */
   late_open?: { windows: number; oldest: string } | null | undefined;

@@ -65,6 +65,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         sources: Vec::new(),
         grain: "1m".to_owned(),
         archived: Vec::new(),
+        uncounted: Vec::new(),
         cache_age_ms: None,
         took_ms: 0,
     };
@@ -126,7 +127,7 @@ async fn tenants_do_not_share_answers() {
 async fn settings_and_definitions_are_part_of_the_key() {
     let bench = bench(|_| {});
     let asked = |settings, definitions| CacheKey {
-        agreed: Versions { settings, definitions },
+        agreed: Versions { settings, definitions, uncounted: 0 },
         ..cache_key("a", true)
     };
     for (agreed, answered) in

@@ -72,6 +72,7 @@ impl Source for Fake {
                 sources: Vec::new(),
                 grain: "1m".to_owned(),
                 archived: Vec::new(),
+                uncounted: Vec::new(),
                 cache_age_ms: None,
                 took_ms: 0,
             },
