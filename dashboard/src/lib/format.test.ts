@@ -54,6 +54,7 @@ describe("numbers as people read them", () => {
     expect(number(2.34567)).toBe("2.346");
     expect(short(1234567)).toBe("1.2M");
     expect(plusMinus(0)).toBeNull();
+    expect(plusMinus(0.00004)).toBe("± 0.004 %");
     expect(plusMinus(0.012)).toBe("± 1.2 %");
   });
 

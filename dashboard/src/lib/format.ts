@@ -55,7 +55,8 @@ export function percentTick(value: number): string {
 
 /** `+- 1.2 %`, or nothing when the figure is exact. */
 export function plusMinus(relative: number | undefined): string | null {
-  return relative ? `± ${(relative * 100).toFixed(relative < 0.01 ? 2 : 1)} %` : null;
+  if (!relative) return null;
+  return `± ${(relative * 100).toFixed(relative < 0.001 ? 3 : relative < 0.01 ? 2 : 1)} %`;
 }
 
 /**

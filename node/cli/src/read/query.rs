@@ -403,7 +403,8 @@ fn footer(receipt: &Receipt) -> String {
     });
     parts.push(format!("grain {}", receipt.grain));
     for (label, error) in receipt.error.iter().filter(|(_, e)| **e > 0.0) {
-        parts.push(format!("{label} ±{:.1} %", error * 100.0));
+        let digits = if *error < 0.001 { 3 } else { 1 };
+        parts.push(format!("{label} ±{:.digits$} %", error * 100.0));
     }
     if receipt.sampled < 1.0 {
         parts.push(format!("{} % sampled", (receipt.sampled * 1e6).round() / 1e4));
@@ -541,6 +542,8 @@ mod tests {
             took_ms: 2,
         };
         assert_eq!(footer(&receipt), "a to b · complete · grain 1h · p95 ±1.0 % · 2 ms");
+        receipt.error.insert("users".to_owned(), 0.000_04);
+        assert!(footer(&receipt).contains(" · users ±0.004 % · "), "{}", footer(&receipt));
         receipt.sampled = 0.01;
         assert!(footer(&receipt).contains(" · 1 % sampled · "), "{}", footer(&receipt));
         receipt.watermark = Some("w".to_owned());

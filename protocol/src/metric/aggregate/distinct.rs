@@ -14,6 +14,10 @@ use crate::limits::{ANSWER_EXACT_ENTRIES_MAX, HLL_LG_K};
 /// Two standard errors of a merged HLL estimate: 2 x 1.04 / sqrt(2^lgK).
 pub const DISTINCT_TWO_STANDARD_ERRORS: f64 = 2.0 * 1.04 / 90.509_667_991_878_08;
 const _: () = assert!(HLL_LG_K == 13, "90.5 above is sqrt(2^13)");
+/// Among n identities, about n^2 / (4 x 10^8) share their coupon with another and are not counted.
+/// This is their share in the largest set that is listed.
+const COUPONS_RELATIVE_ERROR: f64 = 0.000_04;
+const _: () = assert!(ANSWER_EXACT_ENTRIES_MAX == 16_384, "the error above is that of this size");
 
 /// A hasher that returns its input. Identities are XXH3 or SipHash values already, so hashing them
 /// again would only cost time, and the state of a seeded hasher would be most of a small cell.
@@ -311,9 +315,14 @@ impl Distinct {
         }
     }
 
-    /// The stated relative error: 0 if exact, otherwise two standard errors.
+    /// The stated relative error: 0 for a list of hashes, the expected loss for a list of coupons,
+    /// and two standard errors for a sketch.
     pub fn relative_error(&self) -> f64 {
-        if self.is_exact() { 0.0 } else { DISTINCT_TWO_STANDARD_ERRORS }
+        match &*self.materialized() {
+            Self::Sketch(_) => DISTINCT_TWO_STANDARD_ERRORS,
+            Self::Exact(set) if set.are_coupons => COUPONS_RELATIVE_ERROR,
+            Self::Empty | Self::Exact(_) | Self::Shared(_) => 0.0,
+        }
     }
 }
 
@@ -502,6 +511,7 @@ mod tests {
                     .all(|set| set.is_exact() && set.estimate() == distinct),
                 "{left:?} {right:?} {shared:?} {sent:?}"
             );
+            assert_eq!([&left, &right, &shared, &sent].map(Distinct::relative_error), [4e-5; 4]);
             // An identity sets the same register whether it is added by its hash or by its coupon.
             let (mut left, mut right) = (set_of(hashed), set_of(0..30_000));
             left.merge(&right);
