@@ -271,9 +271,8 @@ impl DiskBudget {
         }
         // A replica that lags, or has no room to write the last step to its log, still counts what
         // has been deleted, and would ask for more and more.
-        if with_stored
-            && !(replicas_have_evicted(router, &shards)
-                && self.over_while(&router.status(), 0, unfreed_bytes) == Some(Over::Store))
+        if !replicas_have_evicted(router, &shards)
+            || self.over_while(&router.status(), 0, unfreed_bytes) != Some(over)
         {
             return;
         }
@@ -312,6 +311,10 @@ impl DiskBudget {
         awaits_sweep: bool,
         now_ms: i64,
     ) -> bool {
+        // Only a snapshot frees their space, and all other deletion would wait for it.
+        if !router.local().has_room_for(0) || router.local().without_room().is_some() {
+            return false;
+        }
         let rows = || shards.iter().map(|shard| shard.journeys);
         let is_over = self.disk.space(&self.data_dir).is_ok_and(|space| {
             let read_only_below = self.reserve_bytes(space, awaits_sweep);

@@ -4,6 +4,7 @@
 mod copies;
 mod damage;
 mod erasure;
+mod maintenance;
 pub(super) mod presence;
 
 use std::ops::Range;

@@ -10,7 +10,7 @@ use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::vault::Vault;
 use tallymesh_node::backup::writer::{BackupWriter, Progress, take_all};
 use tallymesh_node::boot::Machine;
-use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
+use tallymesh_node::config::units::{ByteSize, Share};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::clock::Clock;
@@ -37,8 +37,6 @@ impl Tight {
         let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, |config| {
             roomy(config);
             config.cluster.shards = shards;
-            // They would be deleted first, in many steps.
-            config.retention.journeys = Keep::For(Period::ZERO);
         })
         .await;
         let lake = node.dir().join("lake");
@@ -88,6 +86,10 @@ impl Tight {
 async fn history_is_deleted_although_every_sweep_fails() {
     let mut tight = Tight::start(1).await;
     add_file(&mut tight.node, 1, NEW_YEAR_MS).await;
+    let router = tight.node.node().app().router.clone();
+    tight.until(|| router.status()[0].journeys.rows > 0).await;
+    drop(router);
+    tight.node.save().await;
     // Nobody can follow a link to itself, whoever runs the test.
     symlink("_orphans", tight.folder.join("_orphans")).expect("links");
     // That is less than the one file takes.
@@ -95,6 +97,7 @@ async fn history_is_deleted_although_every_sweep_fails() {
     tight.until(|| tight.evicted_ms() != [None; 2]).await;
     let told = tight.node.get("/health").await.body.to_string();
     assert!(told.contains("unused files there have not been deleted"), "{told}");
+    assert!(!told.contains("journey rows before"), "no snapshot could free their space: {told}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
