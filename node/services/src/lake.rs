@@ -65,6 +65,9 @@ const RECHECK_MS: i64 = 600_000;
 /// Pause after a file in the store could not be read. If it is archived or lost, it stays so for
 /// long, and merging it or changing its storage class is not urgent.
 const RECHECK_STORED_MS: i64 = 6 * 3_600_000;
+/// A shard that always has something to move still merges files once in this many rounds. A merge
+/// usually replaces at least as many files.
+const BUSY_ROUNDS_PER_MERGE: u32 = 8;
 
 /// The history service of a node, shared as `Arc`.
 pub struct History {
@@ -91,6 +94,8 @@ pub struct History {
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
     next_checks: Mutex<HashMap<ShardId, [i64; 6]>>,
+    /// For each shard, the rounds with more urgent work since merges last went ahead regardless.
+    busy_rounds: Mutex<HashMap<ShardId, u32>>,
     /// Names of files of raw events that are small on disk, but too large in memory to be merged.
     too_large: Mutex<BTreeSet<String>>,
     overdue: rewrite::RewriteSchedule,
@@ -149,6 +154,7 @@ impl History {
             users,
             sweeps: Sweeps::default(),
             next_checks: Mutex::default(),
+            busy_rounds: Mutex::default(),
             postponed: Mutex::default(),
             too_large: Mutex::default(),
             overdue: rewrite::RewriteSchedule::default(),
@@ -264,13 +270,27 @@ impl History {
         let has_moved_events = self.apply_own_retention(router, shard, now_ms).await
             || self.offload_raw_events(router, shard, now_ms).await
             || self.rewrite_overdue(router, shard).await;
-        (has_room() && self.relieve_memory(router, shard, now_ms).await)
-            || has_moved_events
-            || (self.may_merge()
-                && self.is_due(shard, FILES, now_ms)
-                && (self.trim_file(router, shard, now_ms).await
-                    || self.merge_small_files(router, shard, now_ms).await))
-            || (self.may_merge() && self.merge_raw_files(router, shard, now_ms).await)
+        let is_busy =
+            (has_room() && self.relieve_memory(router, shard, now_ms).await) || has_moved_events;
+        if is_busy && !self.is_turn_of_merges(shard) {
+            return true;
+        }
+        let may_merge = || self.may_merge() && has_room();
+        let has_merged_windows = may_merge()
+            && self.is_due(shard, FILES, now_ms)
+            && (self.trim_file(router, shard, now_ms).await
+                || self.merge_small_files(router, shard, now_ms).await);
+        (may_merge() && self.merge_raw_files(router, shard, now_ms).await)
+            || has_merged_windows
+            || is_busy
+    }
+
+    /// Counts a round in which a shard had more urgent work. Returns whether to merge all the same.
+    fn is_turn_of_merges(&self, shard: ShardId) -> bool {
+        let mut all = self.busy_rounds.lock();
+        let rounds = all.entry(shard).or_default();
+        *rounds = (*rounds + 1) % BUSY_ROUNDS_PER_MERGE;
+        *rounds == 0
     }
 
     /// Whether work of this kind is due. If so, schedules the next check.

@@ -36,3 +36,18 @@ async fn without_a_store_no_more_is_deleted_until_the_last_step_has_been_carried
     assert_eq!(evicted_after(2).await, first_step);
     node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_files_are_merged_although_there_are_always_events_to_move() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    for round in 0..16 {
+        send_saved(&node, round).await;
+        let now_ms = node.now_ms() + i64::from(round) * HOUR_MS;
+        assert!(node.history.maintain(&node.router, SHARD, now_ms).await);
+    }
+    let events: Vec<u64> =
+        node.look(SHARD, |state| state.kept_files().map(|kept| kept.file.events).collect()).await;
+    assert!(events.len() < 16 && events.iter().sum::<u64>() == 16, "{events:?}");
+    node.router.shutdown().await;
+}
