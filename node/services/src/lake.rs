@@ -140,6 +140,7 @@ impl History {
         let shards = u64::from(router.shards().max(1));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let users = StoreUsers::open(disk.clone(), data_dir);
+        let overdue = rewrite::RewriteSchedule::open(disk.clone(), data_dir, router.shards());
         let history = Arc::new(Self {
             open: Arc::default(),
             open_events: Arc::default(),
@@ -157,7 +158,7 @@ impl History {
             busy_rounds: Mutex::default(),
             postponed: Mutex::default(),
             too_large: Mutex::default(),
-            overdue: rewrite::RewriteSchedule::default(),
+            overdue,
             backlog: Mutex::default(),
             excess: Mutex::default(),
         });

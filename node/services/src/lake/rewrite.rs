@@ -5,13 +5,15 @@
 //! The file name says when the first event expires, so a file is only read when it is due, and
 //! never if all its events have the longest retention. After a change of retention, files are
 //! examined again. Events that expired under a shorter retention than the current one are due at
-//! once, because SQL and open tables would take them for current ones.
+//! once, because SQL and open tables would take them for current ones. What examining
+//! finds is saved in the data directory, so that a restart does not download the files again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::{ParquetEvents, first_gone, has_any, write_without};
 use tallymesh_lake::write::Written;
@@ -20,6 +22,7 @@ use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_storage::disk::{Disk, replace_file};
 use tallymesh_storage::raw::{ExpiredEarlier, RawEvent};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
@@ -36,9 +39,13 @@ const END: &str = ".parquet";
 
 /// Interval between attempts to rewrite a file with deleted events.
 const AGAIN_MS: i64 = HOUR_MS;
+/// Due times are saved when no file is left to examine, or after this many.
+const UNSAVED_MAX: usize = 256;
 
 #[derive(Default)]
 pub struct RewriteSchedule {
+    /// The disk and the directory in which due times are saved.
+    place: Option<(Arc<dyn Disk>, PathBuf)>,
     due: Mutex<HashMap<ShardId, DueTimes>>,
     /// For each file name, when to retry removing deleted events from the file, in UTC
     /// milliseconds.
@@ -46,12 +53,22 @@ pub struct RewriteSchedule {
 }
 
 /// When a shard's files are due whose name does not say so, or that could not be rewritten.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct DueTimes {
     /// Identifies the retention settings for which these are valid.
     times: u32,
     /// UTC milliseconds, by file name.
     due_ms: HashMap<String, i64>,
+    /// Likewise, after a failure. A restart tries again at once.
+    #[serde(skip)]
+    retry_ms: HashMap<String, i64>,
+    /// Number of files that were examined since the last save.
+    #[serde(skip)]
+    unsaved: usize,
+}
+
+fn path_of(dir: &Path, shard: ShardId) -> PathBuf {
+    dir.join(format!("examined-{}.json", shard.0))
 }
 
 /// Returns a hash that identifies the retention settings.
@@ -110,6 +127,37 @@ fn examine(
 }
 
 impl RewriteSchedule {
+    /// Reads what was saved. If that fails, files are examined again.
+    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, shards: u16) -> Self {
+        let saved = |shard| {
+            let json = disk.read(&path_of(data_dir, shard)).ok()?;
+            Some((shard, serde_json::from_slice(&json).ok()?))
+        };
+        let due = Mutex::new((0..shards).map(ShardId).filter_map(saved).collect());
+        Self { place: Some((disk, data_dir.into())), due, failed: Mutex::default() }
+    }
+
+    /// Saves the due times of a shard, if at least `unsaved_min` of them are new.
+    async fn save(&self, shard: ShardId, unsaved_min: usize) {
+        let seen = match self.due.lock().get_mut(&shard) {
+            Some(seen) if seen.unsaved >= unsaved_min => {
+                seen.unsaved = 0;
+                seen.clone()
+            }
+            _ => return,
+        };
+        let Some((disk, dir)) = self.place.clone() else { return };
+        let write =
+            move || replace_file(&*disk, &path_of(&dir, shard), &serde_json::to_vec(&seen)?);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            tracing::warn!(
+                %shard,
+                %error,
+                "cannot save which files of raw events were examined; a restart reads them again"
+            );
+        }
+    }
+
     /// Forgets what was found out with other settings, and about files that a shard no longer has.
     /// Nothing else is forgotten, because each file would have to be downloaded again.
     fn keep_only<'a>(
@@ -122,20 +170,28 @@ impl RewriteSchedule {
         let seen = due.entry(shard).or_default();
         if seen.times != times {
             *seen = DueTimes { times, ..DueTimes::default() };
-        } else if seen.due_ms.len() > 2 * names.len() {
-            seen.due_ms = names.filter_map(|name| seen.due_ms.remove_entry(name)).collect();
+        } else if seen.due_ms.len().max(seen.retry_ms.len()) > 2 * names.len() {
+            let names: HashSet<&str> = names.collect();
+            seen.due_ms.retain(|name, _| names.contains(name.as_str()));
+            seen.retry_ms.retain(|name, _| names.contains(name.as_str()));
         }
     }
 
     fn due_ms(&self, shard: ShardId, name: &str, times: u32) -> Option<i64> {
         // A time stored in memory takes precedence over the one in the file name, because it is the
         // next attempt after a failure.
-        let seen = self.due.lock().get(&shard).and_then(|seen| seen.due_ms.get(name).copied());
+        let seen =
+            self.due.lock().get(&shard).and_then(|seen| {
+                seen.retry_ms.get(name).or_else(|| seen.due_ms.get(name)).copied()
+            });
         seen.or_else(|| marked(name, times))
     }
 
     fn set_due(&self, shard: ShardId, name: &str, due_ms: i64) {
-        self.due.lock().entry(shard).or_default().due_ms.insert(name.to_owned(), due_ms);
+        let mut due = self.due.lock();
+        let seen = due.entry(shard).or_default();
+        seen.due_ms.insert(name.to_owned(), due_ms);
+        seen.unsaved += 1;
     }
 
     /// Returns the earliest time for the next attempt to remove deleted events from a file.
@@ -147,7 +203,9 @@ impl RewriteSchedule {
     /// that were due again within the hour would keep the files after them from ever having a turn.
     fn postpone(&self, shard: ShardId, name: &str, is_whole: bool, log_time_ms: i64) {
         if is_whole {
-            return self.set_due(shard, name, log_time_ms - LATE_MS + RECHECK_STORED_MS);
+            let retry_ms = log_time_ms - LATE_MS + RECHECK_STORED_MS;
+            self.due.lock().entry(shard).or_default().retry_ms.insert(name.to_owned(), retry_ms);
+            return;
         }
         let mut failed = self.failed.lock();
         if failed.len() > SEEN_MAX {
@@ -226,6 +284,7 @@ impl History {
         let is_due = move |due_ms: i64| due_ms.saturating_add(LATE_MS) <= log_time_ms;
         let Some((due_ms, kept)) = due.into_iter().find(|(due_ms, _)| due_ms.is_none_or(is_due))
         else {
+            self.overdue.save(shard, 1).await;
             return false;
         };
         let (name, is_whole) = (kept.file.name.clone(), kept.is_whole());
@@ -245,6 +304,7 @@ impl History {
             let examined = move || examine(&open, &kept.file.tenant, own.as_deref(), &earlier);
             let found = tokio::task::spawn_blocking(examined).await.ok().and_then(Result::ok);
             self.overdue.set_due(shard, &name, found.unwrap_or(log_time_ms));
+            self.overdue.save(shard, UNSAVED_MAX).await;
             return true;
         }
         let mut typing = columns::typing(router, None);

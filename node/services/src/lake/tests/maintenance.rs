@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::Move;
+use tallymesh_protocol::retention::{FOREVER, OwnRetention, OwnTimes};
 use tallymesh_protocol::time::HOUR_MS;
 use tallymesh_storage::disk::RealDisk;
 
 use super::{Node, PATIENCE};
 use crate::config::Config;
 use crate::config::units::Share;
+use crate::lake::History;
 use crate::lake::disk_budget::DiskBudget;
 
 const SHARD: ShardId = ShardId(0);
@@ -49,5 +52,37 @@ async fn small_files_are_merged_although_there_are_always_events_to_move() {
     let events: Vec<u64> =
         node.look(SHARD, |state| state.kept_files().map(|kept| kept.file.events).collect()).await;
     assert!(events.len() < 16 && events.iter().sum::<u64>() == 16, "{events:?}");
+    node.router.shutdown().await;
+}
+
+/// Has the events of a name expire by an exception to the retention, which is then removed.
+async fn expire(node: &Node, name: &str) {
+    let mut own = OwnRetention::default();
+    own.others.raw = FOREVER;
+    own.metrics.insert(name.to_owned(), OwnTimes { raw: Some(0), ..OwnTimes::default() });
+    for own in [own, OwnRetention::default()] {
+        node.apply(SHARD, Move::KeepRaw { own }).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_examined_again_after_a_change_of_retention_but_not_after_a_restart() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    send_saved(&node, 0).await;
+    assert!(node.history.offload_raw_events(&node.router, SHARD, node.now_ms()).await);
+    let reads_after_a_start = async || {
+        let (config, disk) = (Config::default(), Arc::new(RealDisk));
+        let history = History::open(&config, node.dir.path(), disk, &node.router).expect("opens");
+        let mut reads = 0;
+        while history.rewrite_overdue(&node.router, SHARD).await {
+            reads += 1;
+        }
+        reads
+    };
+    expire(&node, "debug").await;
+    assert_eq!([reads_after_a_start().await, reads_after_a_start().await], [1, 0]);
+    expire(&node, "e0").await;
+    assert_eq!(reads_after_a_start().await, 2, "it is examined, and then rewritten");
     node.router.shutdown().await;
 }
