@@ -254,9 +254,13 @@ impl History {
         if !router.knows_history() || !router.local().has_room_for(0) {
             return false;
         }
+        // Deletion comes before all that can be paused or needs room: the disk budget waits for it.
         let evicted = router.agreed().state().evicted;
-        if let Some(Some(entry)) = look(router, shard, move |state| state.evicting(&evicted)).await
-        {
+        let raw_ms = router.agreed().state().evicted_raw_ms.filter(|_| router.knows_raw());
+        let evicting = move |state: &ShardState| {
+            state.evicting(&evicted).or_else(|| state.evicting_raw(raw_ms?))
+        };
+        if let Some(Some(entry)) = look(router, shard, evicting).await {
             return apply(router, shard, &entry, &[]).await;
         }
         let writers = self.writers.clone();

@@ -312,7 +312,7 @@ impl DiskBudget {
         now_ms: i64,
     ) -> bool {
         // Only a snapshot frees their space, and all other deletion would wait for it.
-        if !router.local().has_room_for(0) || router.local().without_room().is_some() {
+        if !router.local().has_room_for(0) {
             return false;
         }
         let rows = || shards.iter().map(|shard| shard.journeys);

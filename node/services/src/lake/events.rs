@@ -7,11 +7,10 @@ use tallymesh_lake::events::columns::{Typing, Wanted};
 use tallymesh_lake::events::{ParquetEvents, write_events};
 use tallymesh_lake::write::Written;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile};
+use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_replica::local::{OtherCopies, Unread};
 use tallymesh_storage::raw::LeavingRaw;
-use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
 use super::{History, RAW, RECHECK_MS, apply, columns, is_led, look, rewrite};
@@ -33,17 +32,6 @@ fn backlog_warning(bytes: u64, bytes_max: u64) -> Option<String> {
             waiting >> 20
         )
     })
-}
-
-/// The work that is due in a shard.
-enum Due {
-    GoneBefore(HistoryEntry),
-    Leaves(LeavingRaw),
-}
-
-fn due(state: &ShardState, evicted_ms: Option<i64>, bytes_max: u64) -> Option<Due> {
-    let gone = evicted_ms.and_then(|before_ms| state.evicting_raw(before_ms));
-    gone.map(Due::GoneBefore).or_else(|| state.leaving_raw(bytes_max).map(Due::Leaves))
 }
 
 /// Writes as many events to files as one log entry can hold; the rest are written next time. Also
@@ -104,8 +92,7 @@ impl History {
         *self.backlog.lock() = backlog_warning(bytes, bytes_max);
     }
 
-    /// Deletes the oldest raw events of a shard or moves them to files, if that is due. Returns
-    /// whether anything changed.
+    /// Moves the oldest raw events of a shard to files, if that is due. Returns whether it did.
     pub(super) async fn offload_raw_events(
         &self,
         router: &ShardRouter,
@@ -117,18 +104,9 @@ impl History {
         if !router.knows_raw() || self.is_paused(shard, RAW, now_ms) {
             return false;
         }
-        let (evicted_ms, bytes_max) = (
-            router.agreed().state().evicted_raw_ms,
-            self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max()),
-        );
-        let leaving = match look(router, shard, move |state| due(state, evicted_ms, bytes_max))
-            .await
-            .flatten()
-        {
-            Some(Due::GoneBefore(entry)) => return apply(router, shard, &entry, &[]).await,
-            Some(Due::Leaves(leaving)) => leaving,
-            None => return false,
-        };
+        let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max());
+        let leaving = look(router, shard, move |state| state.leaving_raw(bytes_max)).await;
+        let Some(leaving) = leaving.flatten() else { return false };
         self.write_raw_events(router, shard, leaving, now_ms).await
     }
 

@@ -11,8 +11,8 @@ use tallymesh_storage::disk::RealDisk;
 use super::{Node, PATIENCE};
 use crate::config::Config;
 use crate::config::units::Share;
-use crate::lake::History;
 use crate::lake::disk_budget::DiskBudget;
+use crate::lake::{History, RAW, RECHECK_MS};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -37,6 +37,15 @@ async fn without_a_store_no_more_is_deleted_until_the_last_step_has_been_carried
     let first_step = evicted_after(1).await;
     assert!(first_step.is_some());
     assert_eq!(evicted_after(2).await, first_step);
+
+    // The step is carried out even while a failure keeps raw events from being written.
+    let is_pending = || {
+        node.look(SHARD, move |state| first_step.and_then(|ms| state.evicting_raw(ms)).is_some())
+    };
+    assert!(is_pending().await);
+    node.history.recheck_at(SHARD, RAW, node.now_ms() + RECHECK_MS / 2);
+    node.history.maintain(&node.router, SHARD, node.now_ms()).await;
+    assert!(!is_pending().await);
     node.router.shutdown().await;
 }
 
