@@ -21,7 +21,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tokio::time::Instant;
 
 /// Maximum wait for an answer from the shards.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
+pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time limit for checking days whose events have to be counted.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(15);
 
@@ -98,10 +98,7 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
 }
 
 /// Runs a query. Returns the number of events per bucket, and whether some events may be missing.
-pub(super) async fn ask(
-    router: &ShardRouter,
-    query: ShardQuery,
-) -> Result<(Vec<u64>, bool), Problem> {
+async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
     let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
     for (_, answer) in router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers {
         let answer = answer?.with_cells_only();

@@ -2,7 +2,9 @@
 //! those in which it has fewer events than were counted under their names. For a metric with a
 //! filter, that may include times in which no event matched.
 
+use std::cmp::Reverse;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
@@ -10,12 +12,12 @@ use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::uncounted::{Narrowing, Times, common};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, Slice};
+use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
-use super::days::{ahead_ms, ask, counted_in, shard_query};
+use super::days::{ANSWER_TIME_MAX, ahead_ms, counted_in, shard_query};
 
 /// Maximum number of steps in one query.
 const STEPS_MAX: i64 = 1_024;
@@ -46,7 +48,10 @@ pub async fn survey_briefly(router: &ShardRouter) {
 /// Surveys the metrics that are new. Returns `false` if that has to be tried again.
 async fn survey_new(router: &ShardRouter) -> bool {
     let (agreed, mut has_all) = (router.agreed(), true);
-    let new: Vec<_> = agreed.state().uncounted.all().filter(|(.., of)| !of.is_surveyed).collect();
+    let mut new: Vec<_> =
+        agreed.state().uncounted.all().filter(|(.., of)| !of.is_surveyed).collect();
+    // Older ones have failed before, and must not hold up the one that a client waits for.
+    new.sort_by_key(|(.., of)| Reverse(of.version));
     for (tenant, metric, missed) in new {
         let Some(known) = agreed.definitions_of(tenant).get(metric) else { continue };
         let now_ms = router.clock().wall_ms();
@@ -154,10 +159,36 @@ impl Survey<'_> {
         let names = self.definition.event.iter().cloned().collect();
         let metric = MetricSelector::Defined(self.definition.name.clone());
         let query = shard_query(self.tenant, metric, Vec::new(), plan.clone());
-        let (counted, _) = ask(self.router, query).await?;
+        let counted = self.count(query).await?;
         // In this order, events that arrive in between cannot make up for missing ones.
-        let (there, _) = ask(self.router, counted_in(self.tenant, &names, plan.clone())).await?;
-        let lacks = |slice: &&Slice| counted[slice.bucket as usize] < there[slice.bucket as usize];
+        let there = self.count(counted_in(self.tenant, &names, plan.clone())).await?;
+        let lacks = |slice: &&Slice| {
+            let at = slice.bucket as usize;
+            counted[at].zip(there[at]).is_none_or(|(counted, there)| counted < there)
+        };
         Ok(plan.slices.iter().filter(lacks).map(|slice| slice.from_ms..slice.to_ms).collect())
+    }
+
+    /// The events in each step of a query. `None` where some are in an archived file.
+    async fn count(&self, query: ShardQuery) -> Result<Vec<Option<u64>>, Problem> {
+        let query = Arc::new(ShardQuery { allows_gaps: true, ..query });
+        let (mut events, mut gaps) = (vec![0; query.plan.slices.len()], Vec::new());
+        for (_, answer) in
+            self.router.query(query.clone(), ANSWER_TIME_MAX, Partial::Fail).await.answers
+        {
+            let answer = answer?.with_cells_only();
+            answer.cells.iter().for_each(|cell| events[cell.bucket as usize] += cell.values.count);
+            gaps.extend(answer.gaps);
+        }
+        let is_whole = |step: &Slice| {
+            gaps.iter().all(|gap| gap.to_ms <= step.from_ms || step.to_ms <= gap.from_ms)
+        };
+        Ok(query
+            .plan
+            .slices
+            .iter()
+            .zip(events)
+            .map(|(step, events)| is_whole(step).then_some(events))
+            .collect())
     }
 }
