@@ -68,8 +68,11 @@ impl ShardParts {
     }
 
     fn enter_term(&self, term: u64) {
-        let log_time_ms = self.state.read().state.log_time_ms();
-        self.log_clock.enter_term(term, log_time_ms);
+        // Checked first, because reading the state waits for the entry that is being applied.
+        if !self.log_clock.has_entered(term) {
+            let log_time_ms = self.state.read().state.log_time_ms();
+            self.log_clock.enter_term(term, log_time_ms);
+        }
     }
 
     /// Brings the shard's settings up to date, through its log.
@@ -187,10 +190,15 @@ impl Shard {
         last.clone()
     }
 
-    /// Returns a lower bound for the log time of all later entries; see
-    /// `ShardActor::closed_timestamp_ms`.
+    /// A lower bound for the log time of all events that are not applied yet. It lets the watermark
+    /// of an idle shard advance without log entries. `None` if this replica does not lead. A
+    /// follower's watermark is that of its last entry, and may be earlier.
     pub fn closed_timestamp_ms(&self) -> Option<i64> {
-        self.actor.closed_timestamp_ms()
+        let status = self.parts.replica.status();
+        status.is_leader.then(|| {
+            self.parts.enter_term(status.term);
+            self.parts.log_clock.closed_ms(&*self.parts.clock)
+        })
     }
 
     /// Returns the counter of changes to windows that were already closed. Never blocks on the

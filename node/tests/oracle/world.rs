@@ -61,9 +61,12 @@ pub async fn settle(node: &TestNode, clock: &TestClock, horizon: i64) {
         loop {
             clock.advance(6);
             tokio::time::sleep(std::time::Duration::from_millis(6)).await;
-            let open: u64 =
-                node.node().app().router.status().iter().map(|shard| shard.open_rows).sum();
-            if open == 0 {
+            // The router's status may be an earlier one while an entry is being applied.
+            let shards = node.node().app().router.local().running();
+            if shards
+                .iter()
+                .all(|shard| shard.parts.state.read().state.stats().windows.open_rows == 0)
+            {
                 return;
             }
         }

@@ -94,21 +94,9 @@ impl ShardActor {
             self.stop.actor_panicked();
         }
     }
-
-    /// A lower bound for the log time of all later entries, provided that everything received so
-    /// far is applied. `None` if something is pending, or if this replica does not lead.
-    pub fn closed_timestamp_ms(&self) -> Option<i64> {
-        self.mailbox.look(State::closed_timestamp_ms).flatten()
-    }
 }
 
 impl State {
-    fn closed_timestamp_ms(&mut self) -> Option<i64> {
-        let status = self.parts.replica.status();
-        (self.engine.is_idle() && status.is_leader && status.term == self.term)
-            .then(|| self.next_log_time_ms())
-    }
-
     fn handle(&mut self, actor: &Arc<ShardActor>, message: Message) {
         let mut effects = std::mem::take(&mut self.effects);
         let now = self.parts.clock.monotonic();
@@ -116,11 +104,13 @@ impl State {
         if term != self.term {
             self.term = term;
             self.parts.enter_term(term);
+            self.parts.log_clock.forget_pending();
             self.engine.step(Input::NewTerm, now, &mut effects);
         }
         match message {
             Message::Append(part) => self.engine.step(Input::Append(part), now, &mut effects),
             Message::Completed { proposal, result } => {
+                self.parts.log_clock.complete(proposal);
                 self.engine.step(Input::Completed { proposal, result }, now, &mut effects)
             }
             Message::Timer => self.engine.step(
@@ -137,11 +127,11 @@ impl State {
             match effect {
                 Effect::Answer { reply, result } => reply.send(result),
                 Effect::Propose { proposal, parts } => {
-                    let time_ms = self.next_log_time_ms();
+                    let (log_clock, clock) = (&self.parts.log_clock, &*self.parts.clock);
                     let command = if parts.is_empty() {
-                        encode_tick(time_ms)
+                        encode_tick(log_clock.next_ms(clock))
                     } else {
-                        encode_requests(time_ms, &parts)
+                        encode_requests(log_clock.next_pending_ms(proposal, clock), &parts)
                     };
                     let actor = actor.clone();
                     let completed =
@@ -152,10 +142,6 @@ impl State {
         }
         self.effects = effects;
         self.notify_drained();
-    }
-
-    fn next_log_time_ms(&self) -> i64 {
-        self.parts.log_clock.next_ms(&*self.parts.clock)
     }
 
     fn tick_wanted(&self) -> bool {

@@ -60,36 +60,85 @@ impl LogClock {
 /// The one clock from which all entries of a shard get their time. The first reading of a second
 /// one would follow any jump of the wall clock. Clones refer to the same clock.
 #[derive(Clone)]
-pub struct SharedLogClock(Arc<Mutex<(Option<u64>, LogClock)>>);
+pub struct SharedLogClock(Arc<Mutex<Shared>>);
+
+struct Shared {
+    /// The newest term that has begun.
+    term: Option<u64>,
+    log_clock: LogClock,
+    /// Number and log time of each proposal whose events are not applied yet, oldest first. Group
+    /// commit limits how many there are.
+    pending: Vec<(u64, i64)>,
+}
+
+impl Shared {
+    fn next_ms(&mut self, clock: &dyn Clock) -> i64 {
+        // Read under the lock, so that no reading is older than the one before it.
+        let monotonic = clock.monotonic();
+        self.log_clock.next_ms(clock.wall_ms(), monotonic)
+    }
+}
 
 impl Default for SharedLogClock {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new((None, LogClock::new(i64::MIN)))))
+        let log_clock = LogClock::new(i64::MIN);
+        Self(Arc::new(Mutex::new(Shared { term: None, log_clock, pending: Vec::new() })))
     }
 }
 
 impl SharedLogClock {
+    /// Whether this term or a later one has begun.
+    pub(super) fn has_entered(&self, term: u64) -> bool {
+        self.0.lock().term >= Some(term)
+    }
+
     /// Calls [`LogClock::begin_term`], unless this term or a later one has begun already.
     pub fn enter_term(&self, term: u64, log_time_ms: i64) {
-        let (begun, log_clock) = &mut *self.0.lock();
-        if *begun < Some(term) {
-            *begun = Some(term);
-            log_clock.begin_term(log_time_ms);
+        let mut shared = self.0.lock();
+        if shared.term < Some(term) {
+            shared.term = Some(term);
+            shared.log_clock.begin_term(log_time_ms);
         }
     }
 
     /// The log time of the next entry, UTC milliseconds.
     pub fn next_ms(&self, clock: &dyn Clock) -> i64 {
-        let (_, log_clock) = &mut *self.0.lock();
-        // Read under the lock, so that no reading is older than the one before it.
-        let monotonic = clock.monotonic();
-        log_clock.next_ms(clock.wall_ms(), monotonic)
+        self.0.lock().next_ms(clock)
+    }
+
+    /// The log time of a proposal with events. The closed timestamp does not pass it until
+    /// [`Self::complete`] or [`Self::forget_pending`] is called.
+    pub(super) fn next_pending_ms(&self, proposal: u64, clock: &dyn Clock) -> i64 {
+        let mut shared = self.0.lock();
+        let time_ms = shared.next_ms(clock);
+        shared.pending.push((proposal, time_ms));
+        time_ms
+    }
+
+    /// Notes that a proposal was applied, or failed.
+    pub(super) fn complete(&self, proposal: u64) {
+        self.0.lock().pending.retain(|(pending, _)| *pending != proposal);
+    }
+
+    /// Forgets all proposals, because those of an earlier term may never complete.
+    pub(super) fn forget_pending(&self) {
+        self.0.lock().pending.clear();
+    }
+
+    /// The closed timestamp of a leader: events that are not applied yet have this log time or a
+    /// later one. It does not go back, but the next leader has its own clock.
+    pub(super) fn closed_ms(&self, clock: &dyn Clock) -> i64 {
+        let mut shared = self.0.lock();
+        match shared.pending.first() {
+            Some(&(_, time_ms)) => time_ms,
+            None => shared.next_ms(clock),
+        }
     }
 
     /// The log time that an entry would get now. Unlike [`Self::next_ms`], this binds no later
     /// entry, so followers may ask too.
     pub fn peek_ms(&self, clock: &dyn Clock) -> i64 {
-        let mut copy = self.0.lock().1.clone();
+        let mut copy = self.0.lock().log_clock.clone();
         let monotonic = clock.monotonic();
         copy.next_ms(clock.wall_ms(), monotonic)
     }

@@ -66,16 +66,6 @@ impl<S, M> Mailbox<S, M> {
     }
 }
 
-impl<S, M> Mailbox<S, M> {
-    /// Reads the state unless a message is being handled. `look` must be quick.
-    pub fn look<T>(&self, look: impl FnOnce(&mut S) -> T) -> Option<T> {
-        match &mut self.inbox.lock().handler {
-            Handler::Idle(state) => Some(look(state)),
-            Handler::Busy | Handler::Panicked => None,
-        }
-    }
-}
-
 struct PanicGuard<'a, S, M>(&'a Mailbox<S, M>);
 
 impl<S, M> Drop for PanicGuard<'_, S, M> {

@@ -30,6 +30,30 @@ fn idle_shards_close_their_windows_and_then_write_very_little() {
 }
 
 #[test]
+fn closed_timestamp_waits_for_pending_events_and_does_not_go_back() {
+    run(async {
+        let clock = Arc::new(VirtualClock { start: Instant::now() });
+        let options = options(Arc::new(SimDisk::new()), clock.clone(), Path::new("/data"), 1);
+        let router = start::start(options, Blocking::Inline, None).await.expect("start");
+        let shard = router.local().running()[0].clone();
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let closed_ms = Some(clock.wall_ms());
+        assert_eq!(shard.closed_timestamp_ms(), closed_ms);
+
+        // No other task runs before the next wait, so the batch is proposed but not applied.
+        let mut append = Box::pin(router.append(vec![(ShardId(0), batch(0..100))], TIMEOUT));
+        assert!(futures::poll!(&mut append).is_pending() && shard.queued_bytes() > 0);
+        let _ = futures::poll!(Box::pin(tokio::time::advance(Duration::from_secs(1))));
+        assert!(Some(clock.wall_ms()) > closed_ms);
+        assert_eq!(shard.closed_timestamp_ms(), closed_ms);
+
+        assert!(append.await[0].is_ok());
+        assert_eq!(shard.closed_timestamp_ms(), Some(clock.wall_ms()));
+        router.shutdown().await;
+    });
+}
+
+#[test]
 fn snapshot_without_disk_space_is_reported_and_written_later() {
     run(async {
         let disk = SimDisk::new();
