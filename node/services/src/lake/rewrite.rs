@@ -194,6 +194,11 @@ impl RewriteSchedule {
         seen.unsaved += 1;
     }
 
+    /// Like [`Self::set_due`], for a time that is not saved.
+    fn set_retry(&self, shard: ShardId, name: &str, retry_ms: i64) {
+        self.due.lock().entry(shard).or_default().retry_ms.insert(name.to_owned(), retry_ms);
+    }
+
     /// Returns the earliest time for the next attempt to remove deleted events from a file.
     fn again_ms(&self, name: &str) -> i64 {
         self.failed.lock().get(name).copied().unwrap_or(i64::MIN)
@@ -203,9 +208,7 @@ impl RewriteSchedule {
     /// that were due again within the hour would keep the files after them from ever having a turn.
     fn postpone(&self, shard: ShardId, name: &str, is_whole: bool, log_time_ms: i64) {
         if is_whole {
-            let retry_ms = log_time_ms - LATE_MS + RECHECK_STORED_MS;
-            self.due.lock().entry(shard).or_default().retry_ms.insert(name.to_owned(), retry_ms);
-            return;
+            return self.set_retry(shard, name, log_time_ms - LATE_MS + RECHECK_STORED_MS);
         }
         let mut failed = self.failed.lock();
         if failed.len() > SEEN_MAX {
@@ -303,7 +306,11 @@ impl History {
         if due_ms.is_none() {
             let examined = move || examine(&open, &kept.file.tenant, own.as_deref(), &earlier);
             let found = tokio::task::spawn_blocking(examined).await.ok().and_then(Result::ok);
-            self.overdue.set_due(shard, &name, found.unwrap_or(log_time_ms));
+            match found {
+                Some(due_ms) => self.overdue.set_due(shard, &name, due_ms),
+                // The file may hold anything, so it is rewritten, or examined again after a restart.
+                None => self.overdue.set_retry(shard, &name, log_time_ms),
+            }
             self.overdue.save(shard, UNSAVED_MAX).await;
             return true;
         }
