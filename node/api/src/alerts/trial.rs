@@ -126,7 +126,12 @@ async fn test(
         messages: tried.messages,
         step_s: tried.step_ms / 1_000,
         lines: tried.lines.into_iter().map(line).collect(),
-        warnings: tried.unknown.into_iter().map(|problem| problem.detail).collect(),
+        warnings: tried
+            .unknown
+            .into_iter()
+            .map(|problem| problem.detail)
+            .chain(tried.uncounted)
+            .collect(),
         young: tried.young.map(|young| Young {
             needs: young.needs.to_owned(),
             judged_from: young.until_ms.map(rfc3339),

@@ -50,6 +50,8 @@ pub struct Found {
     pub batch: Batch,
     /// Set if no such event was ever seen. The problem lists the most similar names.
     pub unknown: Option<Problem>,
+    /// A warning, if a metric was read for a time before its definition.
+    pub uncounted: Option<String>,
 }
 
 /// The cells of a group by bucket, with cumulative counts.
@@ -89,6 +91,7 @@ pub async fn read(
         now_ms,
         merges_left: ALERT_MERGES_MAX,
         unknown: None,
+        uncounted: None,
     };
     let (figures, mut each) = (terms.query.figures(), Vec::new());
     for figure in &figures {
@@ -116,7 +119,7 @@ pub async fn read(
         open_minutes: minutes.open,
         series,
     };
-    Ok(Found { batch, unknown: reader.unknown })
+    Ok(Found { batch, unknown: reader.unknown, uncounted: reader.uncounted })
 }
 
 /// The retention that all metrics of a rule have in common.
@@ -188,7 +191,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     };
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
-    Ok(Found { batch, unknown })
+    Ok(Found { batch, unknown, uncounted: None })
 }
 
 struct Reader<'a> {
@@ -201,6 +204,7 @@ struct Reader<'a> {
     merges_left: usize,
     /// Set if some metric is unknown. The problem lists the most similar names.
     unknown: Option<Problem>,
+    uncounted: Option<String>,
 }
 
 impl Reader<'_> {
@@ -248,6 +252,7 @@ impl Reader<'_> {
                 "some of the data for this rule was deleted to free disk space",
             ));
         }
+        self.uncounted = self.uncounted.take().or_else(|| self.run.uncounted_warning(&prepared));
         let starts = &prepared.current.plan.starts;
         let (mut seen, mut merges) = (Groups::new(), 0);
         for (group, cells) in by_group(gathered.merged(), &terms.group_by) {

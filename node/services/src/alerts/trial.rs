@@ -31,6 +31,8 @@ pub struct Trial {
     pub lines: Vec<Line>,
     /// Set if no event of this name was ever seen.
     pub unknown: Option<Problem>,
+    /// A warning, if a metric was read for a time before its definition.
+    pub uncounted: Option<String>,
     /// Set if there is too little history to evaluate the rule.
     pub young: Option<Young>,
 }
@@ -82,7 +84,8 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 (minutes_of_step as i64 * MINUTE_MS, minutes.div_ceil(minutes_of_step));
             let mut chart = Chart { from_ms, step_ms, steps, lines: BTreeMap::new() };
             let mut watch = Watch::resume(&terms, Standing::new("trial")).from_first_event();
-            let (mut incidents, mut messages, mut unknown) = (Vec::new(), 0, None);
+            let (mut incidents, mut messages) = (Vec::new(), 0);
+            let (mut unknown, mut uncounted) = (None, None);
             let mut at_ms = from_ms - i64::from(terms.warm_up_minutes()) * MINUTE_MS;
             while at_ms < to_ms {
                 let end_ms = (at_ms + minutes_per_read(&terms) * MINUTE_MS).min(to_ms);
@@ -94,6 +97,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 };
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 unknown = found.unknown;
+                uncounted = found.uncounted.or(uncounted);
                 watch.pass(&found.batch, from_ms, |standing, minute_ms, found| {
                     messages += standing.tell(&rule, minute_ms, |_| false).len() as u32;
                     incidents.extend(standing.past.drain(..).rev());
@@ -120,7 +124,17 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 None
             };
             let lines = chart.lines(&incidents);
-            Ok(Trial { from_ms, to_ms, incidents, messages, step_ms, lines, unknown, young })
+            Ok(Trial {
+                from_ms,
+                to_ms,
+                incidents,
+                messages,
+                step_ms,
+                lines,
+                unknown,
+                uncounted,
+                young,
+            })
         });
     let tried: Result<Trial, Problem> = trying.await;
     tried

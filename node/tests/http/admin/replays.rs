@@ -355,6 +355,17 @@ async fn buy_at(node: &TestNode, time_ms: i64) {
     assert_eq!(node.post_json("/v1/events", &event).await.counts().1, 1);
 }
 
+/// Waits until it is known what new metrics lack. A slow node answers their definition before that.
+async fn until_surveyed(node: &TestNode) {
+    let router = &node.node().app().router;
+    in_time("the survey", async {
+        while router.agreed().state().uncounted.all().any(|(.., of)| !of.is_surveyed) {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
 /// What the receipt of a query lists as not counted; null if it is complete.
 async fn uncounted(node: &TestNode, question: &str) -> Value {
     let got = node.get(&format!("/v1/query?cache=on&{question}")).await;
@@ -371,11 +382,13 @@ async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_rep
     let ago = |days: i64| today_ms - days * DAY_MS;
     let early = json!({"name": "early", "event": ["buy"], "filter": ["plan:pro"]});
     assert!(node.post_json("/v1/definitions", &early).await.is_ok());
+    until_surveyed(&node).await;
     buy_at(&node, ago(9)).await;
     node.set(json!({"retention.raw": "30d"})).await;
     buy_at(&node, ago(5)).await;
     let sales = json!({"name": "sales", "event": ["buy"]});
     assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+    until_surveyed(&node).await;
     buy_at(&node, ago(2)).await;
 
     let lacks = |from, to| {
@@ -401,12 +414,30 @@ async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_rep
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn promql_and_trials_of_alerts_warn_of_time_that_a_metric_has_not_counted() {
+    let node = TestNode::start().await;
+    buy_at(&node, node.node().app().now_ms() - 3 * DAY_MS).await;
+    let sales = json!({"name": "sales", "event": ["buy"]});
+    assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+    until_surveyed(&node).await;
+    for (range, is_low) in [("4d", true), ("1h", false)] {
+        let path = format!("/prometheus/api/v1/query?query=sum(increase(sales[{range}]))");
+        let trial = json!({"rule": {"query": {"metric": "sales"}, "when": "> 5"}, "range": range});
+        for got in [node.get(&path).await, node.post_json("/v1/alerts/test", &trial).await] {
+            let warns = got.body["warnings"].to_string().contains("replay --metric sales");
+            assert!(got.is_ok() && warns == is_low, "{range}: {got:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_metric_that_the_configuration_adds_counts_from_after_the_last_earlier_event() {
     let mut node = TestNode::start().await;
     let ahead_ms = Grain::Minute.floor(node.node().app().now_ms()) + 4 * MINUTE_MS;
     buy_at(&node, ahead_ms).await;
     let metric = serde_json::from_value(json!({"name": "käufe", "event": ["buy"]}));
     node.restart_with(|config| config.metrics = vec![metric.expect("a metric")]).await;
+    until_surveyed(&node).await;
     let [from, to] = [ahead_ms - DAY_MS, ahead_ms + DAY_MS].map(rfc3339);
     let question = format!("metric=käufe&from={from}&to={to}");
     let lacks = uncounted(&node, &question).await;

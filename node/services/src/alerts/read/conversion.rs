@@ -40,6 +40,7 @@ pub(super) async fn read(
             series,
         },
         unknown,
+        uncounted: None,
     };
     let answer = match run.follow_steps(followed.query(all)?, now_ms).await {
         Ok(answer) => answer,
