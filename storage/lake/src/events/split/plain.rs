@@ -81,3 +81,29 @@ impl Splitter<'_> {
         (at == last && json[last] == b'}' && !self.touched.is_empty()).then_some(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::events::columns::{Kind, Known};
+
+    /// Other tests compare the files, which are the same if no event takes the quick way.
+    #[test]
+    fn usual_properties_take_the_quick_way_and_others_do_not() {
+        let mut known = Known::default();
+        assert!(known.columns.add("page", Kind::Text) && known.columns.add("price", Kind::Number));
+        for (json, is_plain) in [
+            (r#"{"page":"/home","price":5}"#, true),
+            (r#"{"price":1.5,"page":"/a/path/of/more/than/sixteen/bytes"}"#, true),
+            (r#"{"page":"\/home"}"#, false),
+            (r#"{"page":"/a","page":"/b"}"#, false),
+            (r#"{"page":"/a","plan":"pro"}"#, false),
+        ] {
+            // Other events follow in the buffer.
+            let texts = json.repeat(3);
+            let object = Span { at: 0, len: json.len() as u32 };
+            let taken = Splitter::new(&texts, 1, &known).take_plain(0, object);
+            assert_eq!(taken.is_some(), is_plain, "{json}");
+        }
+    }
+}
