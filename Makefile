@@ -82,8 +82,10 @@ unit: export TALLYMESH_SIM_SEEDS ?= 40
 # nextest runs the tests of all crates side by side, which is quicker; two to a core, because many wait for time-outs and elections. Without it Cargo runs them.
 NEXTEST = cargo nextest run --config-file ops/nextest.toml --test-threads $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 RUN_TESTS = $(if $(shell command -v cargo-nextest),$(NEXTEST),cargo test)
+# ops/setup.sh has ClickHouse for x86_64 only.
+SKIP = $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
 unit: test-tools test-binaries ## The tests in Rust: make unit ONLY=funnel runs those with that word in their name
-	$(RUN_TESTS) $(ALL) --tests -- $(ONLY) $(if $(TALLYMESH_CLICKHOUSE)$(filter x86_64,$(shell uname -m)),,--skip clickhouse)
+	$(RUN_TESTS) $(ALL) --tests -- $(ONLY) $(SKIP)
 
 deny: ## Licences, duplicate and banned crates, sources (installs cargo-deny when it is missing)
 	command -v cargo-deny >/dev/null || cargo install cargo-deny --version 0.20.2 --locked --debug
@@ -101,6 +103,7 @@ oracle: ## Random nodes against a plain count: make oracle WORLDS=1000 (SEED=7 W
 
 chaos: build ## A fleet under faults for minutes, then the machine's own faults as root: make chaos MINUTES=30 SEED=7 NODES=3
 	@ops/setup.sh --chaos
+	@ops/setup.sh --clickhouse
 	@ops/setup.sh --s3
 	@ops/setup.sh --duckdb
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
@@ -108,7 +111,8 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
-		cargo test --locked --package tallymesh-chaos-tests --test fleet -- store five_nodes over_tls under_faults --ignored --nocapture
+		cargo test --locked --package tallymesh-chaos-tests --test fleet -- all_faults:: external:: membership:: --ignored --nocapture $(SKIP)
+	$(MAKE) --no-print-directory planted
 
 # An upgrade has no full disks, because older builds stay stopped after one.
 chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgrades from that build instead: make chaos-history MINUTES=10 OLD=./tallymesh-old
@@ -128,7 +132,7 @@ sim: ## Seeds of the simulated fleet on all cores: make sim SEEDS=5000 FROM=0 (S
 		cargo test --locked --package tallymesh-chaos-tests --test sim nothing_is_lost -- --nocapture
 
 planted: ## The simulation catches every bug that is planted on purpose: make planted (BUG=VoteNotPersisted for one)
-	$(if $(BUG),TALLYMESH_SIM_BUG=$(BUG)) cargo test $(ALL) --test sim planted -- --nocapture
+	$(if $(BUG),TALLYMESH_SIM_BUG=$(BUG)) cargo test $(ALL) --test sim planted -- --ignored --nocapture
 
 fuzz: ## One fuzz target for minutes of CPU time: make fuzz TARGET=events|queries|batches|segments|wire MINUTES=5
 	ops/fuzz/run.sh $(TARGET) $(MINUTES)

@@ -1,5 +1,8 @@
+import { existsSync } from "node:fs";
 import { defineConfig } from "@playwright/test";
 
+/** Chromium without windows and toolbars, in which the tests take a third less CPU. */
+const SHELL = "/usr/bin/chromium-headless-shell";
 const CHROMIUM_FLAGS = [
   "--headless",
   "--no-sandbox",
@@ -26,7 +29,7 @@ export default defineConfig({
     timezoneId: "Europe/Berlin",
     colorScheme: "dark",
     launchOptions: {
-      executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+      executablePath: process.env.CHROMIUM ?? (existsSync(SHELL) ? SHELL : "/usr/bin/chromium"),
       args: CHROMIUM_FLAGS,
     },
   },

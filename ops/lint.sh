@@ -9,6 +9,12 @@ rustc=$1
 shift
 # Cargo also asks rustc for its version and targets.
 [[ " $* " == *" --out-dir "* ]] || exec "$rustc" "$@"
+case " $* " in
+  # Benchmarks have no test harness. They are not run from this build.
+  *" --cfg test "*) exec clippy-driver "$@" -D warnings -C opt-level=0 ;;
+  # Clippy is rustc with more lints, so one pass does for a test program.
+  *" --test "*) exec clippy-driver "$@" -D warnings ;;
+esac
 "$rustc" "$@" -D warnings
 
 # The arguments that describe the crate, without those that say how and where to compile it.

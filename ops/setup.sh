@@ -19,7 +19,10 @@ command -v make >/dev/null || need_packages+=(make)
 command -v curl >/dev/null || need_packages+=(curl)
 command -v python3 >/dev/null || need_packages+=(python3)
 command -v npm >/dev/null || need_packages+=(nodejs npm)
-[ "${1:-}" != --browser ] || command -v chromium >/dev/null || need_packages+=(chromium)
+if [ "${1:-}" = --browser ] && ! command -v chromium >/dev/null && ! command -v chromium-headless-shell >/dev/null; then
+  # The shell is quicker, but Ubuntu has no package of it.
+  if grep -qsx ID=debian /etc/os-release; then need_packages+=(chromium-headless-shell); else need_packages+=(chromium); fi
+fi
 [[ "${1:-}" != --s3 && "${1:-}" != --kafka && "${1:-}" != --duckdb ]] || python3 -c 'import ensurepip' 2>/dev/null || need_packages+=(python3-venv)
 [ "${1:-}" != --release ] || pkg-config --exists openssl 2>/dev/null || need_packages+=(pkg-config libssl-dev)
 [ "${1:-}" != --kafka ] || command -v kcat >/dev/null || need_packages+=(kcat)

@@ -266,6 +266,7 @@ mod planted {
     ];
 
     #[test]
+    #[ignore = "takes minutes: make planted"]
     fn every_planted_bug_is_caught() {
         let wanted = std::env::var("TALLYMESH_SIM_BUG").ok();
         let mut missed = Vec::new();
@@ -288,6 +289,7 @@ mod planted {
     /// The same seeds pass without the planted bug, which shows that the bug is what makes them
     /// fail.
     #[test]
+    #[ignore = "takes minutes: make planted"]
     fn seeds_that_catch_bugs_pass_without_one() {
         for plan in [
             power, votes, snapshots, installs, members, disks, partitions, retries, set_back,

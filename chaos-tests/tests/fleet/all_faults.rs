@@ -29,6 +29,16 @@ pub async fn passes(options: &CampaignOptions) -> Result<Report> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn three_nodes_keep_their_promises_through_a_kill_a_pause_and_a_cut() -> Result<()> {
+    let mut options = light_campaign(2)?;
+    options.kinds = vec![Kind::KillLeader, Kind::Pause, Kind::Isolate];
+    options.steps_max = Some(3);
+    options.lasts_max = Duration::from_secs(4);
+    passes(&options).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes: make chaos"]
 async fn three_nodes_keep_their_promises_through_kills_pauses_cuts_and_restarts() -> Result<()> {
     let mut options = light_campaign(2)?;
     options.kinds = vec![

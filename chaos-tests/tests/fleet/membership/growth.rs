@@ -58,6 +58,7 @@ async fn one_node_with_data_becomes_three_of_which_any_may_die() -> Result<()> {
 /// The first node, which has the only copies, hands shards over and restarts before the new
 /// replicas are complete.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes: make chaos"]
 async fn a_fleet_that_is_disturbed_while_it_grows_keeps_its_promises() -> Result<()> {
     let mut options = light_campaign(6)?;
     options.grows = Some(Mishap::KillNewcomerRestartFirst);
@@ -69,6 +70,7 @@ async fn a_fleet_that_is_disturbed_while_it_grows_keeps_its_promises() -> Result
 
 /// Replicas leave a node and return to it repeatedly, each time with another fault.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes: make chaos"]
 async fn copies_on_their_way_outlive_what_happens_to_the_nodes() -> Result<()> {
     let mut options = options(4)?;
     options.shards = 8;

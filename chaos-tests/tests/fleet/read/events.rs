@@ -10,7 +10,7 @@ use tallymesh_chaos_tests::fleet::node::http::{Body, Sent};
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use crate::test_cluster::PATIENCE;
+use crate::test_cluster::{PATIENCE, SHARDS};
 
 /// Events from many sources, so that they are spread over all shards.
 fn lines(ids: std::ops::Range<usize>) -> Result<Vec<u8>> {
@@ -65,7 +65,8 @@ async fn found(fleet: &Fleet, node: usize, filter: &str) -> Result<BTreeMap<usiz
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_acked_event_is_kept_once_whoever_was_lost() -> Result<()> {
-    let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
+    let fleet =
+        Fleet::start(FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) }).await?;
     ensure!(send(&fleet, 0, 0..500).await? == 500);
     // Resend some of the events, along with new ones, to another node.
     ensure!(send(&fleet, 1, 300..800).await? == 300);

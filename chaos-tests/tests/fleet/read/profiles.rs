@@ -10,7 +10,7 @@ use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use crate::test_cluster::PATIENCE;
+use crate::test_cluster::{PATIENCE, SHARDS};
 
 /// Enough users to have some in every shard.
 const USERS: u64 = 60;
@@ -74,7 +74,8 @@ async fn buy(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_count_by_what_was_last_said_of_their_users() -> Result<()> {
-    let fleet = Fleet::start(FleetOptions::new(3, binary()?)).await?;
+    let fleet =
+        Fleet::start(FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) }).await?;
     post(
         &fleet,
         0,
