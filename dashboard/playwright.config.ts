@@ -15,6 +15,8 @@ const CHROMIUM_FLAGS = [
 
 export default defineConfig({
   testDir: "e2e",
+  // Benchmarks need a release build and a quiet machine, so they run only on request.
+  testMatch: process.env.BENCH ? "**/*.bench.ts" : "**/*.spec.ts",
   // Screenshots are taken from a demo, and only on request.
   testIgnore: process.env.SCREENSHOTS ? [] : ["**/screenshots.spec.ts"],
   // One node serves the tests of a worker.

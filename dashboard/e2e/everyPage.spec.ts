@@ -32,11 +32,6 @@ const OPENED: [path: string, button: RegExp][] = [
   ["/catalogue", /^Say what page_view means/],
 ];
 const FIRST_LOAD_BYTES_MAX = 200 * 1_024;
-const LCP_MAX_MS = 1_500;
-/** On a slow machine the largest paint may take this many times as long as loading the scripts. */
-const LCP_PER_READY_MAX = 8;
-/** Number of page loads. The fastest counts, since other programs can only slow a load down. */
-const LOADS = 3;
 
 /** The rules of axe whose result depends on the theme. */
 const COLOUR_RULES = ["color-contrast", "link-in-text-block"];
@@ -108,7 +103,7 @@ test("axe finds nothing in what opens over a page", async ({ page, node }) => {
   }
 });
 
-test("the first load is small, and its largest paint early", async ({ page, node }) => {
+test("the first load is small", async ({ node }) => {
   const html = await (await fetch(node.url)).text();
   const named = [...html.matchAll(/(?:src|href)="(\/assets\/[^"]+)"/g)].map(
     (found) => found[1] ?? "",
@@ -120,37 +115,4 @@ test("the first load is small, and its largest paint early", async ({ page, node
   }
   expect(named.length).toBeGreaterThan(2);
   expect(bytes).toBeLessThan(FIRST_LOAD_BYTES_MAX);
-
-  const paints: number[] = [];
-  const ready: number[] = [];
-  for (let i = 0; i < LOADS; i++) {
-    await page.goto(node.url);
-    await expect(page.getByTestId("conversion-signup")).not.toHaveText("–");
-    paints.push(
-      await page.evaluate(
-        () =>
-          new Promise<number>((done) => {
-            new PerformanceObserver((list) =>
-              done(list.getEntries().at(-1)?.startTime ?? Number.POSITIVE_INFINITY),
-            ).observe({
-              type: "largest-contentful-paint",
-              buffered: true,
-            });
-          }),
-      ),
-    );
-    ready.push(
-      await page.evaluate(() => {
-        const [load] = performance.getEntriesByType("navigation") as PerformanceNavigationTiming[];
-        return load?.domContentLoadedEventEnd ?? Number.NaN;
-      }),
-    );
-  }
-  const shown = (times: number[]) => times.map(Math.round).join(", ");
-  console.log(
-    `first load ${bytes} bytes compressed; scripts ready ${shown(ready)}, largest paint ${shown(paints)} ms`,
-  );
-  expect(Math.min(...paints)).toBeLessThan(
-    Math.max(LCP_MAX_MS, LCP_PER_READY_MAX * Math.min(...ready)),
-  );
 });
