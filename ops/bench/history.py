@@ -5,6 +5,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh ingest       # until the ack, with raw events and without, in turn
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh rows         # the same with journey rows and without, and their bytes
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh entropy      # bytes of a minute by column, and what an ideal coder would need
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
@@ -34,6 +35,8 @@ from flights import ClickHouse, Lake, Node, until
 
 # As `tallymesh bench ingest` sends them.
 REQUEST_EVENTS = 10_000
+# A coupon has 26 random bits, and a geometric value that is worth two more.
+COUPON_BITS = 28
 SMALL = ("lake.hot=1MiB", "lake.raw=1MiB", "windows.lateness=1s")
 RAW = views.EVENTS.replace("bench.events", "bench.{name}").replace("ENGINE = Null", "ENGINE = MergeTree ORDER BY (event, timestamp)")
 INSERT = """INSERT INTO bench.{name} SELECT event_id, event, fromUnixTimestamp64Milli(timestamp, 'UTC'), session_id, user_id, device_type, country_code,
@@ -179,6 +182,36 @@ def parquet(program, directory, events=1_000_000):
             print(server.ask(sizes))
 
 
+def entropy(program, directory, events=3_000_000):
+    """Estimates how small files of minutes could be, if each column were coded by how often its
+    values occur in its file. Nulls, lengths of lists and dictionaries are free, except that a file
+    has to name each of its users and sessions once. The order of values is not exploited."""
+    import duckdb
+
+    node, _ = until_parquet(program, directory / "node", events)
+    files = [str(path) for path in node.lake.directory.glob("*/default/rollups_1m/data/*/*.parquet")]
+    ask = lambda sql: duckdb.execute(sql, [files]).fetchall()
+    [(rows,)] = ask("SELECT count(*) FROM read_parquet(?)")
+    stored = dict(ask("SELECT split_part(path_in_schema, ',', 1), sum(total_compressed_size) FROM parquet_metadata(?) GROUP BY 1"))
+    identities = ("sessions", "users")
+    numbers = ("value_sum", "value_min", "value_max", "value_last", "value_last_after", "value_last_order")
+    show = lambda name, *sizes: print(f"{name:17}", *(f"{size / rows:6.2f}" for size in sizes))
+    print(f"{rows} rows; bytes a row as stored, and ideally")
+    ideal = {}
+    for name in (*identities, "bins", *numbers):
+        value = name if name in numbers else f"unnest({name})"
+        [(bits, distinct, count)] = ask(f"""SELECT sum(bits * n), sum(different), sum(n) FROM (
+            SELECT entropy(v) AS bits, count(DISTINCT v) AS different, count(v) AS n
+            FROM (SELECT filename, {value} AS v FROM read_parquet(?)) GROUP BY filename)""")
+        if name in identities:
+            # The first occurrence is written out, and only the others refer to it.
+            bits = distinct * COUPON_BITS + bits * (count - distinct) / count
+        ideal[name] = bits / 8
+        show(name, stored[name], ideal[name])
+    show("these columns", sum(stored[name] for name in ideal), sum(ideal.values()))
+    show("whole files", sum(map(os.path.getsize, files)))
+
+
 def asked(program, directory, events=3_000_000, times=20):
     node = Node(program, directory, Lake("directory", directory))
     questions = [("by page", "page", "*"), ("page views by page", "page", "page_view"), ("by page and referrer", "page,referrer", "*")]
@@ -264,7 +297,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "property": asked, "steady": steady, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()
