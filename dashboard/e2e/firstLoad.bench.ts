@@ -4,6 +4,8 @@ const LARGEST_PAINT_MAX_MS = 1_500;
 /** Number of page loads. The fastest counts, since other programs can only slow a load down. */
 const LOADS = 3;
 
+test.describe.configure({ retries: 0 });
+
 /** Runs in the page: when its largest element was painted, and the start of its markup. */
 function largestPaint(): Promise<{ ms: number; element: string }> {
   return new Promise((done) => {
