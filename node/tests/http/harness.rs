@@ -405,3 +405,14 @@ impl Disk for TightDisk {
 
 /// Name of a folder that a [`TightDisk`] reports as being on another, far larger disk.
 pub const ON_A_HUGE_DISK: &str = "huge-disk";
+
+/// Waits until it is known what new metrics lack. A slow node answers their definition before that.
+pub async fn until_surveyed(node: &TestNode) {
+    let router = &node.node().app().router;
+    in_time("the survey", async {
+        while router.agreed().state().uncounted.all().any(|(.., of)| !of.is_surveyed) {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}

@@ -12,7 +12,7 @@ fn rule(more: Value) -> Rule {
     serde_json::from_value(rule).expect("a rule")
 }
 
-fn terms(more: Value) -> Terms {
+pub(super) fn terms(more: Value) -> Terms {
     rule(more).terms().expect("good terms")
 }
 
@@ -21,7 +21,7 @@ fn refused(more: Value) -> (String, String) {
     (problem.field.unwrap_or_default(), problem.detail)
 }
 
-fn seen(number: f64) -> Seen {
+pub(super) fn seen(number: f64) -> Seen {
     Seen { value: Some(number), number, ..Seen::default() }
 }
 
@@ -29,7 +29,7 @@ fn seen(number: f64) -> Seen {
 fn batch(from_ms: i64, numbers: &[f64]) -> Batch {
     let series =
         vec![Series { group: Group::new(), seen: numbers.iter().copied().map(seen).collect() }];
-    Batch { from_ms, minutes: numbers.len(), open_minutes: 0, series }
+    Batch { from_ms, minutes: numbers.len(), open_minutes: 0, uncounted: Vec::new(), series }
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn one_error_in_three_requests_alerts_nobody() {
 
 /// Returns the data for each time range that `dropped > 20% hour` reads, for events whose rate
 /// depends on the hour.
-fn looked(terms: &Terms, at_ms: i64, rate: impl Fn(i64) -> f64) -> Vec<Seen> {
+pub(super) fn looked(terms: &Terms, at_ms: i64, rate: impl Fn(i64) -> f64) -> Vec<Seen> {
     let total = |look: Look| {
         let minutes = (at_ms - look.from_ms..at_ms - look.to_ms).step_by(MINUTE_MS as usize);
         seen(minutes.map(|minute_ms| rate(minute_ms) / 60.0).sum::<f64>().round())
@@ -235,7 +235,7 @@ fn recipients_of_an_incident_are_told_of_its_end_and_of_more_groups() {
     let mut news = Vec::new();
     let mut watch = Watch::resume(&terms, Standing::new("t/r"));
     watch.pass(
-        &Batch { from_ms: 0, minutes: 120, open_minutes: 0, series },
+        &Batch { from_ms: 0, minutes: 120, open_minutes: 0, uncounted: Vec::new(), series },
         0,
         |standing, at_ms, _| {
             let told = standing.tell(&rule, at_ms, |_| false).into_iter();
@@ -376,6 +376,7 @@ fn changes_are_not_judged_without_earlier_data() {
                 from_ms: at_ms - MINUTE_MS,
                 minutes: 1,
                 open_minutes: 0,
+                uncounted: Vec::new(),
                 series: vec![Series { group: Group::new(), seen }],
             };
             watch.pass(&batch, 0, |_, _, _| {});
@@ -513,6 +514,7 @@ proptest! {
             from_ms: from as i64 * MINUTE_MS,
             minutes: to - from,
             open_minutes: 0,
+            uncounted: Vec::new(),
             series: vec![
                 of("a", numbers[from..to].iter().map(|n| n.0).collect()),
                 of("b", numbers[from..to].iter().map(|n| n.1).collect())

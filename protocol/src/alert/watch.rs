@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
 use super::standing::Standing;
-use super::{Group, Terms};
+use super::{Group, Terms, Uncounted};
 use crate::time::MINUTE_MS;
 
 /// The data of one group: for each minute, the result for each time range that the rule reads.
@@ -25,6 +25,14 @@ pub struct Batch {
     /// Number of minutes at the end that may still receive events in time.
     pub open_minutes: usize,
     pub series: Vec<Series>,
+    pub uncounted: Vec<Uncounted>,
+}
+
+impl Batch {
+    fn uncounted_in(&self, minute: usize) -> impl Iterator<Item = &Uncounted> {
+        let end_ms = self.from_ms + (minute as i64 + 1) * MINUTE_MS;
+        self.uncounted.iter().filter(move |uncounted| uncounted.ends.contains(&end_ms))
+    }
 }
 
 /// The current state of a rule and its groups.
@@ -34,6 +42,8 @@ pub struct Watch<'a> {
     pub standing: Standing,
     /// Whether there is not enough past data to judge the last minute.
     pub is_young: bool,
+    /// Set if uncounted time kept the last minute from being judged for some group.
+    pub waits_for: Option<Uncounted>,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
     /// Before this time, the events do not go back far enough to fill the rule's time window.
@@ -56,6 +66,7 @@ impl<'a> Watch<'a> {
             terms,
             standing,
             is_young: false,
+            waits_for: None,
             groups,
             awaits_first: false,
             whole_from_ms: i64::MIN,
@@ -76,7 +87,8 @@ impl<'a> Watch<'a> {
         decided_ms: i64,
         mut each: impl FnMut(&mut Standing, i64, &[(&Group, Finding)]),
     ) {
-        let Self { terms, standing, is_young, groups, awaits_first, whole_from_ms } = self;
+        let Self { terms, standing, is_young, waits_for, groups, awaits_first, whole_from_ms } =
+            self;
         let looks = terms.looks().len();
         let read: BTreeMap<&Group, &[Seen]> =
             batch.series.iter().map(|series| (&series.group, series.seen.as_slice())).collect();
@@ -92,15 +104,19 @@ impl<'a> Watch<'a> {
                 && terms.group_by.iter().all(|name| group.contains_key(name))
         };
         let is_of_rule = |group: &Group| terms.expression.is_some() || has_its_names(group);
-        let judge = |group: &Group, minute: usize| {
+        let judge_lacking = |group: &Group, minute: usize, lacking: &[usize]| {
             let seen =
                 read.get(group).and_then(|seen| seen.get(minute * looks..(minute + 1) * looks));
             if is_of_rule(group) {
-                terms.judge(seen.unwrap_or(&nothing))
+                terms.judge_lacking(seen.unwrap_or(&nothing), lacking)
             } else {
                 Finding { verdict: Verdict::Well, ..Finding::default() }
             }
         };
+        let lacking: Vec<Vec<usize>> = (0..batch.minutes)
+            .map(|minute| batch.uncounted_in(minute).map(|uncounted| uncounted.look).collect())
+            .collect();
+        let judge = |group: &Group, minute: usize| judge_lacking(group, minute, &lacking[minute]);
         let start_of = |minute: usize| batch.from_ms + minute as i64 * MINUTE_MS;
         let closed = batch.minutes.saturating_sub(batch.open_minutes);
         if let Some(last) = closed.checked_sub(1) {
@@ -109,6 +125,14 @@ impl<'a> Watch<'a> {
                     .is_some_and(|seen| terms.has_history(seen))
             };
             *is_young = terms.history_ms() > 0 && !read.values().any(has_history);
+            let is_withheld = |group: &Group| {
+                judge(group, last).verdict == Verdict::NotJudged
+                    && judge_lacking(group, last, &[]).verdict != Verdict::NotJudged
+            };
+            let may_hide_groups = groups.is_empty() && lacking[last].contains(&0);
+            let longest = batch.uncounted_in(last).max_by_key(|uncounted| uncounted.ends.end);
+            *waits_for =
+                longest.filter(|_| may_hide_groups || groups.keys().any(is_withheld)).cloned();
         }
         for minute in 0..closed {
             let end_ms = start_of(minute + 1);

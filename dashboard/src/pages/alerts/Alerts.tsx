@@ -45,14 +45,14 @@ const STATES = {
   silenced: { text: "Firing, and silenced", color: "text-warn" },
   unknown: { text: "Cannot be judged", color: "text-warn" },
 } as const;
-/** Marks an alert without enough history yet; any other reason for not evaluating it is a fault. */
-const YOUNG = "it cannot be judged yet: ";
+/** Marks an alert without enough history to compare with. A fixed limit would work at once. */
+const YOUNG = "it cannot be judged yet: it needs ";
 /** `Needs a day of history` */
 const youngOf = ({ troubles }: Alert): string | undefined =>
   troubles
     .find((trouble) => trouble.startsWith(YOUNG))
     ?.slice(YOUNG.length)
-    .replace(/^it needs (.*) to compare with$/, "Needs $1");
+    .replace(/^(.*) to compare with$/, "Needs $1");
 
 export function Alerts() {
   const { tz } = useView();
@@ -269,6 +269,7 @@ function Line({ of: alert, tz, isOpen, wanted, silenced, onEdit }: LineProps) {
   const { text, color } = STATES[alert.state];
   const young = youngOf(alert);
   const from = alert.judged_from ? `judged from ${soon(Date.parse(alert.judged_from), tz)}` : null;
+  const waits = young ?? (from && alert.state === "unknown" ? "Lacks earlier events" : undefined);
   const { fleet, to = [] } = alert.rule;
   const error = quiet.error ?? loud.error ?? remove.error;
   const isBusy = quiet.isPending || loud.isPending || remove.isPending;
@@ -284,8 +285,8 @@ function Line({ of: alert, tz, isOpen, wanted, silenced, onEdit }: LineProps) {
           >
             <Name of={alert.name} />
           </button>{" "}
-          <span className={color}>{young ? `${young}${from ? `: ${from}` : ""}` : text}</span>
-          {alert.since && !young ? (
+          <span className={color}>{waits ? `${waits}${from ? `: ${from}` : ""}` : text}</span>
+          {alert.since && !waits ? (
             <span className="text-muted"> since {moment(Date.parse(alert.since), tz)}</span>
           ) : null}
           {young ? (

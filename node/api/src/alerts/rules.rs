@@ -139,7 +139,8 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
     } else {
         None
     };
-    let (unknown, young) = tried.map_or((None, None), |tried| (tried.unknown, tried.young));
+    let (unknown, young, uncounted) =
+        tried.map(|tried| (tried.unknown, tried.young, tried.uncounted)).unwrap_or_default();
     let unknown = unknown.map(|problem| {
         let guess = problem
             .did_you_mean
@@ -155,7 +156,7 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
         let from = young.until_ms.map_or_else(|| "then".to_owned(), rfc3339);
         format!("it needs {} of history to compare with, and is judged from {from} on", young.needs)
     });
-    Ok(unknown.into_iter().chain(young).chain(nobody).collect())
+    Ok(unknown.into_iter().chain(young).chain(uncounted).chain(nobody).collect())
 }
 
 /// Delete an alert rule

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Intent, Judged, STANDING_BYTES_MAX};
 use tallymesh_cluster::meta::documents::Document;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Unjudged, Watch};
+use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Uncounted, Unjudged, Watch};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
@@ -393,6 +393,9 @@ async fn judge_range(
                     if watch.is_young {
                         watch.standing.unjudged =
                             Some(insufficient_history(&run, &terms, young, to_ms, now_ms).await?);
+                    } else if let Some(uncounted) = &watch.waits_for {
+                        let since_ms = young.map_or(now_ms, |young| young.since_ms);
+                        watch.standing.unjudged = Some(not_counted(uncounted, since_ms));
                     }
                     return Ok::<_, Problem>(watch.standing);
                 }
@@ -412,19 +415,29 @@ async fn insufficient_history(
     to_ms: i64,
     now_ms: i64,
 ) -> Result<Unjudged, Problem> {
+    let why = format!("it needs {} of history to compare with", terms.history());
+    let known = known.filter(|known| known.why == why);
     if let Some(known) =
         known.as_ref().filter(|known| known.until_ms.is_some_and(|until_ms| until_ms > now_ms))
     {
         return Ok(known.clone());
     }
     let until_ms = history::judged_from(run, terms, to_ms, now_ms).await?;
-    let why = format!("it needs {} of history to compare with", terms.history());
     Ok(Unjudged {
         since_ms: known.map_or(now_ms, |known| known.since_ms),
         why,
         is_young: true,
         until_ms,
     })
+}
+
+/// Explains that a rule reads time that its metric has not counted, and until when.
+fn not_counted(Uncounted { metric, ends, .. }: &Uncounted, since_ms: i64) -> Unjudged {
+    let why = format!(
+        "`{metric}` lacks events that arrived before it was defined; to count those that are kept: \
+         tallymesh replay --metric {metric}"
+    );
+    Unjudged { since_ms, why, is_young: true, until_ms: (ends.end < i64::MAX).then_some(ends.end) }
 }
 
 /// One message for each channel to notify.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::aggregate::Accumulator;
-use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms};
+use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms, Uncounted};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::merge::{Merged, value_of};
 use tallymesh_protocol::query::plan::nearest_kept;
@@ -19,7 +19,7 @@ use tallymesh_protocol::weight::events_of;
 
 use crate::limits::{ALERT_GROUPS_MAX, ALERT_MERGES_MAX, ALERT_UNUSUAL_GROUPS_MAX};
 use crate::query::Run;
-use crate::query::promql::promql_at;
+use crate::query::promql::{Instants, promql_at};
 
 /// How many merges to do before yielding. Merging sets of many users takes microseconds each.
 const MERGES_PER_YIELD: usize = 1_000;
@@ -33,6 +33,18 @@ pub struct Minutes {
     pub open: usize,
     /// Distance between the ends of two minutes: one minute unless some are skipped.
     pub step_ms: i64,
+}
+
+impl Minutes {
+    fn batch(self, series: Vec<Series>, uncounted: Vec<Uncounted>) -> Batch {
+        Batch {
+            from_ms: self.from_ms,
+            minutes: self.count,
+            open_minutes: self.open,
+            series,
+            uncounted,
+        }
+    }
 }
 
 /// Returns how many minutes to read at once: fewer for rules with groups, to limit memory, and more
@@ -81,7 +93,8 @@ pub async fn read(
     if let Some(followed) = &terms.followed {
         return conversion::read(run, followed, minutes, now_ms).await;
     }
-    let kept = kept_of(&run.service().agreed(), &run.caller().tenant, terms);
+    let before = run.service().agreed();
+    let kept = kept_of(&before, &run.caller().tenant, terms);
     let mut reader = Reader {
         run,
         terms,
@@ -113,13 +126,33 @@ pub async fn read(
         }
     }
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();
-    let batch = Batch {
-        from_ms: minutes.from_ms,
-        minutes: minutes.count,
-        open_minutes: minutes.open,
-        series,
-    };
+    let reads = reader.looks.iter().enumerate().flat_map(|(at, look)| {
+        let queries = if look.of == Part::Per { terms.per.as_slice() } else { &figures[..] };
+        queries.iter().map(move |query| (query.metric.as_str(), at, *look))
+    });
+    let batch = minutes.batch(series, uncounted(run, &before, reads));
     Ok(Found { batch, unknown: reader.unknown, uncounted: reader.uncounted })
+}
+
+/// Finds the minutes for which time ranges (metric, position, range) read uncounted time. The states
+/// from `before` and after the reading both count, because a replay may have ended in between, or a
+/// definition may have taken the name of an event.
+fn uncounted<'a>(
+    run: &Run,
+    before: &Agreed,
+    reads: impl Iterator<Item = (&'a str, usize, Look)>,
+) -> Vec<Uncounted> {
+    let (after, tenant, mut found) = (run.service().agreed(), &run.caller().tenant, Vec::new());
+    for (metric, at, look) in reads {
+        let before = before.state().uncounted.of(tenant, metric);
+        let missed = before.or_else(|| after.state().uncounted.of(tenant, metric));
+        found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| Uncounted {
+            metric: metric.to_owned(),
+            look: at,
+            ends: look.ends_that_read(times),
+        }));
+    }
+    found
 }
 
 /// The retention that all metrics of a rule have in common.
@@ -156,7 +189,8 @@ fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>
 /// PromQL expressions contain their own time ranges, so they are evaluated once per minute.
 async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Result<Found, Problem> {
     let end_ms = |minute: usize| minutes.from_ms + MINUTE_MS + minute as i64 * minutes.step_ms;
-    let (found, warnings) =
+    let before = run.service().agreed();
+    let Instants { series: found, warnings, reads } =
         promql_at(run, expression, (0..minutes.count).map(end_ms).collect()).await?;
     let bad = |detail: String| Problem::new(ErrorCode::BadParameter, detail).field("promql");
     if found.len() > ALERT_GROUPS_MAX {
@@ -183,12 +217,8 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
         }
     }
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();
-    let batch = Batch {
-        from_ms: minutes.from_ms,
-        minutes: minutes.count,
-        open_minutes: minutes.open,
-        series,
-    };
+    let reads = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
+    let batch = minutes.batch(series, uncounted(run, &before, reads));
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
     Ok(Found { batch, unknown, uncounted: None })

@@ -32,7 +32,7 @@ use crate::query::{CellsQuery, Run};
 use crate::request::caller::Caller;
 
 use super::QueryService;
-pub use instants::promql_at;
+pub use instants::{Instants, promql_at};
 
 pub enum Outcome {
     Text(String),
@@ -78,20 +78,23 @@ pub async fn answer(
     let text = text.to_owned();
     let question = (QueryKind::PromQl, Arc::new(text.clone()) as Arc<dyn Display + Send + Sync>);
     let outcome = queries
-        .start(caller, question, timeout, |run| async move { evaluated(&run, text, grid).await })
+        .start(caller, question, timeout, |run| async move {
+            evaluated(&run, planned(text).await?, grid).await
+        })
         .await?;
     let now = queries.shared.clock.monotonic();
     queries.shared.metrics.queried(now, now.saturating_sub(started));
     Ok(outcome)
 }
 
-/// Plans and evaluates an expression within a query that is already running.
-///
-/// # Errors
-/// As [`answer`].
-pub async fn evaluated(run: &Run, text: String, grid: Grid) -> Result<(Outcome, Notes), Failure> {
-    // Compiling a regular expression may take a while.
-    let Plan { root, leaves, mut notes } = offload(move || expression::plan(&text)).await??;
+/// Plans an expression on another thread, because compiling a regular expression may take a while.
+async fn planned(text: String) -> Result<Plan, Failure> {
+    offload(move || expression::plan(&text)).await?
+}
+
+/// Evaluates an expression within a query that is already running.
+async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes), Failure> {
+    let Plan { root, leaves, mut notes } = plan;
     let (node, grid, is_samples) = match root {
         Root::Text(text) => return Ok((Outcome::Text(text), notes)),
         Root::Node(node) => (node, grid, false),

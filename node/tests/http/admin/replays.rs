@@ -10,7 +10,7 @@ use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tallymesh_storage::shard::ShardState;
 
-use crate::http::harness::{TestNode, answer, in_time};
+use crate::http::harness::{TestNode, answer, in_time, until_surveyed};
 
 const NAMES: [&str; 2] = ["signup", "page_view"];
 
@@ -353,17 +353,6 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
 async fn buy_at(node: &TestNode, time_ms: i64) {
     let event = json!({"event": "buy", "timestamp": time_ms, "plan": "free"});
     assert_eq!(node.post_json("/v1/events", &event).await.counts().1, 1);
-}
-
-/// Waits until it is known what new metrics lack. A slow node answers their definition before that.
-async fn until_surveyed(node: &TestNode) {
-    let router = &node.node().app().router;
-    in_time("the survey", async {
-        while router.agreed().state().uncounted.all().any(|(.., of)| !of.is_surveyed) {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    })
-    .await;
 }
 
 /// What the receipt of a query lists as not counted; null if it is complete.

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{MINUTE_MS, Receiver, node, save, send, until};
+use crate::http::harness::until_surveyed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_unusual_is_told_without_a_number_to_compare_with() {
@@ -101,6 +102,46 @@ async fn what_cannot_be_judged_yet_says_until_when_and_is_not_well() {
     save(&node, "new", json!({"query": {"metric": "nothing_yet"}, "when": "dropped > 20% hour"}))
         .await;
     assert!(until(&node, "new", "unknown").await["judged_from"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn time_before_a_definition_is_no_drop_and_a_replay_ends_the_wait() {
+    let node = node().await;
+    send(&node, "buy", 0..1_600, 3).await;
+    let sales = json!({"name": "sales", "event": ["buy"]});
+    assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+    until_surveyed(&node).await;
+    let defined_ms = node.node().app().now_ms();
+    // The metric only counts these late events.
+    let late =
+        [100, 50].map(|ago| json!({"event": "buy", "timestamp": defined_ms - ago * MINUTE_MS}));
+    assert!(node.post_json("/v1/events", &json!(late)).await.is_ok());
+    let rules = [
+        ("low", json!({"metric": "sales", "over": "1h"}), "< 100", 60),
+        ("none", json!({"metric": "sales", "over": "20m"}), "absent", 20),
+        ("excess", json!({"formula": "buy - sales", "over": "1h"}), "> 100", 60),
+        ("shifted", json!({"promql": "sum(increase(sales[1h] offset 10m))"}), "< 100", 70),
+        (
+            "inner",
+            json!({"promql": "min_over_time(sum(increase(sales[1h]))[20m:1m])"}),
+            "< 100",
+            80,
+        ),
+    ];
+    for (name, query, when, minutes) in &rules {
+        let saved = save(&node, name, json!({"query": query, "when": when})).await;
+        assert!(saved["warnings"].to_string().contains("replay --metric sales"), "{saved}");
+        let alert = until(&node, name, "unknown").await;
+        assert!(alert["troubles"].to_string().contains("replay --metric sales"), "{alert}");
+        let from: jiff::Timestamp =
+            alert["judged_from"].as_str().expect("a time").parse().expect("a time");
+        assert!(((from.as_millisecond() - defined_ms) / MINUTE_MS - minutes).abs() <= 1, "{alert}");
+    }
+    assert!(node.post_json("/v1/replays", &json!({"metric": "sales"})).await.is_ok());
+    for (name, ..) in rules {
+        until(&node, name, "ok").await;
+    }
+    assert_eq!(node.get("/v1/incidents").await.body["data"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -153,6 +153,19 @@ pub(in crate::alert) fn looks() -> Vec<Look> {
     looks
 }
 
+/// The positions in [`looks`] to leave out if those in `lacking` may lack events. An earlier period
+/// is left out by its first position, also if the growth since then is not known.
+pub(super) fn unusable(lacking: &[usize]) -> Vec<usize> {
+    let lacks = |looks: std::ops::Range<usize>| lacking.iter().any(|look| looks.contains(look));
+    let periods = (0..WEEKS_MS.len() + DAYS_MS.len()).filter_map(|period| {
+        let first = OWN + period * EACH;
+        let leads = if period < WEEKS_MS.len() { 4..6 } else { 3..5 };
+        // The last range only shows whether there were events.
+        (lacks(leads) || lacks(first..first + EACH - 1)).then_some(first)
+    });
+    periods.chain(lacks(0..3).then_some(0)).collect()
+}
+
 /// Computes the deviation from the data for each range in [`looks`]. `None` if there is not enough
 /// data.
 pub(in crate::alert) fn judge(seen: &[Seen]) -> Option<Deviation> {

@@ -26,6 +26,7 @@ fn message(kind: Kind) -> Message {
         from_ms: 0,
         minutes: 1,
         open_minutes: 0,
+        uncounted: Vec::new(),
         series: series.into(),
     };
     watch.pass(&batch, 0, |_, _, _| {});

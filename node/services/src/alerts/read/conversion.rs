@@ -2,7 +2,7 @@
 //! within its time range completed the last step. All minutes are read in one query, grouped by the
 //! quarter hour in which people started.
 
-use tallymesh_protocol::alert::{Batch, Followed, Group, QUARTER_MS, Seen, Series};
+use tallymesh_protocol::alert::{Followed, Group, QUARTER_MS, Seen, Series};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::request::TimeRange;
 use tallymesh_protocol::time::{MINUTE_MS, rfc3339};
@@ -33,12 +33,7 @@ pub(super) async fn read(
         to_ms: began(minutes.count.saturating_sub(1)).to_ms,
     };
     let empty = |series, unknown| Found {
-        batch: Batch {
-            from_ms: minutes.from_ms,
-            minutes: minutes.count,
-            open_minutes: minutes.open,
-            series,
-        },
+        batch: minutes.batch(series, Vec::new()),
         unknown,
         uncounted: None,
     };

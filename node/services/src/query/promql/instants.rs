@@ -2,29 +2,37 @@
 
 use std::collections::BTreeMap;
 
-use tallymesh_promql::evaluate::{Series, Value};
+use tallymesh_promql::evaluate::{Series, Value, leaf_grids};
+use tallymesh_promql::expression::{Leaf, Plan, Root};
 use tallymesh_promql::grid::Grid;
+use tallymesh_promql::series::windows;
+use tallymesh_protocol::alert::{Look, Part};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 
-use super::{Outcome, evaluated};
+use super::{Outcome, evaluated, planned};
 use crate::query::Run;
 
 /// Labels, and the values at the requested times, where there are any.
 type LabeledValues = (BTreeMap<String, String>, Vec<Option<f64>>);
 
-/// Evaluates an expression at several times, each as `query` would. Also returns warnings about
-/// likely mistakes.
+/// The result of an expression at several times.
+pub struct Instants {
+    pub series: Vec<LabeledValues>,
+    /// Likely mistakes.
+    pub warnings: Vec<String>,
+    /// For each selector, its metric and the time range that one value depends on.
+    pub reads: Vec<(String, Look)>,
+}
+
+/// Evaluates an expression at several times, each as `query` would.
 ///
 /// # Errors
 /// The expression is invalid, or a shard does not answer: alerts are never evaluated on incomplete
 /// data.
-pub async fn promql_at(
-    run: &Run,
-    text: &str,
-    times_ms: Vec<i64>,
-) -> Result<(Vec<LabeledValues>, Vec<String>), Problem> {
-    let (outcome, notes) =
-        evaluated(run, text.to_owned(), Grid { times_ms, step_ms: None }).await?;
+pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Instants, Problem> {
+    let (plan, grid) = (planned(text.to_owned()).await?, Grid { times_ms, step_ms: None });
+    let reads = reads(&plan, &grid)?;
+    let (outcome, notes) = evaluated(run, plan, grid).await?;
     let series = match outcome {
         Outcome::Value(Value::Vector(series)) => {
             series.into_iter().map(|Series { labels, values }| (labels, values)).collect()
@@ -38,5 +46,19 @@ pub async fn promql_at(
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("promql"));
         }
     };
-    Ok((series, notes.warnings))
+    Ok(Instants { series, warnings: notes.warnings, reads })
+}
+
+fn reads(plan: &Plan, grid: &Grid) -> Result<Vec<(String, Look)>, Problem> {
+    let Root::Node(node) = &plan.root else { return Ok(Vec::new()) };
+    let of_leaf = |(leaf, inner): (&Leaf, Grid)| {
+        let windows = windows(leaf, &inner, i64::MAX);
+        // The points of a subquery are multiples of its step, so its reach varies by up to a step.
+        let step_ms = inner.step_ms.unwrap_or(0);
+        let from_ms = grid.times_ms.first()? - (*windows.first()?)?.from_ms + step_ms;
+        let to_ms = grid.times_ms.last()? - (*windows.last()?)?.to_ms - step_ms;
+        Some((leaf.metric.clone()?, Look { of: Part::Metric, from_ms, to_ms }))
+    };
+    let grids = leaf_grids(node, grid, plan.leaves.len())?;
+    Ok(plan.leaves.iter().zip(grids).filter_map(of_leaf).collect())
 }

@@ -1,0 +1,134 @@
+//! Judges minutes that read time in which a metric was not defined yet. Its events are missing from
+//! the values, which must not look like a drop.
+
+use std::ops::Range;
+
+use super::{Comparison, Condition, Finding, Look, Seen, Verdict, unusual};
+use crate::alert::Terms;
+
+/// The minutes for which one of a rule's time ranges may lack events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Uncounted {
+    pub metric: String,
+    /// The position of the time range in [`Terms::looks`].
+    pub look: usize,
+    /// The ends of the minutes, in UTC milliseconds. Up to `i64::MAX` if the last is not known yet.
+    pub ends: Range<i64>,
+}
+
+impl Look {
+    /// The ends of the minutes for which this time range overlaps `times`.
+    pub fn ends_that_read(&self, times: &Range<i64>) -> Range<i64> {
+        times.start.saturating_add(self.to_ms + 1)..times.end.saturating_add(self.from_ms.max(0))
+    }
+}
+
+impl Terms {
+    /// Like [`Self::judge`], where the time ranges at the positions in `lacking` may lack events.
+    pub(in crate::alert) fn judge_lacking(&self, seen: &[Seen], lacking: &[usize]) -> Finding {
+        if lacking.is_empty() {
+            return self.judge(seen);
+        }
+        let without = |looks: &[usize]| {
+            let mut seen = seen.to_vec();
+            // The number of events stays, because it still shows that there were some.
+            looks.iter().for_each(|look| seen[*look].value = None);
+            self.judge(&seen)
+        };
+        // The verdict that more events could not change.
+        let certain = match self.condition {
+            Condition::Change { .. } => return without(lacking),
+            Condition::Unusual { .. } => return without(&unusual::unusable(lacking)),
+            _ if self.per.is_some() && lacking.contains(&1) => None,
+            _ if !lacking.contains(&0) => return self.judge(seen),
+            Condition::Given => None,
+            Condition::Absent => Some(Verdict::Well),
+            _ if self.expression.is_some() || self.query.formula.is_some() => None,
+            // A mean or a percentile of fewer events is not biased, and to wait would hide faults.
+            Condition::Compare { .. } if !self.is_total => return self.judge(seen),
+            Condition::Compare { is: Comparison::Above | Comparison::AtLeast, .. } => {
+                Some(Verdict::Holds)
+            }
+            Condition::Compare { .. } => Some(Verdict::Well),
+        };
+        let found = self.judge(seen);
+        let is_certain = Some(found.verdict) == certain && found.value.is_some();
+        if is_certain { found } else { Finding::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::alert::Part;
+    use crate::alert::tests::{looked, seen, terms};
+    use crate::time::{DAY_MS, HOUR_MS};
+
+    const NOW_MS: i64 = 100 * DAY_MS;
+
+    #[test]
+    fn a_range_that_only_touches_uncounted_time_is_whole() {
+        let ends = Look { of: Part::Metric, from_ms: 30, to_ms: 10 }.ends_that_read(&(100..200));
+        assert_eq!([110, 111, 229, 230].map(|end| ends.contains(&end)), [false, true, true, false]);
+    }
+
+    #[test]
+    fn only_what_missing_events_cannot_change_is_judged() {
+        use Verdict::{Holds, NotJudged, Well};
+        let check = |query: &Value, when: &str, numbers: &[f64], lacking: usize, expected| {
+            let seen: Vec<Seen> = numbers.iter().copied().map(seen).collect();
+            let found =
+                terms(json!({"query": query, "when": when})).judge_lacking(&seen, &[lacking]);
+            assert_eq!(found.verdict, expected, "{query} {when} {numbers:?} {lacking}");
+        };
+        let count = json!({"metric": "a"});
+        check(&count, "< 100", &[5.0], 0, NotJudged);
+        check(&count, "< 100", &[500.0], 0, Well);
+        check(&count, "> 100", &[5.0], 0, NotJudged);
+        check(&count, "> 100", &[500.0], 0, Holds);
+        check(&count, "absent", &[0.0], 0, NotJudged);
+        check(&count, "absent", &[1.0], 0, Well);
+        let share = json!({"metric": "a", "per": "b"});
+        check(&share, "> 2%", &[500.0, 1e3], 0, Holds);
+        check(&share, "> 2%", &[500.0, 1e3], 1, NotJudged);
+        let grouped = json!({"metric": "a", "group_by": "source"});
+        check(&grouped, "< 100", &[5.0, 0.0], 1, Holds);
+        check(&grouped, "< 100", &[0.0, 0.0], 0, NotJudged);
+        check(&json!({"metric": "a", "agg": "p95"}), "< 100", &[50.0], 0, Holds);
+        check(&json!({"formula": "a - b"}), "> 100", &[500.0], 0, NotJudged);
+        check(&json!({"promql": "sum(a)"}), "> 100", &[500.0], 0, NotJudged);
+    }
+
+    /// The verdict on steady traffic of which a tenth was counted in `missed`, and which really
+    /// stopped at `stop_ms`.
+    fn verdict(when: &str, missed: &Range<i64>, stop_ms: i64) -> Verdict {
+        let terms = terms(json!({"when": when}));
+        let seen = looked(&terms, NOW_MS, |ms| match ms {
+            _ if ms >= stop_ms => 0.0,
+            _ if missed.contains(&ms) => 6_000.0,
+            _ => 60_000.0,
+        });
+        let looks = terms.looks();
+        let lacks = |at: &usize| looks[*at].ends_that_read(missed).contains(&NOW_MS);
+        terms.judge_lacking(&seen, &(0..looks.len()).filter(lacks).collect::<Vec<_>>()).verdict
+    }
+
+    #[test]
+    fn comparisons_with_the_past_leave_out_uncounted_time() {
+        for when in ["changed > 20% hour", "changed > 20% day", "unusual"] {
+            for hours in [0, 1, 2, 12, 24, 25, 48, 168, 169, 192] {
+                let to_ms = NOW_MS - hours * HOUR_MS;
+                for from_ms in [i64::MIN, to_ms - DAY_MS, to_ms - 5 * DAY_MS] {
+                    let found = verdict(when, &(from_ms..to_ms), NOW_MS);
+                    assert_ne!(found, Verdict::Holds, "{when}, {hours} h ago, from {from_ms}");
+                }
+            }
+        }
+        for when in ["changed > 20% hour", "unusual"] {
+            let found = verdict(when, &(i64::MIN..NOW_MS - 27 * HOUR_MS), NOW_MS - HOUR_MS);
+            assert_eq!(found, Verdict::Holds, "{when} notices an outage on the second day");
+        }
+    }
+}
