@@ -6,6 +6,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh rows         # the same with journey rows and without, and their bytes
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh entropy      # bytes of a minute by column, and what an ideal coder would need
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh zipf         # bytes on the kind of events for which 15 a minute were estimated
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
@@ -17,6 +18,7 @@ For `parquet` it gets the events twice: in the requests that the node gets, as i
 import json
 import os
 import pathlib
+import random
 import resource
 import shutil
 import statistics
@@ -26,6 +28,7 @@ import tempfile
 import time
 import urllib.parse
 import urllib.request
+import uuid
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "ops/lake"), str(ROOT / "ops/bench")]
@@ -125,13 +128,13 @@ def rows(program, directory, events=3_000_000, times=5):
     print(f"{stored:.0f} rows of {events} events take {size / events:.1f} bytes an event on disk")
 
 
-def until_parquet(program, directory, events):
+def until_parquet(program, directory, events, send=sent):
     """Returns the node, and its seconds of CPU until all events are in files."""
     directory.mkdir()
     node = Node(program, directory, Lake("directory", directory))
     with node.start("windows.lateness=1s") as server:
         began = server.cpu_s()
-        sent(program, node, events)
+        send(program, node, events)
         acked = server.cpu_s() - began
         until("every window is sealed", lambda: node.gauge("tallymesh_shard_open_rows") == 0)
         # The snapshots that the node writes when it stops count too. It is the only child that ends meanwhile.
@@ -144,10 +147,9 @@ def until_parquet(program, directory, events):
     return node, used
 
 
-def parquet(program, directory, events=1_000_000):
+def print_sizes(node):
     import duckdb
 
-    (node, used), *_ = [until_parquet(build, directory / str(nth), events) for nth, build in enumerate(builds(program))]
     for table in ("events", "rollups_1m", "rollups_1h", "rollups_1d"):
         files = [str(path) for path in node.lake.directory.glob(f"*/default/{table}/data/*/*.parquet")]
         if not files:
@@ -158,7 +160,16 @@ def parquet(program, directory, events=1_000_000):
             GROUP BY 1 ORDER BY 2 DESC LIMIT 7""", [files]).fetchall()
         largest = ", ".join(f"{name} {size / rows:.1f}" for name, size in columns)
         print(f"  {table}: {size / rows:.1f} bytes a row, {rows} rows, {len(files)} files; {largest}")
-    path = stream(program, directory, events)
+
+
+def parquet(program, directory, events=1_000_000):
+    (node, used), *_ = [until_parquet(build, directory / str(nth), events) for nth, build in enumerate(builds(program))]
+    print_sizes(node)
+    in_clickhouse(directory, stream(program, directory, events), events, used)
+
+
+def in_clickhouse(directory, path, events, used):
+    """Prints what a file of events costs ClickHouse, against the node's `used` seconds of CPU."""
     from_file = lambda server: server.ask(INSERT.format(name="events", path=path))
     in_requests = lambda server: views.send(Requests(server), path, REQUEST_EVENTS)
     for how, insert in (("the same requests", in_requests), ("one INSERT from a file", from_file)):
@@ -180,6 +191,49 @@ def parquet(program, directory, events=1_000_000):
             print(f"ClickHouse, {how}: {acked * 1e9 / events:.0f} ns an event at the last ack, {there * 1e9 / events:.0f} with merges, {there / used:.1f} times as much")
             sizes = "SELECT table, round(sum(data_compressed_bytes) / sum(rows), 1), sum(rows) FROM system.parts WHERE active AND database = 'bench' GROUP BY 1"
             print(server.ask(sizes))
+
+
+def zipf_events(count):
+    """Yesterday's events with the distributions for which the size of a minute was first estimated:
+    Zipf keys, 120 000 users with three sessions each, and a value in three events of ten."""
+    rng = random.Random(3)
+
+    def skewed(exponent, values):
+        # Rejection sampling of Zipf's distribution (Devroye, 1986).
+        b = 2 ** (exponent - 1)
+        while True:
+            x = int((1 - rng.random()) ** (-1 / (exponent - 1)))
+            t = (1 + 1 / x) ** (exponent - 1)
+            if rng.random() * x * (t - 1) / (b - 1) <= t / b:
+                return x % values
+
+    day_ms = (int(time.time()) // 86_400 - 1) * 86_400_000
+    for ms in sorted(rng.randrange(86_400_000) for _ in range(count)):
+        user, country = rng.randrange(120_000), skewed(1.3, 60)
+        yield {
+            "event_id": str(uuid.UUID(int=rng.getrandbits(128), version=4)),
+            "event": f"event_name_{skewed(1.4, 20)}",
+            "timestamp": day_ms + ms,
+            "user_id": f"u{user}",
+            "session_id": f"s{user}-{rng.randrange(3)}",
+            "country_code": chr(65 + country % 26) + chr(65 + country // 26),
+            "device_type": rng.choice(("mobile", "desktop", "tablet")),
+            "source": rng.choice(("web", "ios", "api")),
+            **({"value": round(rng.lognormvariate(3, 1), 2)} if rng.random() < 0.3 else {}),
+        }
+
+
+def zipf(program, directory, events=600_000):
+    path = directory / "events.ndjson"
+    with open(path, "w") as out:
+        out.writelines(json.dumps(event) + "\n" for event in zipf_events(events))
+
+    def seed(program, node, _events):
+        subprocess.run([program, "seed", "--url", node.url, "--file", path], check=True, capture_output=True)
+
+    node, used = until_parquet(program, directory / "node", events, seed)
+    print_sizes(node)
+    in_clickhouse(directory, path, events, used)
 
 
 def entropy(program, directory, events=3_000_000):
@@ -297,7 +351,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "zipf": zipf, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()
