@@ -37,7 +37,7 @@ use bounds::{Bounds, Number, PageFacts, of_numbers, of_texts};
 pub(crate) use dictionary::{Dictionary, ShortText, TextList};
 use encodings::{put_bits, put_deltas, put_levels, put_runs, put_text};
 pub(crate) use levels::{Levels, Optional};
-use numbers::codes_of;
+use numbers::{codes_of, sort_by_bytes};
 
 /// A page ends at this many rows, so that readers can skip parts of a row group.
 const PAGE_ROWS: usize = 20_000;
@@ -243,7 +243,10 @@ pub(crate) struct Group<'a> {
 impl Group<'_> {
     /// Writes numbers with a dictionary.
     pub fn numbers<T: Number>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
-        let (entries, codes) = codes_of(values);
+        let (mut entries, mut codes) = codes_of(values);
+        if T::IS_DOUBLE && self.packer.packing == Packing::Small {
+            sort_by_bytes(&mut entries, &mut codes);
+        }
         entries.iter().for_each(|value| value.put(&mut self.packer.page));
         if self.packer.page.len() > DICTIONARY_BYTES_MAX {
             self.packer.page.clear();
@@ -274,12 +277,28 @@ impl Group<'_> {
 
     /// Writes integers as the differences between neighbours.
     pub fn deltas<T: Number + Into<i64>>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
+        self.deltas_in(values, levels, 1)
+    }
+
+    /// Like [`Self::deltas`], where the same few differences come again and again. Each takes whole
+    /// bytes, so that the compressor recognises them.
+    pub fn steps<T: Number + Into<i64>>(&mut self, values: &[T], levels: Levels<'_>) -> Outcome {
+        let unit_bits = if self.packer.packing == Packing::Small { u8::BITS } else { 1 };
+        self.deltas_in(values, levels, unit_bits)
+    }
+
+    fn deltas_in<T: Number + Into<i64>>(
+        &mut self,
+        values: &[T],
+        levels: Levels<'_>,
+        unit_bits: u32,
+    ) -> Outcome {
         let column = Encoded {
             values: values.len(),
             encoding: Encoding::DELTA_BINARY_PACKED,
             entries: None,
             bytes: &|of| size_of_val(&values[of]),
-            encode: &|of, out| put_deltas(out, &values[of]),
+            encode: &|of, out| put_deltas(out, &values[of], unit_bits),
             bounds: &mut |of| of_numbers(&values[of]),
         };
         self.chunk(column, levels, Style::USUAL)
@@ -372,7 +391,7 @@ impl Group<'_> {
             entries: None,
             bytes: &|of| lengths[of].iter().map(|length| *length as usize).sum(),
             encode: &|of, out| {
-                put_deltas(out, &lengths[of.clone()]);
+                put_deltas(out, &lengths[of.clone()], 1);
                 texts[of].iter().for_each(|text| out.extend_from_slice(text));
             },
             bounds: &mut |of| of_texts(texts[of].iter().copied()),
@@ -394,7 +413,7 @@ impl Group<'_> {
             entries: None,
             bytes: &|of| of.len() * BYTES,
             encode: &|of, out| {
-                put_deltas(out, &vec![BYTES as i32; of.len()]);
+                put_deltas(out, &vec![BYTES as i32; of.len()], 1);
                 out.reserve(of.len() * BYTES);
                 ids[of].iter().for_each(|id| out.extend_from_slice(&spell(id)));
             },

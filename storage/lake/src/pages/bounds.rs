@@ -13,6 +13,8 @@ const STATISTICS_BYTES: usize = 64;
 
 /// A value of a column that is no text.
 pub(crate) trait Number: Copy {
+    const IS_DOUBLE: bool = false;
+
     /// An integer that is ordered as the values are, and differs if they do.
     fn rank(self) -> i64;
     /// Appends the value in Parquet's plain encoding.
@@ -47,6 +49,8 @@ fn double(rank: i64) -> f64 {
 }
 
 impl Number for f64 {
+    const IS_DOUBLE: bool = true;
+
     #[inline]
     fn rank(self) -> i64 {
         flipped(self.to_bits() as i64)

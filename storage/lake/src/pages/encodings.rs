@@ -103,8 +103,9 @@ pub(super) fn put_levels(out: &mut Vec<u8>, levels: &[u8], top: u8) {
     out[begin..begin + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// `DELTA_BINARY_PACKED`. Differences wrap around within the width of `T`.
-pub(super) fn put_deltas<T: Copy + Into<i64>>(out: &mut Vec<u8>, values: &[T]) {
+/// `DELTA_BINARY_PACKED`. Differences wrap around within the width of `T`. Each takes a
+/// multiple of `unit_bits`, which is 1 or 8.
+pub(super) fn put_deltas<T: Copy + Into<i64>>(out: &mut Vec<u8>, values: &[T], unit_bits: u32) {
     for number in [BLOCK_VALUES, BLOCK_VALUES / MINIBLOCK_VALUES, values.len()] {
         put_varint(out, number as u64);
     }
@@ -123,7 +124,8 @@ pub(super) fn put_deltas<T: Copy + Into<i64>>(out: &mut Vec<u8>, values: &[T]) {
         // Parts after the last value have the width 0, and take no space.
         let parts = deltas.as_chunks::<MINIBLOCK_VALUES>().0;
         let width_of = |part: &[i64; MINIBLOCK_VALUES]| {
-            i64::BITS - part.iter().fold(0, |bits, delta| bits | delta).leading_zeros()
+            let all = part.iter().fold(0, |bits, delta| bits | delta);
+            (i64::BITS - all.leading_zeros()).next_multiple_of(unit_bits)
         };
         out.extend(parts.iter().map(|part| width_of(part) as u8));
         for part in parts {

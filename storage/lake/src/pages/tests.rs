@@ -89,6 +89,7 @@ proptest! {
         for file in [
             ours(field, |group| group.numbers(&long.values, levels)),
             ours(field, |group| group.deltas(&long.values, levels)),
+            ours(field, |group| group.steps(&long.values, levels)),
         ] {
             check::<Int64Type>(field, &file, &long.values, levels);
         }
@@ -96,6 +97,7 @@ proptest! {
         for file in [
             ours(field, |group| group.plain_numbers(&short.values, levels, Style::USUAL)),
             ours(field, |group| group.deltas(&short.values, levels)),
+            ours(field, |group| group.steps(&short.values, levels)),
         ] {
             check::<Int32Type>(field, &file, &short.values, levels);
         }
@@ -189,6 +191,16 @@ fn texts_that_are_too_many_for_a_dictionary_have_none() {
         assert_eq!(file.metadata().row_group(0).column(0).dictionary_page_offset(), None);
         assert_eq!(indexes(&file).0.len(), 4, "pages end by their size");
     }
+}
+
+#[test]
+fn a_dictionary_of_prices_takes_less_than_two_bytes_for_each() {
+    let shuffled = |n: u64| (n * n * 7_919 + n * n * n) % 20_011;
+    let prices: Vec<f64> = (0..20_000).map(|n| shuffled(n) as f64 / 100.0).collect();
+    let file = ours("required double one;", |group| group.numbers(&prices, Levels::REQUIRED));
+    let bytes = file.metadata().row_group(0).column(0).data_page_offset() as usize;
+    let distinct = codes_of(&prices).0.len();
+    assert!(bytes < 2 * distinct, "{bytes} bytes for {distinct}");
 }
 
 #[test]

@@ -264,7 +264,7 @@ impl Columns {
         group.coded(texts, &self.metric, REQUIRED, Style::USUAL)?;
         group.booleans(&self.defined, REQUIRED)?;
         // Columns that ascend within a metric, or are random, have differences and no dictionary.
-        group.deltas(&self.time, REQUIRED)?;
+        group.steps(&self.time, REQUIRED)?;
         for column in &self.usual {
             group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
         }
@@ -289,6 +289,6 @@ impl Columns {
         group.numbers(&self.weighted_bins.values, self.weighted_bins.levels())?;
         group.numbers(&self.bin_weights.values, self.bin_weights.levels())?;
         group.numbers(&vec![i32::from(shard.0); self.key.len()], REQUIRED)?;
-        group.deltas(&self.key, REQUIRED)
+        group.steps(&self.key, REQUIRED)
     }
 }
