@@ -348,6 +348,7 @@ async fn mended(fleet: &Fleet) -> Result<()> {
         if !matches!(begun, HttpOutcome::Answered(_)) {
             return Err(format!("an audit was asked for: {begun:?}"));
         }
+        let mut patience = Patience::new(WHOLE_WITHIN);
         loop {
             let audit = fleet
                 .http
@@ -359,6 +360,9 @@ async fn mended(fleet: &Fleet) -> Result<()> {
                     .iter()
                     .find(|difference| difference["layer"] == "warm");
                 return damage.map_or(Ok(()), |damage| Err(damage.to_string()));
+            }
+            if patience.is_over().await {
+                return Err(format!("the audit does not end: {}", audit["running"]));
             }
             tokio::time::sleep(OPERATOR_LOOK).await;
         }
