@@ -26,7 +26,7 @@ pub(super) fn seen(number: f64) -> Seen {
 }
 
 /// The numbers of one group, one per minute.
-fn batch(from_ms: i64, numbers: &[f64]) -> Batch {
+pub(super) fn batch(from_ms: i64, numbers: &[f64]) -> Batch {
     let series =
         vec![Series { group: Group::new(), seen: numbers.iter().copied().map(seen).collect() }];
     Batch { from_ms, minutes: numbers.len(), open_minutes: 0, uncounted: Vec::new(), series }

@@ -42,10 +42,13 @@ pub struct Watch<'a> {
     pub standing: Standing,
     /// Whether there is not enough past data to judge the last minute.
     pub is_young: bool,
-    /// Set if uncounted time kept the last minute from being judged for some group.
+    /// Set if uncounted time kept the last minute from being judged for some group. Of all that
+    /// the rule needs, this ends last.
     pub waits_for: Option<Uncounted>,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
+    /// Whether the minutes are from before the rule existed.
+    looks_back: bool,
     /// Before this time, the events do not go back far enough to fill the rule's time window.
     whole_from_ms: i64,
 }
@@ -69,6 +72,7 @@ impl<'a> Watch<'a> {
             waits_for: None,
             groups,
             awaits_first: false,
+            looks_back: false,
             whole_from_ms: i64::MIN,
         }
     }
@@ -76,7 +80,7 @@ impl<'a> Watch<'a> {
     /// Ignores the minutes before the first event, because nothing was missing then.
     #[must_use]
     pub fn from_first_event(self) -> Self {
-        Self { awaits_first: true, ..self }
+        Self { awaits_first: true, looks_back: true, ..self }
     }
 
     /// Judges the minutes. Those that end at `decided_ms` or before only provide the history.
@@ -87,8 +91,16 @@ impl<'a> Watch<'a> {
         decided_ms: i64,
         mut each: impl FnMut(&mut Standing, i64, &[(&Group, Finding)]),
     ) {
-        let Self { terms, standing, is_young, waits_for, groups, awaits_first, whole_from_ms } =
-            self;
+        let Self {
+            terms,
+            standing,
+            is_young,
+            waits_for,
+            groups,
+            awaits_first,
+            looks_back,
+            whole_from_ms,
+        } = self;
         let looks = terms.looks().len();
         let read: BTreeMap<&Group, &[Seen]> =
             batch.series.iter().map(|series| (&series.group, series.seen.as_slice())).collect();
@@ -104,19 +116,19 @@ impl<'a> Watch<'a> {
                 && terms.group_by.iter().all(|name| group.contains_key(name))
         };
         let is_of_rule = |group: &Group| terms.expression.is_some() || has_its_names(group);
-        let judge_lacking = |group: &Group, minute: usize, lacking: &[usize]| {
+        let lacking: Vec<Vec<usize>> = (0..batch.minutes)
+            .map(|minute| batch.uncounted_in(minute).map(|uncounted| uncounted.look).collect())
+            .collect();
+        let judge = |group: &Group, minute: usize| {
             let seen =
                 read.get(group).and_then(|seen| seen.get(minute * looks..(minute + 1) * looks));
             if is_of_rule(group) {
-                terms.judge_lacking(seen.unwrap_or(&nothing), lacking)
+                terms.judge_lacking(seen.unwrap_or(&nothing), &lacking[minute])
             } else {
                 Finding { verdict: Verdict::Well, ..Finding::default() }
             }
         };
-        let lacking: Vec<Vec<usize>> = (0..batch.minutes)
-            .map(|minute| batch.uncounted_in(minute).map(|uncounted| uncounted.look).collect())
-            .collect();
-        let judge = |group: &Group, minute: usize| judge_lacking(group, minute, &lacking[minute]);
+        let is_blind = |minute: usize| lacking[minute].iter().any(|look| terms.needs(*look));
         let start_of = |minute: usize| batch.from_ms + minute as i64 * MINUTE_MS;
         let closed = batch.minutes.saturating_sub(batch.open_minutes);
         if let Some(last) = closed.checked_sub(1) {
@@ -125,14 +137,10 @@ impl<'a> Watch<'a> {
                     .is_some_and(|seen| terms.has_history(seen))
             };
             *is_young = terms.history_ms() > 0 && !read.values().any(has_history);
-            let is_withheld = |group: &Group| {
-                judge(group, last).verdict == Verdict::NotJudged
-                    && judge_lacking(group, last, &[]).verdict != Verdict::NotJudged
-            };
-            let may_hide_groups = groups.is_empty() && lacking[last].contains(&0);
-            let longest = batch.uncounted_in(last).max_by_key(|uncounted| uncounted.ends.end);
-            *waits_for =
-                longest.filter(|_| may_hide_groups || groups.keys().any(is_withheld)).cloned();
+            let is_unjudged = |group: &Group| judge(group, last).verdict == Verdict::NotJudged;
+            let waits = is_blind(last) && (groups.is_empty() || groups.keys().any(is_unjudged));
+            let needed = batch.uncounted.iter().filter(|of| waits && terms.needs(of.look));
+            *waits_for = needed.max_by_key(|of| of.ends.end).cloned();
         }
         for minute in 0..closed {
             let end_ms = start_of(minute + 1);
@@ -156,7 +164,10 @@ impl<'a> Watch<'a> {
             let mut found: Vec<(&Group, Finding)> = Vec::with_capacity(groups.len());
             for (group, course) in groups.iter_mut() {
                 let finding = judge(group, minute);
-                course.pass(start_of(minute), finding.verdict);
+                // A new rule must not report yesterday's incident only because its end is not known.
+                let lapses =
+                    *looks_back && finding.verdict == Verdict::NotJudged && is_blind(minute);
+                course.pass(start_of(minute), if lapses { Verdict::Well } else { finding.verdict });
                 if !is_decided {
                     match course.decide(terms) {
                         Some(Transition::Began { since_ms }) => {

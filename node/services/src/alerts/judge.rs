@@ -390,12 +390,12 @@ async fn judge_range(
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 watch.pass(&found.batch, since_ms, |_, _, _| {});
                 if end_ms >= to_ms {
-                    if watch.is_young {
-                        watch.standing.unjudged =
-                            Some(insufficient_history(&run, &terms, young, to_ms, now_ms).await?);
-                    } else if let Some(uncounted) = &watch.waits_for {
+                    if let Some(uncounted) = &watch.waits_for {
                         let since_ms = young.map_or(now_ms, |young| young.since_ms);
                         watch.standing.unjudged = Some(not_counted(uncounted, since_ms));
+                    } else if watch.is_young {
+                        watch.standing.unjudged =
+                            Some(insufficient_history(&run, &terms, young, to_ms, now_ms).await?);
                     }
                     return Ok::<_, Problem>(watch.standing);
                 }

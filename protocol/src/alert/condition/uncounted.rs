@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::{Comparison, Condition, Finding, Look, Seen, Verdict, unusual};
 use crate::alert::Terms;
+use crate::query::request::Aggregate;
 
 /// The minutes for which one of a rule's time ranges may lack events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +25,20 @@ impl Look {
 }
 
 impl Terms {
+    /// Whether the rule may have to wait while the time range at this position lacks events. The
+    /// others only improve a verdict, or show that there were events.
+    pub(in crate::alert) fn needs(&self, look: usize) -> bool {
+        match self.condition {
+            // The last of the earlier periods is the most recent one.
+            Condition::Change { against, .. } => {
+                let periods = against.usual().len();
+                look < 2 || (periods > 0 && (3 * periods - 1..=3 * periods).contains(&look))
+            }
+            Condition::Unusual { .. } => unusual::PRESENT.contains(&look),
+            _ => look <= usize::from(self.per.is_some()),
+        }
+    }
+
     /// Like [`Self::judge`], where the time ranges at the positions in `lacking` may lack events.
     pub(in crate::alert) fn judge_lacking(&self, seen: &[Seen], lacking: &[usize]) -> Finding {
         if lacking.is_empty() {
@@ -44,12 +59,17 @@ impl Terms {
             Condition::Given => None,
             Condition::Absent => Some(Verdict::Well),
             _ if self.expression.is_some() || self.query.formula.is_some() => None,
-            // A mean or a percentile of fewer events is not biased, and to wait would hide faults.
-            Condition::Compare { .. } if !self.is_total => return self.judge(seen),
-            Condition::Compare { is: Comparison::Above | Comparison::AtLeast, .. } => {
-                Some(Verdict::Holds)
+            Condition::Compare { is, .. } => {
+                let is_too_low = match self.query.aggregates.first() {
+                    Some(Aggregate::Min) => false,
+                    Some(Aggregate::Max) => true,
+                    _ if self.is_total => true,
+                    // A mean or a percentile errs in no direction, and to wait would hide faults.
+                    _ => return self.judge(seen),
+                };
+                let is_above = matches!(is, Comparison::Above | Comparison::AtLeast);
+                Some(if is_above == is_too_low { Verdict::Holds } else { Verdict::Well })
             }
-            Condition::Compare { .. } => Some(Verdict::Well),
         };
         let found = self.judge(seen);
         let is_certain = Some(found.verdict) == certain && found.value.is_some();
@@ -62,9 +82,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::alert::Part;
-    use crate::alert::tests::{looked, seen, terms};
-    use crate::time::{DAY_MS, HOUR_MS};
+    use crate::alert::tests::{batch, looked, seen, terms};
+    use crate::alert::{Batch, Part, Standing, Watch};
+    use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
     const NOW_MS: i64 = 100 * DAY_MS;
 
@@ -97,8 +117,49 @@ mod tests {
         check(&grouped, "< 100", &[5.0, 0.0], 1, Holds);
         check(&grouped, "< 100", &[0.0, 0.0], 0, NotJudged);
         check(&json!({"metric": "a", "agg": "p95"}), "< 100", &[50.0], 0, Holds);
+        check(&json!({"metric": "a", "agg": "max"}), "< 100", &[50.0], 0, NotJudged);
+        check(&json!({"metric": "a", "agg": "min"}), "< 100", &[50.0], 0, Holds);
+        check(&json!({"metric": "a", "agg": "min"}), "> 10", &[50.0], 0, NotJudged);
         check(&json!({"formula": "a - b"}), "> 100", &[500.0], 0, NotJudged);
         check(&json!({"promql": "sum(a)"}), "> 100", &[500.0], 0, NotJudged);
+    }
+
+    /// Adds what a rule does not know if its metric has not counted these times.
+    fn missing(terms: &Terms, times: &Range<i64>, batch: Batch) -> Batch {
+        let one = |(look, of): (usize, &Look)| Uncounted {
+            metric: "a".to_owned(),
+            look,
+            ends: of.ends_that_read(times),
+        };
+        Batch { uncounted: terms.looks().iter().enumerate().map(one).collect(), ..batch }
+    }
+
+    #[test]
+    fn a_rule_waits_only_for_the_ranges_that_it_needs() {
+        for (rule, hours) in [
+            (json!({"query": {"metric": "a", "over": "2h", "group_by": "source"}}), 2),
+            (json!({"when": "dropped > 20% hour"}), 26),
+            (json!({"when": "dropped > 20% day"}), 9 * 24),
+            (json!({"when": "dropped > 20% week"}), 14 * 24),
+            (json!({"when": "unusual"}), 1),
+        ] {
+            let terms = terms(rule);
+            let mut watch = Watch::resume(&terms, Standing::new("t/r"));
+            let empty = Batch { from_ms: NOW_MS, minutes: 1, ..Batch::default() };
+            watch.pass(&missing(&terms, &(i64::MIN..NOW_MS), empty), 0, |_, _, _| {});
+            assert_eq!(watch.waits_for.map(|of| of.ends.end), Some(NOW_MS + hours * HOUR_MS));
+        }
+    }
+
+    #[test]
+    fn an_incident_stays_open_in_uncounted_time_unless_it_was_found_in_the_past() {
+        let terms = terms(json!({}));
+        let minutes = missing(&terms, &(MINUTE_MS..DAY_MS), batch(0, &[50.0, 0.0, 0.0]));
+        let live = Watch::resume(&terms, Standing::new("t/r"));
+        for (mut watch, is_open) in [(live.clone().from_first_event(), false), (live, true)] {
+            watch.pass(&minutes, 0, |_, _, _| {});
+            assert_eq!(watch.standing.open.is_some(), is_open);
+        }
     }
 
     /// The verdict on steady traffic of which a tenth was counted in `missed`, and which really

@@ -14,6 +14,8 @@
 //! root before it is compared (`steady`). The result has a standard deviation of about 1 whatever
 //! the count, so one limit works for small and large numbers.
 
+use std::ops::Range;
+
 use jiff::Timestamp;
 
 use super::{Condition, Finding, Look, Part, Seen, Verdict};
@@ -51,6 +53,8 @@ const SILENT: f64 = 4.0 * 13.8;
 const EACH: usize = 7;
 /// Number of time ranges read for the present: two buckets, the hour, and the growth periods.
 const OWN: usize = 3 + LEADS_MS.len();
+/// The positions of the two buckets and the hour.
+pub(super) const PRESENT: Range<usize> = 0..3;
 
 /// How a number compares with what is usual.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -156,14 +160,14 @@ pub(in crate::alert) fn looks() -> Vec<Look> {
 /// The positions in [`looks`] to leave out if those in `lacking` may lack events. An earlier period
 /// is left out by its first position, also if the growth since then is not known.
 pub(super) fn unusable(lacking: &[usize]) -> Vec<usize> {
-    let lacks = |looks: std::ops::Range<usize>| lacking.iter().any(|look| looks.contains(look));
+    let lacks = |looks: Range<usize>| lacking.iter().any(|look| looks.contains(look));
     let periods = (0..WEEKS_MS.len() + DAYS_MS.len()).filter_map(|period| {
         let first = OWN + period * EACH;
         let leads = if period < WEEKS_MS.len() { 4..6 } else { 3..5 };
         // The last range only shows whether there were events.
         (lacks(leads) || lacks(first..first + EACH - 1)).then_some(first)
     });
-    periods.chain(lacks(0..3).then_some(0)).collect()
+    periods.chain(lacks(PRESENT).then_some(0)).collect()
 }
 
 /// Computes the deviation from the data for each range in [`looks`]. `None` if there is not enough

@@ -31,7 +31,7 @@ pub struct Instants {
 /// data.
 pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Instants, Problem> {
     let (plan, grid) = (planned(text.to_owned()).await?, Grid { times_ms, step_ms: None });
-    let reads = reads(&plan, &grid)?;
+    let reads = reads(&plan)?;
     let (outcome, notes) = evaluated(run, plan, grid).await?;
     let series = match outcome {
         Outcome::Value(Value::Vector(series)) => {
@@ -49,16 +49,17 @@ pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Inst
     Ok(Instants { series, warnings: notes.warnings, reads })
 }
 
-fn reads(plan: &Plan, grid: &Grid) -> Result<Vec<(String, Look)>, Problem> {
+/// Finds the time ranges for the time 0, so that they are the same in every round.
+fn reads(plan: &Plan) -> Result<Vec<(String, Look)>, Problem> {
     let Root::Node(node) = &plan.root else { return Ok(Vec::new()) };
     let of_leaf = |(leaf, inner): (&Leaf, Grid)| {
         let windows = windows(leaf, &inner, i64::MAX);
         // The points of a subquery are multiples of its step, so its reach varies by up to a step.
         let step_ms = inner.step_ms.unwrap_or(0);
-        let from_ms = grid.times_ms.first()? - (*windows.first()?)?.from_ms + step_ms;
-        let to_ms = grid.times_ms.last()? - (*windows.last()?)?.to_ms - step_ms;
+        let from_ms = step_ms - (*windows.first()?)?.from_ms;
+        let to_ms = -step_ms - (*windows.last()?)?.to_ms;
         Some((leaf.metric.clone()?, Look { of: Part::Metric, from_ms, to_ms }))
     };
-    let grids = leaf_grids(node, grid, plan.leaves.len())?;
+    let grids = leaf_grids(node, &Grid { times_ms: vec![0], step_ms: None }, plan.leaves.len())?;
     Ok(plan.leaves.iter().zip(grids).filter_map(of_leaf).collect())
 }
