@@ -30,6 +30,8 @@ const MOVE_TIME_MAX: Duration = Duration::from_secs(90);
 const WHOLE_WITHIN: Duration = Duration::from_secs(90);
 /// Within this time, an audit must have started on all nodes.
 const AUDIT_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long an audit may run. It reads the objects of the store one by one, which can take minutes.
+const AUDITED_WITHIN: Duration = Duration::from_secs(600);
 /// Interval at which the simulated operator checks a condition.
 const OPERATOR_LOOK: Duration = Duration::from_millis(100);
 /// How long a node whose disk was rolled back runs before the others return.
@@ -348,7 +350,7 @@ async fn mended(fleet: &Fleet) -> Result<()> {
         if !matches!(begun, HttpOutcome::Answered(_)) {
             return Err(format!("an audit was asked for: {begun:?}"));
         }
-        let mut patience = Patience::new(WHOLE_WITHIN);
+        let mut patience = Patience::new(AUDITED_WITHIN);
         loop {
             let audit = fleet
                 .http
