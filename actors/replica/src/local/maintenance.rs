@@ -155,7 +155,6 @@ impl Maintenance {
             }
         }
         let stats = self.wal.stats();
-        self.pace.note(stats.written_bytes);
         let pins = self.wal.pinned_by();
         let has_room = self.has_room(SAVE_FREE_BYTES_MIN);
         let usage_of = |shard: &Arc<Shard>| {
@@ -183,6 +182,7 @@ impl Maintenance {
                 shard.parts.replica.trigger_snapshot();
             }
         }
+        self.pace.note(stats.written_bytes, self.scheduler.is_urgent(stats.held_bytes));
         let is_full = self.log_space.is_full();
         if std::mem::replace(&mut self.log_is_full, is_full) != is_full {
             let (disk_bytes, held_bytes) = (stats.disk_bytes, stats.held_bytes);

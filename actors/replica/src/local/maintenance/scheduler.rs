@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
 
-/// Maximum number of snapshots written at the same time. More would only compete for the disk.
+/// Number of snapshots written at the same time. More would compete with the log for the disk.
 const SNAPSHOTS_AT_ONCE: usize = 2;
+/// While the log grows from 1.25 to 1.5 times its limit, that number rises to this one. More
+/// snapshots only slow appends down, whereas a full log stops them.
+const SNAPSHOTS_AT_ONCE_MAX: usize = 6;
 /// A requested snapshot that has not been written after this time is requested again.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A shard writes a snapshot when it holds more than the log's limit divided by this number. So
@@ -48,11 +51,13 @@ impl CheckPace {
         self.interval
     }
 
-    /// Records a check. `written_bytes` is all that was written to the log so far.
-    pub fn note(&mut self, written_bytes: u64) {
+    /// Records a check. `written_bytes` is all that was written to the log so far. `is_urgent`
+    /// is [`SnapshotScheduler::is_urgent`]: a full log does not grow, but needs checks the most.
+    pub fn note(&mut self, written_bytes: u64, is_urgent: bool) {
         let is_fast = written_bytes.saturating_sub(self.written_bytes) > CHECK_GROWTH_BYTES_MAX;
         let interval = if is_fast { self.interval / 2 } else { self.interval * 2 };
-        self.interval = interval.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        let longest = if is_urgent { CHECK_INTERVAL_MIN } else { CHECK_INTERVAL_MAX };
+        self.interval = interval.clamp(CHECK_INTERVAL_MIN, longest);
         self.written_bytes = written_bytes;
     }
 }
@@ -90,6 +95,18 @@ pub struct SnapshotScheduler {
 impl SnapshotScheduler {
     pub fn new(log_bytes_max: u64) -> Self {
         Self { log_bytes_max, requested: BTreeMap::new(), unsaved: BTreeMap::new() }
+    }
+
+    /// Whether the log is over its limit and snapshots are under way, so that the next ones should
+    /// begin as soon as these end.
+    pub fn is_urgent(&self, held_bytes: u64) -> bool {
+        held_bytes > self.log_bytes_max && !self.requested.is_empty()
+    }
+
+    fn at_once(&self, held_bytes: u64) -> usize {
+        let sixteenths = held_bytes / (self.log_bytes_max / 16).max(1);
+        let more = sixteenths.saturating_sub(20) as usize;
+        SNAPSHOTS_AT_ONCE.saturating_add(more).min(SNAPSHOTS_AT_ONCE_MAX)
     }
 
     /// Returns the shards that should write a snapshot now. `held_bytes` is the part of the log
@@ -133,7 +150,7 @@ impl SnapshotScheduler {
         // Log files are deleted oldest first. So shards that need the oldest file go first, and
         // among them those with the most unsaved log data.
         wanted.sort_by_key(|h| (!h.pins_oldest, u64::MAX - h.live_bytes, h.shard));
-        wanted.truncate(SNAPSHOTS_AT_ONCE.saturating_sub(self.requested.len()));
+        wanted.truncate(self.at_once(held_bytes).saturating_sub(self.requested.len()));
         for usage in &wanted {
             self.requested.insert(usage.shard, (now, usage.snapshot_index));
         }
@@ -181,7 +198,7 @@ mod tests {
             while time < at(10) {
                 time += pace.interval();
                 written_bytes += bytes_per_ms * pace.interval().as_millis() as u64;
-                pace.note(written_bytes);
+                pace.note(written_bytes, false);
                 checks += 1;
             }
             checks
@@ -190,6 +207,27 @@ mod tests {
         assert!((120..=140).contains(&checks_in_ten_seconds(130_000)));
         assert!((380..=400).contains(&checks_in_ten_seconds(10_000_000)));
         assert!(checks_in_ten_seconds(0) <= 53);
+    }
+
+    #[test]
+    fn a_full_log_is_checked_often_while_snapshots_can_help() {
+        let (mut scheduler, mut pace) = (SnapshotScheduler::new(MAX), CheckPace::default());
+        let mut interval = |usages: &[LogUsage]| {
+            for _ in 0..5 {
+                scheduler.plan(at(0), 2 * MAX, usages);
+                pace.note(0, scheduler.is_urgent(2 * MAX));
+            }
+            pace.interval()
+        };
+        assert_eq!(interval(&[usage(0, MAX, true)]), CHECK_INTERVAL_MIN);
+        assert_eq!(interval(&[]), CHECK_INTERVAL_MAX);
+    }
+
+    #[test]
+    fn the_fuller_the_log_the_more_snapshots_are_written_at_once() {
+        let usages: Vec<_> = (0..16).map(|shard| usage(shard, MAX / 16, true)).collect();
+        let started = |held| SnapshotScheduler::new(MAX).plan(at(0), held, &usages).len();
+        assert_eq!([MAX * 10 / 8, MAX * 11 / 8, 9 * MAX].map(started), [2, 4, 6]);
     }
 
     #[test]
