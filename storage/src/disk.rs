@@ -25,6 +25,9 @@ pub use sim::{OpCounts, PowerCut, SimDisk, Unsynced};
 /// read in place and need it.
 pub const READ_ALIGN: usize = 16;
 
+/// Alignment in memory and file that the kernel demands for direct I/O, in bytes.
+pub const DIRECT_ALIGN: usize = 4 << 10;
+
 /// Size in bytes above which [`Disk::read`] memory-maps a file. Smaller files are copied, because
 /// the copy costs less than the page faults would.
 pub(crate) const MAPPED_BYTES_ABOVE: u64 = 1 << 20;
@@ -119,7 +122,8 @@ pub trait DiskFile: Send {
     /// If this fails, some of the bytes may be in the file. The next call writes over them.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Like [`Self::append`], for bytes that are not expected to be read soon. If they are many,
-    /// they bypass the page cache, which halves the CPU that they and their sync take.
+    /// they bypass the page cache, which halves the CPU that they and their sync take. They are
+    /// not even copied if their address and their offset in the file agree modulo [`DIRECT_ALIGN`].
     fn append_cold(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.append(bytes)
     }

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 
 use super::{
-    Disk, DiskFile, MAPPED_BYTES_ABOVE, PARTS_MAPPED_BYTES_ABOVE, READ_ALIGN, ReadAt, Space,
-    parts_within,
+    DIRECT_ALIGN, Disk, DiskFile, MAPPED_BYTES_ABOVE, PARTS_MAPPED_BYTES_ABOVE, READ_ALIGN, ReadAt,
+    Space, parts_within,
 };
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,10 +24,8 @@ pub struct RealDisk;
 /// A buffer of zeroes, written with one system call.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Size of one write that bypasses the page cache (direct I/O), and the alignment in memory and
-/// file that the kernel demands for it. In bytes.
+/// Size of a buffer for writes that bypass the page cache (direct I/O), in bytes.
 const DIRECT_BYTES: usize = 1 << 20;
-const DIRECT_ALIGN: usize = 4 << 10;
 /// Minimum size of a direct write, in bytes. It waits for the disk, and for fewer bytes that costs
 /// as much as their pages in the cache.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
@@ -299,7 +297,10 @@ impl DiskFile for RealFile {
         match bytes.split_at_checked(cached as usize) {
             Some((head, rest)) if rest.len() >= DIRECT_BYTES_MIN => self
                 .append(head)
-                .and_then(|()| self.append_direct(&mut std::iter::once(rest)))
+                .and_then(|()| match rest.as_ptr().addr() % DIRECT_ALIGN {
+                    0 => self.append_aligned(rest),
+                    _ => self.append_direct(&mut std::iter::once(rest)),
+                })
                 .inspect_err(|_| self.end = begin),
             _ => self.append(bytes),
         }

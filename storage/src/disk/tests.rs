@@ -76,6 +76,23 @@ fn cold_appends_of_any_size_follow_each_other_also_over_zeroes_and_after_a_renam
 }
 
 #[test]
+fn cold_appends_that_need_no_copy_follow_each_other() {
+    each(|disk, dir| {
+        let mut content = rkyv::util::AlignedVec::<{ super::DIRECT_ALIGN }>::new();
+        (0..4 << 20).for_each(|at| content.push((at % 251) as u8));
+        let (path, mut rest) = (dir.join("a"), &content[..]);
+        let mut file = disk.create(&path).unwrap();
+        for bytes in [1 << 19, 48, 300_000, (2 << 20) + 16] {
+            file.append_cold(rest.split_off(..bytes).unwrap()).unwrap();
+        }
+        file.write_ahead(70_000).unwrap();
+        file.append_cold(rest).unwrap();
+        file.sync().unwrap();
+        assert!(disk.read(&path).unwrap() == content[..]);
+    });
+}
+
+#[test]
 fn preallocated_zeroes_are_overwritten_and_truncated() {
     each(|disk, dir| {
         let path = dir.join("a");

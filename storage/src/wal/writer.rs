@@ -16,7 +16,7 @@ use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
 use super::{MARK_AFTER_IDLE, WalOptions};
 use crate::clock::Clock;
-use crate::disk::Disk;
+use crate::disk::{DIRECT_ALIGN, Disk};
 use crate::{StorageError, fail_point};
 
 /// Minimum free disk space for writing a sync mark, in bytes. No caller waits for a mark, so it can
@@ -25,6 +25,8 @@ const MARK_FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// A batch counts as small if at least this many such batches fit into the zeroes written ahead.
 const AHEAD_BATCHES_MIN: usize = 8;
+/// After a large batch, zeroes are written ahead again once this many small ones have followed.
+const SMALL_BATCHES_MIN: usize = 8;
 /// Minimum free disk space for writing zeroes ahead, in bytes. Writing ahead is only an
 /// optimisation.
 const AHEAD_FREE_BYTES_MIN: u64 = 64 << 20;
@@ -59,7 +61,11 @@ pub struct WalWriter {
     ahead: u32,
     /// Offset of the first record after the checkpoint of the open segment.
     start: u32,
+    /// The records that are not written yet, after `padding` bytes; see [`Self::align_buffer`].
     buffer: Vec<u8>,
+    padding: usize,
+    /// Number of small batches since the last large one.
+    small_batches: usize,
     /// Whether the last record is a checkpoint.
     is_marked: bool,
     /// Whether a segment may have become unnecessary.
@@ -105,6 +111,8 @@ impl WalWriter {
             ahead: end,
             start: end,
             buffer: Vec::new(),
+            padding: 0,
+            small_batches: SMALL_BATCHES_MIN,
             is_marked: true,
             may_remove: true,
             has_failed: false,
@@ -279,6 +287,9 @@ impl WalWriter {
         {
             self.roll()?;
         }
+        if self.buffer.is_empty() {
+            self.align_buffer();
+        }
         let place = Place { segment: self.number, offset: self.end };
         format::encode(
             &mut self.buffer,
@@ -291,6 +302,13 @@ impl WalWriter {
         self.is_marked = false;
         written.bytes += u64::from(len);
         Ok(place)
+    }
+
+    /// Pads the empty buffer so that its pages are those of the file, and the disk can take them
+    /// without a copy. If the buffer then moves because it grows, that one batch is copied.
+    fn align_buffer(&mut self) {
+        self.padding = (self.end as usize).wrapping_sub(self.buffer.as_ptr().addr()) % DIRECT_ALIGN;
+        self.buffer.resize(self.padding, 0);
     }
 
     /// Completes and syncs the segment, and starts the next one.
@@ -327,17 +345,21 @@ impl WalWriter {
             // The buffer has all that is not synced yet, so a repeated attempt relies on nothing
             // that the failed one left in the page cache.
             let (is_read_back, file) = (self.is_read_back(), &mut self.open.file);
+            let records = &self.buffer[self.padding..];
             let append = || match is_read_back {
-                true => file.append(&self.buffer),
-                false => file.append_cold(&self.buffer),
+                true => file.append(records),
+                false => file.append_cold(records),
             };
             self.room.retry(append).map_err(|e| {
                 StorageError::io("append to", segment::path(&self.dir, self.number), e)
             })?;
             self.open.len = self.end;
-            let is_small = self.buffer.len() <= self.options.ahead_bytes / AHEAD_BATCHES_MIN;
+            let is_small = records.len() <= self.options.ahead_bytes / AHEAD_BATCHES_MIN;
             self.buffer.clear();
-            if is_small && self.end > self.ahead {
+            self.padding = 0;
+            // Zeroes between large batches would only be written twice.
+            self.small_batches = if is_small { self.small_batches.saturating_add(1) } else { 0 };
+            if self.small_batches >= SMALL_BATCHES_MIN && self.end > self.ahead {
                 self.write_ahead();
             }
         }

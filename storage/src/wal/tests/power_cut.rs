@@ -247,6 +247,19 @@ fn preallocated_zeroes_are_no_damage_and_are_truncated_when_a_segment_closes() {
 }
 
 #[test]
+fn after_a_large_batch_only_a_series_of_small_ones_preallocates() {
+    let disk = SimDisk::new();
+    let mut opened =
+        try_open_with(&disk, WalOptions { segment_bytes: 1 << 20, ..ahead() }).unwrap();
+    opened.append_now(1, entries(1, 1, 1_000)).unwrap();
+    let preallocates = |small: &u64| {
+        opened.append_now(1, entries(small + 1, small + 1, 100)).unwrap();
+        disk.files()[&segments(&disk)[0]].ends_with(&[0; 1_000])
+    };
+    assert_eq!((1..20).find(preallocates), Some(8));
+}
+
+#[test]
 fn a_disk_without_space_for_preallocation_still_accepts_entries() {
     let disk = SimDisk::new();
     let mut opened = try_open_with(&disk, ahead()).unwrap();
