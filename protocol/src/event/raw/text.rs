@@ -23,10 +23,9 @@ impl<'a> RawText<'a> {
     #[inline]
     pub(super) fn put(out: &mut Vec<u8>, text: Option<&str>) {
         let Some(text) = text.map(str::as_bytes) else { return out.push(NONE) };
-        if let Some(halves) = uuid_of(text) {
-            out.reserve(17);
+        if let Some(uuid) = uuid_of(text) {
             out.push(UUID);
-            return halves.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+            return out.extend_from_slice(&uuid);
         }
         if text.len() < usize::from(LONG - SHORT) {
             out.push(text.len() as u8 + SHORT);
@@ -108,37 +107,32 @@ pub(super) fn take_length(rest: &mut &[u8]) -> Option<usize> {
     None
 }
 
-/// Parses a UUID into its two halves. `None` unless the text is in canonical form, because it must
+/// Parses a UUID into its bytes. `None` unless the text is in canonical form, because it must
 /// be possible to restore it exactly.
 #[inline]
-fn uuid_of(text: &[u8]) -> Option<[u64; 2]> {
+fn uuid_of(text: &[u8]) -> Option<[u8; 16]> {
     let text: &[u8; 36] = text.try_into().ok()?;
     if (text[8] ^ b'-') | (text[13] ^ b'-') | (text[18] ^ b'-') | (text[23] ^ b'-') != 0 {
         return None;
     }
-    let four = |at: usize| {
-        u64::from(u32::from_be_bytes([text[at], text[at + 1], text[at + 2], text[at + 3]]))
-    };
-    let word =
-        |first: usize, second: usize| hex_word(four(first) << 32 | four(second)).map(u64::from);
-    Some([word(0, 4)? << 32 | word(9, 14)?, word(19, 24)? << 32 | word(28, 32)?])
-}
-
-/// Parses eight lower-case hexadecimal digits at once.
-#[inline]
-fn hex_word(word: u64) -> Option<u32> {
-    const ONES: u64 = 0x0101_0101_0101_0101;
-    // Letters are from 0x61 on, digits below 0x40.
-    let letters = (word >> 6) & ONES;
-    let values = (word & (0x0f * ONES)) + 9 * letters;
-    let is_over = |least: u64| ((values + (0x80 - least) * ONES) >> 7) & ONES;
-    let spelled = values + 0x30 * ONES + 0x27 * letters;
-    if spelled != word || is_over(10) != letters || is_over(16) != 0 {
-        return None;
+    let mut digits = [0; 32];
+    digits[..8].copy_from_slice(&text[..8]);
+    digits[8..12].copy_from_slice(&text[9..13]);
+    digits[12..16].copy_from_slice(&text[14..18]);
+    digits[16..20].copy_from_slice(&text[19..23]);
+    digits[20..].copy_from_slice(&text[24..]);
+    // Nothing below branches on a digit, so the compiler uses vector instructions.
+    let mut is_invalid = false;
+    for digit in &mut digits {
+        let (number, letter) = (digit.wrapping_sub(b'0'), digit.wrapping_sub(b'a'));
+        is_invalid |= (number > 9) & (letter > 5);
+        *digit = number.min(letter.wrapping_add(10));
     }
-    let pairs = (values | values >> 4) & 0x00ff_00ff_00ff_00ff;
-    let fours = (pairs | pairs >> 8) & 0x0000_ffff_0000_ffff;
-    Some((fours | fours >> 16) as u32)
+    let byte = |at: usize| {
+        let pair = u16::from_le_bytes([digits[2 * at], digits[2 * at + 1]]);
+        (pair << 4 | pair >> 8) as u8
+    };
+    (!is_invalid).then(|| std::array::from_fn(byte))
 }
 
 fn spelled(uuid: &[u8; 16]) -> String {
@@ -159,17 +153,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_decoded_only_from_hexadecimal_digits() {
-        for byte in 0..=u8::MAX {
-            for place in 0..8 {
-                let mut digits = *b"0123cdef";
-                digits[place] = byte;
-                let expected = matches!(byte, b'0'..=b'9' | b'a'..=b'f').then(|| {
-                    u32::from_str_radix(std::str::from_utf8(&digits).expect("ASCII"), 16)
-                        .expect("digits")
-                });
-                assert_eq!(hex_word(u64::from_be_bytes(digits)), expected, "{byte:#x} at {place}");
-            }
+    fn only_a_uuid_in_its_usual_spelling_is_parsed() {
+        for (byte, place) in (0..=u8::MAX).flat_map(|byte| (0..36).map(move |at| (byte, at))) {
+            let mut text = *b"6f9a51c2-0d3e-4b7a-9c11-0123456789ab";
+            let is_usual = match std::mem::replace(&mut text[place], byte) {
+                b'-' => byte == b'-',
+                _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+            };
+            let again = uuid_of(&text).map(|uuid| spelled(&uuid).into_bytes());
+            assert_eq!(again, is_usual.then(|| text.to_vec()), "{byte:#x} at {place}");
         }
     }
 
