@@ -8,6 +8,7 @@ pub mod recount;
 
 #[cfg(test)]
 mod tests;
+mod times;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use columns::ShardColumns;
 use people::People;
 pub use people::{AtHand, Known};
 use rkyv::util::AlignedVec;
+pub use times::AcceptedTimes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::cardinality::OTHER;
@@ -23,7 +25,7 @@ use crate::definition::{CompiledDefinition, DefinitionSet, FieldRef};
 use crate::event::batch::{NO_IDENTITY, NO_VALUE};
 use crate::event::parse::{PropertyReader, bounded, field_text};
 use crate::event::visitor::Visitor;
-use crate::event::{Event, RejectCode, Rejection};
+use crate::event::{Event, Rejection};
 use crate::hash::{IdentityKeys, ShardId, event_hash, key_hash, shard_of_event, shifted};
 use crate::hot::HotEvents;
 use crate::key::{KeyView, MetricKind, begin_key, encode_key, end_key};
@@ -31,20 +33,6 @@ use crate::limits::{DERIVED_BYTES_MAX, PART_BYTES_MAX, RAW_REQUEST_BYTES_MAX};
 use crate::profile::Profile;
 use crate::sampling::Sampling;
 use crate::tenant::Tenant;
-use crate::time::{DAY_MS, HOUR_MS, rfc3339};
-
-/// The range of accepted event times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AcceptedTimes {
-    /// Clock of the receiving node in UTC milliseconds. Also the time of events that have none.
-    pub now_ms: i64,
-    /// How far in the future an event may be.
-    pub future_tolerance_ms: i64,
-    /// How long daily windows are kept; `None` for ever.
-    pub retention_day_ms: Option<i64>,
-    /// How long event ids are remembered.
-    pub dedup_horizon_ms: i64,
-}
 
 /// How to create ids for events without one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -342,16 +330,15 @@ impl BatchEncoder {
             columns.follow(event, &self.identities);
         }
         if self.keeps_raw {
-            let joined = (!self.joined.is_empty()).then(|| Event {
-                properties: Some(&self.joined),
-                has_extra_fields: false,
-                ..event.clone()
-            });
-            self.raw_bytes += columns.keep(
-                joined.as_ref().unwrap_or(event),
-                self.visitor.as_deref(),
-                self.raw_bytes < RAW_REQUEST_BYTES_MAX,
-            );
+            let (visitor, has_room) =
+                (self.visitor.as_deref(), self.raw_bytes < RAW_REQUEST_BYTES_MAX);
+            self.raw_bytes += if self.joined.is_empty() {
+                columns.keep(event, visitor, has_room)
+            } else {
+                let properties = Some(self.joined.as_str());
+                let joined = Event { properties, has_extra_fields: false, ..event.clone() };
+                columns.keep(&joined, visitor, has_room)
+            };
         }
         if !self.derived.is_empty() {
             let of_event = columns.bytes();
@@ -574,54 +561,5 @@ fn column_value(value: Option<f64>) -> f64 {
         Some(0.0) => 0.0,
         Some(value) => value,
         None => NO_VALUE,
-    }
-}
-
-impl AcceptedTimes {
-    /// Returns the event's time in UTC milliseconds, or rejects it.
-    fn admit(&self, timestamp_ms: Option<i64>) -> Result<i64, Rejection> {
-        let Some(time_ms) = timestamp_ms else { return Ok(self.now_ms) };
-        if time_ms > self.now_ms.saturating_add(self.future_tolerance_ms) {
-            return Err(self.future(time_ms));
-        }
-        match self.retention_day_ms {
-            Some(kept_ms) if time_ms < self.now_ms.saturating_sub(kept_ms) => {
-                Err(self.expired(time_ms, kept_ms))
-            }
-            _ => Ok(time_ms),
-        }
-    }
-
-    #[cold]
-    fn future(&self, time_ms: i64) -> Rejection {
-        let (time, now) = (rfc3339(time_ms), rfc3339(self.now_ms));
-        // Offsets from UTC are at most 14 hours.
-        let why = if time_ms - self.now_ms <= 14 * HOUR_MS {
-            ": is it local time that says it is UTC, or a wrong clock?"
-        } else {
-            ""
-        };
-        let detail = format!(
-            "{time} is more than {} s ahead of this node's clock ({now}){why}",
-            self.future_tolerance_ms / 1_000
-        );
-        Rejection::new(RejectCode::Future, Some("timestamp"), detail)
-    }
-
-    #[cold]
-    fn expired(&self, time_ms: i64, kept_ms: i64) -> Rejection {
-        let days = kept_ms as f64 / DAY_MS as f64;
-        // Product events from 1970 are unlikely.
-        let what = if (0..365 * DAY_MS).contains(&time_ms) {
-            "is it a number in another unit than epoch milliseconds or seconds? Else "
-        } else {
-            ""
-        };
-        let detail = format!(
-            "{} is older than the {days:.0} days that are kept: {what}raise `retention.day` to \
-             count it",
-            rfc3339(time_ms)
-        );
-        Rejection::new(RejectCode::Expired, Some("timestamp"), detail)
     }
 }

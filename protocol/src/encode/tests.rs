@@ -4,12 +4,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::definition::MetricDefinition;
+use crate::event::RejectCode;
 use crate::event::batch::{ArchivedShardBatch, check};
 use crate::event::parse::parse_event;
 use crate::event::visitor::Visitor;
 use crate::hash::{DEFAULT_TENANT, shard_of};
 use crate::key::KeyView;
 use crate::limits::DIMENSION_BYTES_MAX;
+use crate::time::{DAY_MS, HOUR_MS};
 use crate::weight::WEIGHT_ONE;
 
 mod definitions;
