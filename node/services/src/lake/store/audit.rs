@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures::StreamExt;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
@@ -24,11 +25,40 @@ use crate::lake::{History, look};
 /// windows, and as many again of raw events. For older files it only checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
+/// Number of files that an audit reads at once. The store's client makes four downloads at a time,
+/// so a query still gets one without waiting.
+const READS_AT_ONCE: usize = 3;
+
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
                     the store. Restore the file from a copy of the bucket or an older version of \
                     the object: files are never changed once they are written.";
 const PUT_BACK: &str = "The file was put back from this node's cache, so nothing is lost. Check \
                         who may delete or change objects in the store, such as a lifecycle rule.";
+
+/// Decides which files an audit reads. Each field has one value for windows and one for raw events,
+/// which are far larger and must not crowd them out.
+#[derive(Default)]
+struct ReadBudget {
+    bytes: [u64; 2],
+    /// End of the newest file for which the budget did not suffice, UTC milliseconds.
+    read_from_ms: [Option<i64>; 2],
+}
+
+impl ReadBudget {
+    /// Whether to read a file. Call it for the newest first. One that is not in the store's listing
+    /// is always read, because it may have been uploaded since.
+    fn admits(&mut self, file: &HistoryFile, period: &Range<i64>, is_listed: bool) -> bool {
+        let kind = usize::from(file.is_raw());
+        let (bytes, read_from_ms) = (&mut self.bytes[kind], &mut self.read_from_ms[kind]);
+        let is_within = file.from_ms < period.end && file.to_ms > period.start;
+        if is_within && *bytes + file.bytes > READ_BYTES_MAX {
+            read_from_ms.get_or_insert(file.to_ms);
+        }
+        let is_read = (is_within && read_from_ms.is_none()) || !is_listed;
+        *bytes += if is_read { file.bytes } else { 0 };
+        is_read
+    }
+}
 
 impl History {
     /// Reads a file that only the store has, for a backup. It is not added to the local cache. The
@@ -114,26 +144,36 @@ impl History {
         stored.sort_unstable_by_key(|kept| std::cmp::Reverse(kept.file.to_ms));
         let (mut files, mut events, mut expected) = (0, 0, 0);
         let (mut differences, mut silence) = (Differences::default(), None);
-        // For windows, and for raw events, which are far larger and must not crowd them out.
-        let (mut bytes, mut read_from_ms) = ([0u64; 2], [i64::MIN; 2]);
-        for kept in &stored {
+        let mut budget = ReadBudget::default();
+        let mut checks = futures::stream::iter(0..stored.len())
+            .map(|at| {
+                let file = &stored[at].file;
+                let is_read = budget.admits(file, period, listed.contains(&file.name));
+                async move { (file, if is_read { store.check(file).await } else { Ok(Ok(())) }) }
+            })
+            .buffered(READS_AT_ONCE);
+        // Repairs come afterwards, because reads under way would not be polled meanwhile.
+        let mut checked = Vec::with_capacity(stored.len());
+        while let Some((file, found)) = checks.next().await {
             if should_stop.load(Ordering::Relaxed) {
                 return None;
             }
-            let file = &kept.file;
-            let is_within = file.from_ms < period.end && file.to_ms > period.start;
-            let kind = usize::from(file.is_raw());
-            if is_within && bytes[kind] + file.bytes > READ_BYTES_MAX {
-                read_from_ms[kind] = read_from_ms[kind].max(file.to_ms);
+            match found {
+                Ok(found) => checked.push((file, found)),
+                Err(why) => {
+                    silence = Some(why);
+                    break;
+                }
             }
-            // A file that is missing from the listing may have been uploaded since the listing was
-            // made.
-            let is_read =
-                (is_within && read_from_ms[kind] < file.to_ms) || !listed.contains(&file.name);
-            let found = if is_read { store.check(file).await } else { Ok(Ok(())) };
+        }
+        drop(checks);
+        for (file, found) in checked {
+            if should_stop.load(Ordering::Relaxed) {
+                return None;
+            }
             let is_right = match found {
-                Ok(Ok(())) => true,
-                Ok(Err(what)) => {
+                Ok(()) => true,
+                Err(what) => {
                     let (what, advice) = match self.put_back(store, router, file).await {
                         Some((_, Ok(()))) => (what, PUT_BACK),
                         Some((_, Err(why))) => {
@@ -150,20 +190,15 @@ impl History {
                     });
                     false
                 }
-                Err(why) => {
-                    silence = Some(why);
-                    break;
-                }
             };
             files += 1;
-            bytes[kind] += if is_read { file.bytes } else { 0 };
             if file.grain == Grain::Hour && !file.is_raw() {
                 (events, expected) =
                     (events + if is_right { file.events } else { 0 }, expected + file.events);
             }
         }
-        let (bytes, read_from_ms) = (bytes[0] + bytes[1], read_from_ms[0].max(read_from_ms[1]));
-        let from = (read_from_ms > i64::MIN).then(|| rfc3339(read_from_ms));
+        let bytes = budget.bytes.iter().sum();
+        let from = budget.read_from_ms.into_iter().flatten().max().map(rfc3339);
         let layer = match silence {
             Some(why) => LayerAudit::unknown(Layer::Cold, why),
             None => LayerAudit {
