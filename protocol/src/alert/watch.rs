@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
 use super::standing::Standing;
-use super::{Group, Terms, Uncounted};
+use super::{Group, Terms, UncountedLook};
 use crate::time::MINUTE_MS;
 
 /// The data of one group: for each minute, the result for each time range that the rule reads.
@@ -25,13 +25,13 @@ pub struct Batch {
     /// Number of minutes at the end that may still receive events in time.
     pub open_minutes: usize,
     pub series: Vec<Series>,
-    pub uncounted: Vec<Uncounted>,
+    pub uncounted: Vec<UncountedLook>,
 }
 
 impl Batch {
-    fn uncounted_in(&self, minute: usize) -> impl Iterator<Item = &Uncounted> {
-        let end_ms = self.from_ms + (minute as i64 + 1) * MINUTE_MS;
-        self.uncounted.iter().filter(move |uncounted| uncounted.ends.contains(&end_ms))
+    /// The positions of the time ranges that may lack events for the minute that ends at `end_ms`.
+    pub fn lacking_at(&self, end_ms: i64) -> Vec<usize> {
+        self.uncounted.iter().filter(|of| of.ends.contains(&end_ms)).map(|of| of.look).collect()
     }
 }
 
@@ -44,7 +44,7 @@ pub struct Watch<'a> {
     pub is_young: bool,
     /// Set if uncounted time kept the last minute from being judged for some group. Of all that
     /// the rule needs, this ends last.
-    pub waits_for: Option<Uncounted>,
+    pub waits_for: Option<UncountedLook>,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
     /// Whether the minutes are from before the rule existed.
@@ -116,9 +116,9 @@ impl<'a> Watch<'a> {
                 && terms.group_by.iter().all(|name| group.contains_key(name))
         };
         let is_of_rule = |group: &Group| terms.expression.is_some() || has_its_names(group);
-        let lacking: Vec<Vec<usize>> = (0..batch.minutes)
-            .map(|minute| batch.uncounted_in(minute).map(|uncounted| uncounted.look).collect())
-            .collect();
+        let start_of = |minute: usize| batch.from_ms + minute as i64 * MINUTE_MS;
+        let lacking: Vec<Vec<usize>> =
+            (0..batch.minutes).map(|minute| batch.lacking_at(start_of(minute + 1))).collect();
         let judge = |group: &Group, minute: usize| {
             let seen =
                 read.get(group).and_then(|seen| seen.get(minute * looks..(minute + 1) * looks));
@@ -129,7 +129,6 @@ impl<'a> Watch<'a> {
             }
         };
         let is_blind = |minute: usize| lacking[minute].iter().any(|look| terms.needs(*look));
-        let start_of = |minute: usize| batch.from_ms + minute as i64 * MINUTE_MS;
         let closed = batch.minutes.saturating_sub(batch.open_minutes);
         if let Some(last) = closed.checked_sub(1) {
             let has_history = |seen: &&[Seen]| {

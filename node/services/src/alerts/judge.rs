@@ -9,7 +9,7 @@ use futures::StreamExt;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Intent, Judged, STANDING_BYTES_MAX};
 use tallymesh_cluster::meta::documents::Document;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Uncounted, Unjudged, Watch};
+use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, UncountedLook, Unjudged, Watch};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
@@ -432,7 +432,7 @@ async fn insufficient_history(
 }
 
 /// Explains that a rule reads time that its metric has not counted, and until when.
-fn not_counted(Uncounted { metric, ends, .. }: &Uncounted, since_ms: i64) -> Unjudged {
+fn not_counted(UncountedLook { metric, ends, .. }: &UncountedLook, since_ms: i64) -> Unjudged {
     let why = format!(
         "`{metric}` lacks events that arrived before it was defined; to count those that are kept: \
          tallymesh replay --metric {metric}"

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::aggregate::Accumulator;
-use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms, Uncounted};
+use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms, UncountedLook};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::merge::{Merged, value_of};
 use tallymesh_protocol::query::plan::nearest_kept;
@@ -36,7 +36,12 @@ pub struct Minutes {
 }
 
 impl Minutes {
-    fn batch(self, series: Vec<Series>, uncounted: Vec<Uncounted>) -> Batch {
+    /// The end of the minute at this position, UTC milliseconds.
+    pub fn end_ms(self, minute: usize) -> i64 {
+        self.from_ms + MINUTE_MS + minute as i64 * self.step_ms
+    }
+
+    fn batch(self, series: Vec<Series>, uncounted: Vec<UncountedLook>) -> Batch {
         Batch {
             from_ms: self.from_ms,
             minutes: self.count,
@@ -141,12 +146,12 @@ fn uncounted<'a>(
     run: &Run,
     before: &Agreed,
     reads: impl Iterator<Item = (&'a str, usize, Look)>,
-) -> Vec<Uncounted> {
+) -> Vec<UncountedLook> {
     let (after, tenant, mut found) = (run.service().agreed(), &run.caller().tenant, Vec::new());
     for (metric, at, look) in reads {
         let before = before.state().uncounted.of(tenant, metric);
         let missed = before.or_else(|| after.state().uncounted.of(tenant, metric));
-        found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| Uncounted {
+        found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| UncountedLook {
             metric: metric.to_owned(),
             look: at,
             ends: look.ends_that_read(times),
@@ -188,7 +193,7 @@ fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>
 
 /// PromQL expressions contain their own time ranges, so they are evaluated once per minute.
 async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Result<Found, Problem> {
-    let end_ms = |minute: usize| minutes.from_ms + MINUTE_MS + minute as i64 * minutes.step_ms;
+    let end_ms = |minute: usize| minutes.end_ms(minute);
     let before = run.service().agreed();
     let Instants { series: found, warnings, reads } =
         promql_at(run, expression, (0..minutes.count).map(end_ms).collect()).await?;
@@ -241,7 +246,7 @@ impl Reader<'_> {
     /// Returns the time range to read. If its minute windows have expired, it is extended to whole
     /// hours.
     fn window(&self, look: &Look, minute: usize) -> TimeRange {
-        let end_ms = self.minutes.from_ms + MINUTE_MS + minute as i64 * self.minutes.step_ms;
+        let end_ms = self.minutes.end_ms(minute);
         nearest_kept(self.terms.window(look, end_ms), self.kept, self.now_ms)
     }
 

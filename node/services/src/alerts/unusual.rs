@@ -39,18 +39,16 @@ async fn find(run: &Run, terms: &Terms, to_ms: i64, now_ms: i64) -> Result<f64, 
     let mut from_ms = to_ms - PAST_MS;
     while from_ms < to_ms {
         let count = ((to_ms - from_ms) / STEP_MS).min(minutes_per_read(terms));
-        let found = read(
-            run,
-            terms,
-            Minutes { from_ms, count: count as usize, open: 0, step_ms: STEP_MS },
-            now_ms,
-        )
-        .await?;
+        let minutes = Minutes { from_ms, count: count as usize, open: 0, step_ms: STEP_MS };
+        let found = read(run, terms, minutes, now_ms).await?;
         // All groups belong to one incident, so only the greatest deviation counts.
         let mut furthest = vec![0.0f64; count as usize];
+        let lacking: Vec<_> =
+            (0..minutes.count).map(|nth| found.batch.lacking_at(minutes.end_ms(nth))).collect();
         for series in &found.batch.series {
-            for (furthest, seen) in furthest.iter_mut().zip(series.seen.chunks_exact(looks)) {
-                let off = terms.off(seen);
+            let steps = series.seen.chunks_exact(looks).zip(&lacking);
+            for (furthest, (seen, lacking)) in furthest.iter_mut().zip(steps) {
+                let off = terms.off_lacking(seen, lacking);
                 *furthest = if off.abs() > furthest.abs() { off } else { *furthest };
             }
         }

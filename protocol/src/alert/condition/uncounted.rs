@@ -9,7 +9,7 @@ use crate::query::request::Aggregate;
 
 /// The minutes for which one of a rule's time ranges may lack events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Uncounted {
+pub struct UncountedLook {
     pub metric: String,
     /// The position of the time range in [`Terms::looks`].
     pub look: usize,
@@ -24,7 +24,24 @@ impl Look {
     }
 }
 
+/// Removes the values at some positions. The number of events stays, because it still shows that
+/// there were some.
+fn without(seen: &[Seen], looks: &[usize]) -> Vec<Seen> {
+    let mut seen = seen.to_vec();
+    looks.iter().for_each(|look| seen[*look].value = None);
+    seen
+}
+
 impl Terms {
+    /// Like [`Self::off`], where the time ranges at the positions in `lacking` may lack events.
+    /// Deviations that they cause would raise the rule's limit, and hide real ones.
+    pub fn off_lacking(&self, seen: &[Seen], lacking: &[usize]) -> f64 {
+        match lacking {
+            [] => self.off(seen),
+            _ => self.off(&without(seen, &unusual::unusable(lacking))),
+        }
+    }
+
     /// Whether the rule may have to wait while the time range at this position lacks events. The
     /// others only improve a verdict, or show that there were events.
     pub(in crate::alert) fn needs(&self, look: usize) -> bool {
@@ -44,16 +61,12 @@ impl Terms {
         if lacking.is_empty() {
             return self.judge(seen);
         }
-        let without = |looks: &[usize]| {
-            let mut seen = seen.to_vec();
-            // The number of events stays, because it still shows that there were some.
-            looks.iter().for_each(|look| seen[*look].value = None);
-            self.judge(&seen)
-        };
         // The verdict that more events could not change.
         let certain = match self.condition {
-            Condition::Change { .. } => return without(lacking),
-            Condition::Unusual { .. } => return without(&unusual::unusable(lacking)),
+            Condition::Change { .. } => return self.judge(&without(seen, lacking)),
+            Condition::Unusual { .. } => {
+                return self.judge(&without(seen, &unusual::unusable(lacking)));
+            }
             _ if self.per.is_some() && lacking.contains(&1) => None,
             _ if !lacking.contains(&0) => return self.judge(seen),
             Condition::Given => None,
@@ -126,7 +139,7 @@ mod tests {
 
     /// Adds what a rule does not know if its metric has not counted these times.
     fn missing(terms: &Terms, times: &Range<i64>, batch: Batch) -> Batch {
-        let one = |(look, of): (usize, &Look)| Uncounted {
+        let one = |(look, of): (usize, &Look)| UncountedLook {
             metric: "a".to_owned(),
             look,
             ends: of.ends_that_read(times),
@@ -160,6 +173,15 @@ mod tests {
             watch.pass(&minutes, 0, |_, _, _| {});
             assert_eq!(watch.standing.open.is_some(), is_open);
         }
+    }
+
+    #[test]
+    fn uncounted_time_is_no_deviation_to_learn_a_limit_from() {
+        let (terms, missed) = (terms(json!({"when": "unusual"})), NOW_MS - HOUR_MS..NOW_MS);
+        let seen = looked(&terms, NOW_MS, |ms| if missed.contains(&ms) { 0.0 } else { 60_000.0 });
+        let lacking = missing(&terms, &missed, Batch::default()).lacking_at(NOW_MS);
+        assert!(terms.off_lacking(&seen, &[]) < -1.0);
+        assert_eq!(terms.off_lacking(&seen, &lacking), 0.0);
     }
 
     /// The verdict on steady traffic of which a tenth was counted in `missed`, and which really
