@@ -30,6 +30,9 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 /// advances time, and an entry that does not fit on the disk holds up the log.
 pub(super) const TICK_FREE_BYTES_MIN: u64 = 4 << 20;
 
+/// Free disk space, beyond the size of the log, that more snapshots at once than usual need.
+const CATCH_UP_FREE_BYTES_MIN: u64 = 1 << 30;
+
 /// Name of the actor in the supervision tree.
 pub const SNAPSHOTS: &str = "snapshots";
 
@@ -177,6 +180,7 @@ impl Maintenance {
         };
         let usages: Vec<LogUsage> =
             running.iter().filter(|shard| shard.parts.snapshots.may_fit()).map(usage_of).collect();
+        self.scheduler.is_disk_tight = !self.has_room(CATCH_UP_FREE_BYTES_MIN + stats.held_bytes);
         for id in self.scheduler.plan(now, stats.held_bytes, &usages) {
             if let Some(shard) = running.iter().find(|s| s.parts.id == id) {
                 shard.parts.replica.trigger_snapshot();

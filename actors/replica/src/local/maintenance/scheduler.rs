@@ -84,6 +84,8 @@ pub struct LogUsage {
 
 pub struct SnapshotScheduler {
     log_bytes_max: u64,
+    /// Whether the disk may lack room for many snapshots at once, which would then all fail.
+    pub is_disk_tight: bool,
     /// Requested snapshots: the time of the request, and the index of the last snapshot at that
     /// time.
     requested: BTreeMap<ShardId, (Duration, u64)>,
@@ -94,7 +96,12 @@ pub struct SnapshotScheduler {
 
 impl SnapshotScheduler {
     pub fn new(log_bytes_max: u64) -> Self {
-        Self { log_bytes_max, requested: BTreeMap::new(), unsaved: BTreeMap::new() }
+        Self {
+            log_bytes_max,
+            is_disk_tight: false,
+            requested: BTreeMap::new(),
+            unsaved: BTreeMap::new(),
+        }
     }
 
     /// Whether the log is over its limit and snapshots are under way, so that the next ones should
@@ -105,7 +112,7 @@ impl SnapshotScheduler {
 
     fn at_once(&self, held_bytes: u64) -> usize {
         let sixteenths = held_bytes / (self.log_bytes_max / 16).max(1);
-        let more = sixteenths.saturating_sub(20) as usize;
+        let more = if self.is_disk_tight { 0 } else { sixteenths.saturating_sub(20) as usize };
         SNAPSHOTS_AT_ONCE.saturating_add(more).min(SNAPSHOTS_AT_ONCE_MAX)
     }
 
@@ -228,6 +235,8 @@ mod tests {
         let usages: Vec<_> = (0..16).map(|shard| usage(shard, MAX / 16, true)).collect();
         let started = |held| SnapshotScheduler::new(MAX).plan(at(0), held, &usages).len();
         assert_eq!([MAX * 10 / 8, MAX * 11 / 8, 9 * MAX].map(started), [2, 4, 6]);
+        let mut tight = SnapshotScheduler { is_disk_tight: true, ..SnapshotScheduler::new(MAX) };
+        assert_eq!(tight.plan(at(0), 9 * MAX, &usages).len(), 2);
     }
 
     #[test]
