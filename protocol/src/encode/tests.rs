@@ -11,7 +11,7 @@ use crate::event::visitor::Visitor;
 use crate::hash::{DEFAULT_TENANT, shard_of};
 use crate::key::KeyView;
 use crate::limits::DIMENSION_BYTES_MAX;
-use crate::time::{DAY_MS, HOUR_MS};
+use crate::time::DAY_MS;
 use crate::weight::WEIGHT_ONE;
 
 mod definitions;
