@@ -7,14 +7,16 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh parquet      # CPU and bytes until everything is in files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh entropy      # bytes of a minute by column, and what an ideal coder would need
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh zipf         # bytes on the kind of events for which 15 a minute were estimated
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh merged       # the same for eight days, after the node has merged their files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
-With OLD=path/to/another/tallymesh, `ingest` and `parquet` run that build too, in turn.
+With OLD=path/to/another/tallymesh, `ingest`, `parquet` and `merged` run that build too, in turn.
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
 For `parquet` it gets the events twice: in the requests that the node gets, as in `clickhouse.py`, and as one file, which costs it least.
 """
+import calendar
 import json
 import os
 import pathlib
@@ -193,10 +195,10 @@ def in_clickhouse(directory, path, events, used):
             print(server.ask(sizes))
 
 
-def zipf_events(count):
-    """Yesterday's events with the distributions for which the size of a minute was first estimated:
+def zipf_events(count, day, seed=3):
+    """A day's events with the distributions for which the size of a minute was first estimated:
     Zipf keys, 120 000 users with three sessions each, and a value in three events of ten."""
-    rng = random.Random(3)
+    rng = random.Random(seed)
 
     def skewed(exponent, values):
         # Rejection sampling of Zipf's distribution (Devroye, 1986).
@@ -207,7 +209,7 @@ def zipf_events(count):
             if rng.random() * x * (t - 1) / (b - 1) <= t / b:
                 return x % values
 
-    day_ms = (int(time.time()) // 86_400 - 1) * 86_400_000
+    day_ms = day * 86_400_000
     for ms in sorted(rng.randrange(86_400_000) for _ in range(count)):
         user, country = rng.randrange(120_000), skewed(1.3, 60)
         yield {
@@ -226,7 +228,7 @@ def zipf_events(count):
 def zipf(program, directory, events=600_000):
     path = directory / "events.ndjson"
     with open(path, "w") as out:
-        out.writelines(json.dumps(event) + "\n" for event in zipf_events(events))
+        out.writelines(json.dumps(event) + "\n" for event in zipf_events(events, int(time.time()) // 86_400 - 1))
 
     def seed(program, node, _events):
         subprocess.run([program, "seed", "--url", node.url, "--file", path], check=True, capture_output=True)
@@ -234,6 +236,39 @@ def zipf(program, directory, events=600_000):
     node, used = until_parquet(program, directory / "node", events, seed)
     print_sizes(node)
     in_clickhouse(directory, path, events, used)
+
+
+def merged(program, directory, events=600_000, days=8):
+    """Like `zipf`, for several days. Each leaves memory by itself, and the node merges their files."""
+    first = calendar.timegm((*time.gmtime(time.time() - 31 * 86_400)[:2], 1, 0, 0, 0)) // 86_400
+    paths = [directory / f"{day}.ndjson" for day in range(days)]
+    for day, path in enumerate(paths):
+        with open(path, "w") as out:
+            out.writelines(json.dumps(event) + "\n" for event in zipf_events(events, first + day, seed=3 + day))
+    for nth, build in enumerate(builds(program)):
+        (place := directory / str(nth)).mkdir()
+        node, used = Node(build, place, Lake("directory", place)), 0
+        for path in paths:
+            with node.start("windows.lateness=1s"):
+                node.tell("seed", "--file", path)
+                until("every window is sealed", lambda: node.gauge("tallymesh_shard_open_rows") == 0)
+            with node.start(*SMALL) as server:
+                leave(node)
+                used += server.cpu_s()
+        print(f"{build}: {used * 1e9 / events / days:.0f} ns an event to write and merge files")
+        with node.start(*SMALL):
+            # The store still has the files that were replaced, so the table has to say which count.
+            from pyiceberg.catalog import load_catalog
+
+            catalog = load_catalog("bench", uri=f"{node.url}/iceberg")
+            for table in ("rollups_1m", "rollups_1h"):
+                files = [task.file for task in catalog.load_table(("default", table)).scan().plan_files()]
+                rows, size = sum(file.record_count for file in files), sum(file.file_size_in_bytes for file in files)
+                print(f"  {table}: {size / rows:.2f} bytes a row, {rows} rows, {len(files)} files")
+            # Another range each time, so that no answer comes from the cache.
+            starts = iter(range(first * 86_400_000 + 60_000, 2**63, 60_000))
+            ask = lambda: node.get("/v1/query", metric="event_name_1", agg="users", **{"from": next(starts), "to": (first + days) * 86_400_000})
+            print(f"  users of one name, from minutes, hours and days: {percentiles(ask, 20)}")
 
 
 def entropy(program, directory, events=3_000_000):
@@ -351,7 +386,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "zipf": zipf, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "zipf": zipf, "merged": merged, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()

@@ -10,6 +10,7 @@ mod dictionary;
 mod encodings;
 mod levels;
 mod numbers;
+mod packer;
 #[cfg(test)]
 mod tests;
 
@@ -18,19 +19,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parquet::basic::{Encoding, PageType};
-use parquet::column::page::{CompressedPage, Page, PageWriteSpec, PageWriter};
+use parquet::column::page::Page;
 use parquet::column::writer::ColumnCloseResult;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{
     ColumnChunkMetaData, KeyValue, OffsetIndexBuilder, PageEncodingStats, SortingColumn,
 };
 use parquet::file::properties::WriterProperties;
-use parquet::file::writer::{
-    SerializedFileWriter, SerializedPageWriter, SerializedRowGroupWriter, TrackedWrite,
-};
+use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter, TrackedWrite};
 use parquet::schema::types::{ColumnDescPtr, Type};
-use zstd::bulk::Compressor;
-use zstd::zstd_safe::CParameter;
 
 use crate::Packing;
 use bounds::{Bounds, Number, PageFacts, of_numbers, of_texts};
@@ -38,13 +35,8 @@ pub(crate) use dictionary::{Dictionary, ShortText, TextList};
 use encodings::{put_bits, put_deltas, put_levels, put_runs, put_text};
 pub(crate) use levels::{Levels, Optional};
 use numbers::{codes_of, sort_by_bytes};
+use packer::{Content, Packer};
 
-/// A page ends at this many rows, so that readers can skip parts of a row group.
-const PAGE_ROWS: usize = 20_000;
-/// A page ends when its values have this many bytes.
-const PAGE_BYTES: usize = 1 << 20;
-/// The same for [`Content::Hashes`], in bytes. Only repetitions within a page are found.
-const HASHES_PAGE_BYTES: usize = 512 << 10;
 /// Number of levels after which the size of a page is checked.
 const STEP_LEVELS: usize = 160;
 /// Maximum size of a column's dictionary, in bytes. A column with a larger one has none.
@@ -53,21 +45,6 @@ const DICTIONARY_BYTES_MAX: usize = 4 << 20;
 const UNUSED: u32 = u32::MAX;
 
 type Outcome = Result<(), ParquetError>;
-
-/// What a page holds, which decides how hard the compressor looks for repetitions.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
-    Any,
-    /// Positions in a dictionary. Some are more frequent than others, but sequences hardly repeat.
-    Codes,
-    /// Mostly random texts over a small alphabet. Short repetitions in them are accidents, which
-    /// cost both time and space.
-    Ids,
-    /// A dictionary of such texts, where the length before each of them is worth finding.
-    ListedIds,
-    /// Random numbers of four bytes, some of which come again.
-    Hashes,
-}
 
 /// How a column is stored, apart from its encoding.
 #[derive(Clone, Copy)]
@@ -117,11 +94,12 @@ impl FileWriter {
             .build();
         let bytes = Vec::with_capacity(expected_bytes);
         let out = SerializedFileWriter::new(bytes, schema, Arc::new(properties))?;
-        let compressor = (packing == Packing::Small).then(|| Compressor::new(1)).transpose()?;
-        Ok(Self {
-            out,
-            packer: Packer { packing, compressor, chunk: Vec::new(), page: Vec::new() },
-        })
+        Ok(Self { out, packer: Packer::new(packing)? })
+    }
+
+    /// Makes the following row groups smaller, for more time.
+    pub fn pack_thoroughly(&mut self) {
+        self.packer.is_thorough = true;
     }
 
     /// Writes a row group. `write` has to write all columns, in the order of the schema.
@@ -136,45 +114,6 @@ impl FileWriter {
     /// The file, for what comes after the last row group.
     pub fn into_end(self) -> SerializedFileWriter<Vec<u8>> {
         self.out
-    }
-}
-
-/// The compressor and the buffers that all columns of a file use.
-struct Packer {
-    packing: Packing,
-    compressor: Option<Compressor<'static>>,
-    chunk: Vec<u8>,
-    page: Vec<u8>,
-}
-
-impl Packer {
-    /// Compresses and writes the current page. `page` gives it its header.
-    fn write(
-        &mut self,
-        out: &mut TrackedWrite<Vec<u8>>,
-        content: Content,
-        page: impl FnOnce(Bytes) -> Page,
-    ) -> Result<PageWriteSpec, ParquetError> {
-        let packed = match &mut self.compressor {
-            None => self.page.clone(),
-            Some(compressor) => {
-                // 0 is the default of the level.
-                let (level, match_bytes_min, hash_bits) = match content {
-                    Content::Any => (3, 0, 0),
-                    Content::Codes => (1, 0, 10),
-                    Content::Ids => (1, 7, 8),
-                    Content::ListedIds => (1, 5, 8),
-                    Content::Hashes => (1, 4, 17),
-                };
-                compressor.set_parameter(CParameter::CompressionLevel(level))?;
-                compressor.set_parameter(CParameter::MinMatch(match_bytes_min))?;
-                compressor.set_parameter(CParameter::HashLog(hash_bits))?;
-                compressor.compress(&self.page)?
-            }
-        };
-        let page = CompressedPage::new(page(packed.into()), self.page.len());
-        self.page.clear();
-        SerializedPageWriter::new(out).write_page(page)
     }
 }
 
@@ -204,12 +143,8 @@ impl Cut {
         column: &Encoded<'_, '_>,
         levels: Levels<'_>,
         top: u8,
-        style: Style,
+        (rows_max, bytes_max): (usize, usize),
     ) -> Option<Self> {
-        let (rows_max, bytes_max) = match style.content {
-            Content::Hashes => (usize::MAX, HASHES_PAGE_BYTES),
-            _ => (PAGE_ROWS, PAGE_BYTES),
-        };
         let count =
             |of: &[u8], level: u8| of.iter().map(|one| u32::from(*one == level)).sum::<u32>();
         let all = if top == 0 { column.values } else { levels.defined.len() };
@@ -478,11 +413,13 @@ impl Group<'_> {
         let first_page = out.bytes_written();
         let (mut cut, mut rows, mut pages) = (Cut::default(), 0, Vec::new());
         let mut offsets = OffsetIndexBuilder::new();
-        while let Some(next) = cut.next(&column, levels, top, style) {
+        let limits = self.packer.page_limits(style.content);
+        while let Some(next) = cut.next(&column, levels, top, limits) {
             cut = next;
             for (levels, top) in [(levels.repeats, top_repeat), (levels.defined, top)] {
                 if top > 0 {
                     put_levels(&mut self.packer.page, &levels[cut.levels.clone()], top);
+                    self.packer.end_section();
                 }
             }
             (column.encode)(cut.values.clone(), &mut self.packer.page);

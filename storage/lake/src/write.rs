@@ -7,7 +7,7 @@ use parquet::file::metadata::KeyValue;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, MetricKind};
-use tallymesh_protocol::time::{Grain, month_of};
+use tallymesh_protocol::time::{DAY_MS, Grain, month_of};
 use tallymesh_storage::shard::history::LeavingShard;
 use tallymesh_storage::windows::{FileKeys, LeavingRow, WindowRow};
 
@@ -180,6 +180,11 @@ impl<'a> Writer<'a> {
     }
 
     fn write_group(&mut self) -> Result<(), ParquetError> {
+        // Merged days are what is kept for years, and the same users come again in them. Other
+        // files are written while memory waits for them, or are soon replaced.
+        if self.about.merges > 0 && self.last_ms.saturating_sub(self.from_ms) >= DAY_MS {
+            self.out.pack_thoroughly();
+        }
         self.out
             .group(|group| self.columns.write(group, self.texts.texts.texts(), self.about.shard))
     }

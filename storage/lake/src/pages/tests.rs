@@ -13,6 +13,7 @@ use parquet::schema::parser::parse_message_type;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use super::packer::PAGE_ROWS;
 use super::*;
 
 type Reader = SerializedFileReader<Bytes>;
