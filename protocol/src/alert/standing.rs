@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::cause::Cause;
 use super::condition::Finding;
 use super::rule::{Rule, Unknown};
-use super::{Group, Terms};
+use super::{Group, Terms, UncountedLook};
 use crate::time::MINUTE_MS;
 
 /// Maximum number and total size in bytes of the groups that an incident stores individually.
@@ -58,6 +58,9 @@ pub struct Unjudged {
     /// Whether the reason is only that there is not enough past data yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_young: bool,
+    /// Whether the rule waited for uncounted time when its data was last read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_uncounted: bool,
     /// When there will be enough data. `None` if there were no events at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
@@ -230,19 +233,52 @@ impl Standing {
     /// Records that the data of the rule could not be read.
     pub fn cannot_be_judged(&mut self, at_ms: i64, why: &str) {
         let why = why.chars().take(WHY_CHARS_MAX).collect();
-        let since_ms = self
-            .unjudged
-            .as_ref()
-            .filter(|unjudged| !unjudged.is_young)
-            .map_or(at_ms, |unjudged| unjudged.since_ms);
-        self.unjudged = Some(Unjudged { since_ms, why, is_young: false, until_ms: None });
+        let since_ms = self.unknown_since_ms().unwrap_or(at_ms);
+        let is_uncounted = self.unjudged.as_ref().is_some_and(|unjudged| unjudged.is_uncounted);
+        self.unjudged =
+            Some(Unjudged { since_ms, why, is_young: false, is_uncounted, until_ms: None });
+    }
+
+    /// Records that the rule reads time that its metric has not counted.
+    pub(super) fn waits(
+        &mut self,
+        UncountedLook { metric, ends, .. }: &UncountedLook,
+        since_ms: i64,
+    ) {
+        let why = format!(
+            "`{metric}` lacks events that arrived before it was defined; to count those that are \
+             kept: tallymesh replay --metric {metric}"
+        );
+        if let Some(Incident { unknown: Some(said), .. }) = &mut self.open {
+            said.clone_from(&why);
+        }
+        let until_ms = (ends.end < i64::MAX).then_some(ends.end);
+        self.unjudged =
+            Some(Unjudged { since_ms, why, is_young: true, is_uncounted: true, until_ms });
+    }
+
+    /// Since when the rule has been unknown for reasons that somebody can mend. A short history is
+    /// not one of them.
+    pub(super) fn unknown_since_ms(&self) -> Option<i64> {
+        let unjudged = self.unjudged.as_ref()?;
+        (!unjudged.is_young || unjudged.is_uncounted).then_some(unjudged.since_ms)
     }
 
     /// Starts an incident if the rule has `unknown: alert` and could not be judged for a long time.
     /// Does nothing if there already is an incident, because its recipients have been notified.
     pub fn begins_unknown(&mut self, rule: &Rule, at_ms: i64) {
-        let Some(Unjudged { since_ms, why, is_young: false, .. }) = &self.unjudged else { return };
+        let (Some(Unjudged { why, until_ms, .. }), Some(since_ms)) =
+            (&self.unjudged, self.unknown_since_ms())
+        else {
+            return;
+        };
+        // The beginning is part of the id, which must differ from those of earlier incidents.
+        let ended_ms =
+            self.past.first().and_then(|last| last.to_ms).filter(|to_ms| *to_ms <= at_ms);
+        let since_ms = since_ms.max(ended_ms.unwrap_or(i64::MIN));
+        let is_nearly_over = until_ms.is_some_and(|until_ms| until_ms - at_ms < UNKNOWN_MS_MIN);
         if rule.unknown == Unknown::Keep
+            || is_nearly_over
             || self.open.is_some()
             || at_ms - since_ms < rule.lasts.ms().max(UNKNOWN_MS_MIN)
         {
@@ -253,12 +289,8 @@ impl Standing {
                 "{:032x}",
                 xxh3_128(format!("{}\nunknown\n{since_ms}", self.of).as_bytes())
             ),
-            from_ms: *since_ms,
-            groups: vec![Affected {
-                from_ms: *since_ms,
-                since_ms: *since_ms,
-                ..Affected::default()
-            }],
+            from_ms: since_ms,
+            groups: vec![Affected { from_ms: since_ms, since_ms, ..Affected::default() }],
             unknown: Some(why.clone()),
             ..Incident::default()
         });
@@ -269,6 +301,20 @@ impl Standing {
         if self.open.as_ref().is_some_and(|incident| incident.unknown.is_some()) {
             self.ends(&Group::new(), at_ms);
         }
+    }
+
+    /// Undoes [`Self::ends_unknown`] for the incident that was open `before`, unless there has been
+    /// another since. Returns whether it did.
+    pub(super) fn resumes_unknown(&mut self, rule: &Rule, before: &Self) -> bool {
+        let (Some(was), None, Some(last)) = (&before.open, &self.open, self.past.first()) else {
+            return false;
+        };
+        let goes_on = rule.unknown != Unknown::Keep && was.unknown.is_some() && was.id == last.id;
+        if goes_on {
+            self.past.remove(0);
+            self.open = Some(was.clone());
+        }
+        goes_on
     }
 
     pub fn incident_mut(&mut self, id: &str) -> Option<&mut Incident> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
 use super::standing::Standing;
-use super::{Group, Terms, UncountedLook};
+use super::{Group, Rule, Terms, UncountedLook};
 use crate::time::MINUTE_MS;
 
 /// The data of one group: for each minute, the result for each time range that the rule reads.
@@ -45,6 +45,8 @@ pub struct Watch<'a> {
     /// Set if uncounted time kept the last minute from being judged for some group. Of all that
     /// the rule needs, this ends last.
     pub waits_for: Option<UncountedLook>,
+    /// Like `waits_for`, but also if the last minute had a verdict that no events could change.
+    pub lacks: Option<UncountedLook>,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
     /// Whether the minutes are from before the rule existed.
@@ -70,11 +72,27 @@ impl<'a> Watch<'a> {
             standing,
             is_young: false,
             waits_for: None,
+            lacks: None,
             groups,
             awaits_first: false,
             looks_back: false,
             whole_from_ms: i64::MIN,
         }
+    }
+
+    /// Ends a round that began with the state `before`, and records a wait for uncounted time.
+    /// Once that is an incident, it lasts while the rule lacks anything: a verdict now and then
+    /// would otherwise notify people again and again.
+    pub fn finish(self, rule: &Rule, before: &Standing, at_ms: i64) -> Standing {
+        let Self { mut standing, waits_for, lacks, .. } = self;
+        let Some(lacks) = lacks else { return standing };
+        let has_waited = before.unjudged.as_ref().is_some_and(|unjudged| unjudged.is_uncounted);
+        let goes_on = (has_waited || waits_for.is_some()) && standing.resumes_unknown(rule, before);
+        if goes_on || waits_for.is_some() {
+            standing.waits(&lacks, before.unknown_since_ms().unwrap_or(at_ms));
+            standing.begins_unknown(rule, at_ms);
+        }
+        standing
     }
 
     /// Ignores the minutes before the first event, because nothing was missing then.
@@ -96,6 +114,7 @@ impl<'a> Watch<'a> {
             standing,
             is_young,
             waits_for,
+            lacks,
             groups,
             awaits_first,
             looks_back,
@@ -137,9 +156,10 @@ impl<'a> Watch<'a> {
             };
             *is_young = terms.history_ms() > 0 && !read.values().any(has_history);
             let is_unjudged = |group: &Group| judge(group, last).verdict == Verdict::NotJudged;
-            let waits = is_blind(last) && (groups.is_empty() || groups.keys().any(is_unjudged));
-            let needed = batch.uncounted.iter().filter(|of| waits && terms.needs(of.look));
-            *waits_for = needed.max_by_key(|of| of.ends.end).cloned();
+            let needed = batch.uncounted.iter().filter(|of| terms.needs(of.look));
+            *lacks = needed.max_by_key(|of| of.ends.end).filter(|_| is_blind(last)).cloned();
+            *waits_for =
+                lacks.clone().filter(|_| groups.is_empty() || groups.keys().any(is_unjudged));
         }
         for minute in 0..closed {
             let end_ms = start_of(minute + 1);

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Intent, Judged, STANDING_BYTES_MAX};
 use tallymesh_cluster::meta::documents::Document;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, UncountedLook, Unjudged, Watch};
+use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Unjudged, Watch};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
@@ -287,8 +287,15 @@ async fn judge(
         }
         Ok((rule, _)) if is_done => Some(rule),
         Ok((rule, terms)) => {
-            match judge_range(app, tenant, &terms, before.clone(), (since_ms, closed_ms), now_ms)
-                .await
+            match judge_range(
+                app,
+                tenant,
+                (&rule, &terms),
+                before.clone(),
+                (since_ms, closed_ms),
+                now_ms,
+            )
+            .await
             {
                 Ok(judged) => (after, reached_ms) = (judged, closed_ms),
                 Err(why) => {
@@ -357,20 +364,20 @@ fn conclude(
 async fn judge_range(
     app: &App,
     tenant: &Tenant,
-    terms: &Terms,
+    (rule, terms): (&Rule, &Terms),
     before: Standing,
     (since_ms, to_ms): (i64, i64),
     now_ms: i64,
 ) -> Result<Standing, String> {
-    let (terms, caller) = (terms.clone(), Caller::node(tenant.clone()));
+    let (rule, terms, caller) = (rule.clone(), terms.clone(), Caller::node(tenant.clone()));
     let judging =
         app.queries.start(&caller, describe_query(&terms), ALERT_TIMEOUT, move |run| async move {
-            let (is_new, mut before) = (before.judged_ms == 0, before);
-            before.ends_unknown(to_ms);
+            let (is_new, mut standing) = (before.judged_ms == 0, before.clone());
+            standing.ends_unknown(to_ms);
             let young = before.unjudged.clone().filter(|unjudged| unjudged.is_young);
             let terms =
-                unusual::with_known_limit(&run, terms, &mut before.limit, to_ms, now_ms).await?;
-            let watch = Watch::resume(&terms, before);
+                unusual::with_known_limit(&run, terms, &mut standing.limit, to_ms, now_ms).await?;
+            let watch = Watch::resume(&terms, standing);
             let mut watch = if is_new { watch.from_first_event() } else { watch };
             let warm_up_ms = i64::from(terms.warm_up_minutes()) * MINUTE_MS;
             let mut from_ms = since_ms - warm_up_ms;
@@ -390,14 +397,11 @@ async fn judge_range(
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 watch.pass(&found.batch, since_ms, |_, _, _| {});
                 if end_ms >= to_ms {
-                    if let Some(uncounted) = &watch.waits_for {
-                        let since_ms = young.map_or(now_ms, |young| young.since_ms);
-                        watch.standing.unjudged = Some(not_counted(uncounted, since_ms));
-                    } else if watch.is_young {
+                    if watch.is_young && watch.waits_for.is_none() {
                         watch.standing.unjudged =
                             Some(insufficient_history(&run, &terms, young, to_ms, now_ms).await?);
                     }
-                    return Ok::<_, Problem>(watch.standing);
+                    return Ok::<_, Problem>(watch.finish(&rule, &before, now_ms));
                 }
                 from_ms = end_ms;
             }
@@ -427,17 +431,9 @@ async fn insufficient_history(
         since_ms: known.map_or(now_ms, |known| known.since_ms),
         why,
         is_young: true,
+        is_uncounted: false,
         until_ms,
     })
-}
-
-/// Explains that a rule reads time that its metric has not counted, and until when.
-fn not_counted(UncountedLook { metric, ends, .. }: &UncountedLook, since_ms: i64) -> Unjudged {
-    let why = format!(
-        "`{metric}` lacks events that arrived before it was defined; to count those that are kept: \
-         tallymesh replay --metric {metric}"
-    );
-    Unjudged { since_ms, why, is_young: true, until_ms: (ends.end < i64::MAX).then_some(ends.end) }
 }
 
 /// One message for each channel to notify.

@@ -95,7 +95,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::alert::tests::{batch, looked, seen, terms};
+    use crate::alert::tests::{batch, looked, rule, seen, terms};
     use crate::alert::{Batch, Part, Standing, Watch};
     use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
@@ -182,6 +182,50 @@ mod tests {
         let lacking = missing(&terms, &missed, Batch::default()).lacking_at(NOW_MS);
         assert!(terms.off_lacking(&seen, &[]) < -1.0);
         assert_eq!(terms.off_lacking(&seen, &lacking), 0.0);
+    }
+
+    /// The minutes in which a rule sends a message if it lacks events until the minute `until`.
+    /// `number` gives the count of a minute, or `None` if the round fails to read it.
+    fn told(settings: Value, until: i64, number: impl Fn(i64) -> Option<f64>) -> Vec<i64> {
+        let (rule, terms) = (rule(settings.clone()), terms(settings));
+        let (mut standing, mut told) = (Standing::new("t/r"), Vec::new());
+        for minute in 1..70 {
+            let (at_ms, before) = (minute * MINUTE_MS, standing.clone());
+            if let Some(number) = number(minute) {
+                standing.ends_unknown(at_ms);
+                let mut watch = Watch::resume(&terms, standing);
+                let ends = 0..until * MINUTE_MS;
+                let uncounted = vec![UncountedLook { metric: "a".to_owned(), look: 0, ends }];
+                let from_ms = at_ms - MINUTE_MS;
+                watch.pass(&Batch { from_ms, uncounted, ..batch(0, &[number]) }, 0, |_, _, _| {});
+                standing = watch.finish(&rule, &before, at_ms);
+            } else {
+                standing.cannot_be_judged(at_ms, "a shard does not answer");
+                standing.begins_unknown(&rule, at_ms);
+            }
+            told.extend(standing.tell(&rule, at_ms, |_| false).iter().map(|_| minute));
+        }
+        told
+    }
+
+    #[test]
+    fn a_long_wait_is_an_incident_if_the_rule_says_so() {
+        let rule = |unknown| json!({"when": "> 10", "unknown": unknown});
+        assert_eq!(told(rule("alert"), 50, |_| Some(1.0)), [6, 50]);
+        assert!(told(rule("keep"), 50, |_| Some(1.0)).is_empty());
+        assert!(told(rule("alert"), 8, |_| Some(1.0)).is_empty(), "it is nearly over");
+        let rises = |minute| Some(if minute < 20 { 1.0 } else { 99.0 });
+        assert_eq!(told(rule("alert"), 50, rises), [6, 20, 20], "it hides no real incident");
+    }
+
+    #[test]
+    fn neither_verdicts_nor_failed_reads_interrupt_a_wait() {
+        let rule = || json!({"when": "< 10", "unknown": "alert"});
+        let count = |minute: i64| if minute % 10 == 9 || minute >= 50 { 99.0 } else { 1.0 };
+        assert_eq!(told(rule(), 50, |minute| Some(count(minute))), [6, 50]);
+        assert_eq!(told(rule(), 50, |minute| (minute % 4 > 0).then(|| count(minute))), [6, 50]);
+        let outage = |minute| (minute >= 10).then_some(99.0);
+        assert_eq!(told(rule(), 50, outage), [6, 10], "a rule that is judged does not wait");
     }
 
     /// The verdict on steady traffic of which a tenth was counted in `missed`, and which really
