@@ -21,8 +21,8 @@ use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_supervision::Context;
 
 use crate::clickhouse::Export;
-use crate::lake::History;
 use crate::lake::tables::Tables;
+use crate::lake::{History, StoreListing};
 
 /// Time limit of an audit. One that reaches it says so, and the next continues with the other
 /// shards.
@@ -192,8 +192,9 @@ impl Auditor {
         self.router.audits().progress(progress);
         let led: Vec<ShardId> =
             copies.iter().filter(|(_, leads)| *leads).map(|(shard, _)| *shard).collect();
+        let mut listing = StoreListing::default();
         for (shard, leads) in in_turn(copies, *first) {
-            let copy = self.copy(shard, leads, order, should_stop.clone());
+            let copy = self.copy(shard, leads, order, &mut listing, should_stop.clone());
             match tokio::time::timeout(TIME_MAX.saturating_sub(took()), copy).await {
                 Ok(copy) => self.take(&mut found, shard, copy),
                 Err(_) => {
@@ -279,6 +280,7 @@ impl Auditor {
         shard: ShardId,
         leads: bool,
         order: AuditOrder,
+        listing: &mut StoreListing,
         should_stop: Arc<AtomicBool>,
     ) -> CopyAudit {
         let period = order.from_ms..order.to_ms;
@@ -308,7 +310,7 @@ impl Auditor {
         // The layer `tables` relies on this for its files that were moved to the store.
         if leads
             && let Some(stored) =
-                self.history.audit(&self.router, shard, &period, &should_stop).await
+                self.history.audit(&self.router, shard, &period, listing, &should_stop).await
         {
             found.layers.extend(stored.layers);
             found.differences.extend(stored.differences);

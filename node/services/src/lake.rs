@@ -51,6 +51,7 @@ use tokio::time::Instant;
 
 use crate::{config, pause};
 use disk_budget::DiskBudget;
+pub use store::StoreListing;
 use store::{Presence, Store, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.

@@ -18,6 +18,7 @@ mod uploads;
 mod users;
 mod vouching;
 
+pub use audit::StoreListing;
 pub use client::Store;
 pub(super) use presence::Presence;
 pub(super) use sweeps::Sweeps;

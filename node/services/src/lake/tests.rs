@@ -1,6 +1,7 @@
 //! Real nodes with a directory as store, for tests of history. Nothing moves history or updates
 //! tables by itself here, so each test decides on the order of things.
 
+mod audit;
 mod copies;
 mod damage;
 mod erasure;
@@ -10,7 +11,7 @@ pub(super) mod presence;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,11 +26,12 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::ShardState;
+use tallymesh_storage::shard::audit::CopyAudit;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{History, led};
+use super::{History, StoreListing, led};
 use crate::config::Config;
 use crate::config::units::ByteSize;
 use crate::node::machine::{Machine, node_options};
@@ -130,6 +132,17 @@ impl Node {
         look: impl FnOnce(&ShardState) -> T + Send + 'static,
     ) -> T {
         self.router.look(shard, Instant::now() + PATIENCE, look).await.expect("it is led here")
+    }
+
+    /// Audits the files of a shard in the store.
+    pub async fn audit(
+        &self,
+        shard: ShardId,
+        period: Range<i64>,
+        listing: &mut StoreListing,
+    ) -> Option<CopyAudit> {
+        let should_stop = AtomicBool::new(false);
+        Box::pin(self.history.audit(&self.router, shard, &period, listing, &should_stop)).await
     }
 
     /// Changes the history of a shard that this node leads, with files made by [`file`].

@@ -2,7 +2,7 @@
 //! this in an audit, which reports it as the layer `cold`, and a backup does it for the files that
 //! it reads. Both put a lost file back if this node has it in its cache.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use tallymesh_storage::windows::KeptFile;
 
 use super::client::Store;
 use crate::lake::damage::is_whole;
-use crate::lake::{History, look};
+use crate::lake::{History, led, look};
 
 /// Maximum number of bytes per shard that an audit reads back, starting with the newest files: of
 /// windows, and as many again of raw events. For older files it only checks that they exist.
@@ -58,6 +58,45 @@ impl ReadBudget {
         *bytes += if is_read { file.bytes } else { 0 };
         is_read
     }
+}
+
+/// The files of each shard that were found in the store. Shards share their folders, so a listing
+/// goes through the whole store, and one has to serve all shards of an audit.
+#[derive(Default)]
+pub struct StoreListing(BTreeMap<ShardId, Vec<String>>);
+
+impl StoreListing {
+    /// Takes the names of a shard, whose log has the files `stored`. If they are not here, the
+    /// store is listed for all shards that this node leads.
+    async fn take(
+        &mut self,
+        store: &Store,
+        router: &ShardRouter,
+        shard: ShardId,
+        stored: &[Arc<KeptFile>],
+    ) -> Result<BTreeSet<String>, String> {
+        if !self.0.contains_key(&shard) {
+            let mut wanted = BTreeMap::from([(shard, stored.to_vec())]);
+            for other in led(router).into_iter().filter(|other| *other != shard) {
+                wanted.extend(stored_files(router, other).await.map(|files| (other, files)));
+            }
+            let names: BTreeSet<&str> =
+                wanted.values().flatten().map(|kept| kept.file.name.as_str()).collect();
+            self.0 = store.list_where(&|_, name| names.contains(name), names.len()).await?;
+            for shard in wanted.into_keys() {
+                self.0.entry(shard).or_default();
+            }
+        }
+        Ok(self.0.remove(&shard).into_iter().flatten().collect())
+    }
+}
+
+/// The files that a shard has moved to the store. `None` if it is not led here, or does not answer.
+async fn stored_files(router: &ShardRouter, shard: ShardId) -> Option<Vec<Arc<KeptFile>>> {
+    look(router, shard, |state| {
+        state.kept_files().filter(|kept| kept.is_stored()).cloned().collect()
+    })
+    .await
 }
 
 impl History {
@@ -102,6 +141,31 @@ impl History {
         Some((copy, Err(why)))
     }
 
+    /// Reads a file from the store, and tries to put it back if it is missing or damaged there.
+    /// An error means that the store did not say.
+    async fn check_and_repair(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        file: &HistoryFile,
+    ) -> Result<Option<Difference>, String> {
+        let Err(what) = store.check(file).await? else { return Ok(None) };
+        let (what, advice) = match self.put_back(store, router, file).await {
+            Some((_, Ok(()))) => (what, PUT_BACK),
+            Some((_, Err(why))) => {
+                (format!("{what}; the cached copy cannot be put back: {why}"), LOST)
+            }
+            None => (what, LOST),
+        };
+        Ok(Some(Difference {
+            window: Some(rfc3339(file.from_ms)),
+            grain: (!file.is_raw()).then_some(file.grain),
+            expected: Some(file.events),
+            found: Some(0),
+            ..Difference::of_all(Layer::Cold, what, advice)
+        }))
+    }
+
     /// Compares the store with what the shard's log says, reading files with data of `period`
     /// (UTC milliseconds). `None` if the shard has no files in the store.
     pub async fn audit(
@@ -109,6 +173,7 @@ impl History {
         router: &ShardRouter,
         shard: ShardId,
         period: &Range<i64>,
+        listing: &mut StoreListing,
         should_stop: &AtomicBool,
     ) -> Option<CopyAudit> {
         let unknown = |why: String| {
@@ -117,11 +182,7 @@ impl History {
                 ..CopyAudit::default()
             })
         };
-        let stored = look(router, shard, |state| {
-            let stored = state.kept_files().filter(|kept| kept.is_stored());
-            stored.cloned().collect::<Vec<Arc<KeptFile>>>()
-        });
-        let Some(mut stored) = stored.await else {
+        let Some(mut stored) = stored_files(router, shard).await else {
             return unknown(format!(
                 "shard {shard} is led by another node now, or does not answer"
             ));
@@ -135,60 +196,48 @@ impl History {
                     .to_owned(),
             );
         };
-        let named: BTreeSet<String> = stored.iter().map(|kept| kept.file.name.clone()).collect();
-        let is_named = |_: ShardId, name: &str| named.contains(name);
-        let listed: BTreeSet<String> = match store.list_where(&is_named, named.len()).await {
-            Ok(names) => names.into_values().flatten().collect(),
+        let listed = match listing.take(store, router, shard, &stored).await {
+            Ok(listed) => listed,
             Err(why) => return unknown(why),
         };
         stored.sort_unstable_by_key(|kept| std::cmp::Reverse(kept.file.to_ms));
         let (mut files, mut events, mut expected) = (0, 0, 0);
         let (mut differences, mut silence) = (Differences::default(), None);
         let mut budget = ReadBudget::default();
-        let mut checks = futures::stream::iter(0..stored.len())
+        // After an error of the store no check begins, but those under way are still reported.
+        let has_failed = AtomicBool::new(false);
+        let turns =
+            (0..stored.len()).map_while(|at| (!has_failed.load(Ordering::Relaxed)).then_some(at));
+        let mut checks = futures::stream::iter(turns)
             .map(|at| {
                 let file = &stored[at].file;
                 let is_read = budget.admits(file, period, listed.contains(&file.name));
-                async move { (file, if is_read { store.check(file).await } else { Ok(Ok(())) }) }
+                async move {
+                    (
+                        file,
+                        if is_read {
+                            self.check_and_repair(store, router, file).await
+                        } else {
+                            Ok(None)
+                        },
+                    )
+                }
             })
             .buffered(READS_AT_ONCE);
-        // Repairs come afterwards, because reads under way would not be polled meanwhile.
-        let mut checked = Vec::with_capacity(stored.len());
         while let Some((file, found)) = checks.next().await {
             if should_stop.load(Ordering::Relaxed) {
                 return None;
             }
-            match found {
-                Ok(found) => checked.push((file, found)),
-                Err(why) => {
-                    silence = Some(why);
-                    break;
-                }
-            }
-        }
-        drop(checks);
-        for (file, found) in checked {
-            if should_stop.load(Ordering::Relaxed) {
-                return None;
-            }
             let is_right = match found {
-                Ok(()) => true,
-                Err(what) => {
-                    let (what, advice) = match self.put_back(store, router, file).await {
-                        Some((_, Ok(()))) => (what, PUT_BACK),
-                        Some((_, Err(why))) => {
-                            (format!("{what}; the cached copy cannot be put back: {why}"), LOST)
-                        }
-                        None => (what, LOST),
-                    };
-                    differences.push(Difference {
-                        window: Some(rfc3339(file.from_ms)),
-                        grain: (!file.is_raw()).then_some(file.grain),
-                        expected: Some(file.events),
-                        found: Some(0),
-                        ..Difference::of_all(Layer::Cold, what, advice)
-                    });
+                Ok(None) => true,
+                Ok(Some(difference)) => {
+                    differences.push(difference);
                     false
+                }
+                Err(why) => {
+                    has_failed.store(true, Ordering::Relaxed);
+                    silence.get_or_insert(why);
+                    continue;
                 }
             };
             files += 1;
@@ -197,6 +246,7 @@ impl History {
                     (events + if is_right { file.events } else { 0 }, expected + file.events);
             }
         }
+        drop(checks);
         let bytes = budget.bytes.iter().sum();
         let from = budget.read_from_ms.into_iter().flatten().max().map(rfc3339);
         let layer = match silence {

@@ -157,7 +157,7 @@ async fn an_audit_of_tables_leaves_the_files_that_were_moved_to_the_store_to_the
 
     let should_stop = AtomicBool::new(false);
     let tables = Box::pin(publisher.tables.compare(&mut publisher.work, shard, &should_stop)).await;
-    let cold = Box::pin(node.history.audit(&node.router, shard, &(0..1), &should_stop)).await;
+    let cold = node.audit(shard, 0..1, &mut Default::default()).await;
     for (found, name) in [(tables, published), (cold, moved)] {
         let told = found.expect("a result").differences.told;
         assert!(told.len() == 1 && told[0].what.contains(name), "{name}: {told:?}");

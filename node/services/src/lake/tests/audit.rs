@@ -1,0 +1,42 @@
+//! Tests the audit of the files in the store.
+
+use super::*;
+
+/// A period that no file has data of, so that the listing alone vouches for them.
+const UNREAD: Range<i64> = 0..1;
+
+/// Records that a shard has a file in the store, and returns its name. It is not uploaded.
+async fn claim(node: &Node, shard: ShardId, number: u32) -> String {
+    let name = format!("default/rollups_1d/data/{shard}-{number}.parquet");
+    node.apply(shard, Move::Merge { names: Vec::new(), file: file(&name) }).await;
+    node.apply(shard, Move::Store { name: name.clone(), class: None }).await;
+    name
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_listing_serves_all_shards_and_newer_files_are_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Box::pin(Node::start(dir.path(), 2, None)).await;
+    until("it leads both", async || led(&node.router).len() == 2).await;
+    let store = node.history.store.as_ref().expect("a store");
+    let upload = async |shard, number| {
+        let name = claim(&node, shard, number).await;
+        store.write(&name, name.clone().into()).await.expect("writes");
+        name
+    };
+    let lost = async |shard, listing: &mut StoreListing| {
+        node.audit(shard, UNREAD, listing).await.expect("a result").differences.told
+    };
+    let (first, second, mut listing) = (ShardId(0), ShardId(1), StoreListing::default());
+    upload(first, 1).await;
+    let listed = upload(second, 1).await;
+    assert!(lost(first, &mut listing).await.is_empty());
+
+    store.delete(&listed).await.expect("deletes");
+    upload(second, 2).await;
+    let missing = claim(&node, second, 3).await;
+    let told = lost(second, &mut listing).await;
+    assert!(told.len() == 1 && told[0].what.contains(&missing), "{told:?}");
+    assert_eq!(lost(second, &mut StoreListing::default()).await.len(), 2, "the next audit");
+    node.router.shutdown().await;
+}
