@@ -91,7 +91,7 @@ impl Maintenance {
             self.check_disk(now);
             if now.saturating_sub(last_tick) >= tick_interval {
                 last_tick = now;
-                if self.has_room(TICK_FREE_BYTES_MIN) {
+                if self.free_bytes() >= TICK_FREE_BYTES_MIN {
                     self.shards.running().iter().for_each(|shard| shard.on_timer());
                 }
                 self.warn_of_budgets();
@@ -136,10 +136,9 @@ impl Maintenance {
         }
     }
 
-    /// Whether the disk has `bytes` of free space. Assumes so if the free space cannot be
-    /// determined.
-    fn has_room(&self, bytes: u64) -> bool {
-        self.disk.space(&self.dir).map_or(true, |space| space.free_bytes >= bytes)
+    /// The free space of the disk. It is taken to be ample if it cannot be determined.
+    fn free_bytes(&self) -> u64 {
+        self.disk.space(&self.dir).map_or(u64::MAX, |space| space.free_bytes)
     }
 
     fn schedule_snapshots(&mut self, now: Duration) {
@@ -159,7 +158,8 @@ impl Maintenance {
         }
         let stats = self.wal.stats();
         let pins = self.wal.pinned_by();
-        let has_room = self.has_room(SAVE_FREE_BYTES_MIN);
+        let free_bytes = self.free_bytes();
+        let has_room = free_bytes >= SAVE_FREE_BYTES_MIN;
         let usage_of = |shard: &Arc<Shard>| {
             let status = shard.parts.replica.status();
             let live_bytes = stats
@@ -180,7 +180,7 @@ impl Maintenance {
         };
         let usages: Vec<LogUsage> =
             running.iter().filter(|shard| shard.parts.snapshots.may_fit()).map(usage_of).collect();
-        self.scheduler.is_disk_tight = !self.has_room(CATCH_UP_FREE_BYTES_MIN + stats.held_bytes);
+        self.scheduler.is_disk_tight = free_bytes < CATCH_UP_FREE_BYTES_MIN + stats.held_bytes;
         for id in self.scheduler.plan(now, stats.held_bytes, &usages) {
             if let Some(shard) = running.iter().find(|s| s.parts.id == id) {
                 shard.parts.replica.trigger_snapshot();
