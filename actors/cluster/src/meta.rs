@@ -8,16 +8,14 @@ pub mod alerts;
 mod apply;
 pub mod audit;
 pub mod clickhouse;
-pub mod configured_metrics;
-pub mod dimension_history;
 pub mod documents;
 pub mod group;
 pub mod hot;
 pub mod keys;
+pub mod metrics;
 mod restore;
 pub mod settings;
 pub mod tenants;
-pub mod uncounted;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,12 +36,12 @@ use crate::bootstrap::NodeDescriptor;
 use alerts::{Alerts, AlertsChange};
 use audit::AuditLog;
 use clickhouse::{Spread, Spreads};
-use dimension_history::DimensionHistory;
 use documents::{DocumentChange, Documents};
 use keys::{KeyRecord, Keys};
+use metrics::dimension_history::DimensionHistory;
+use metrics::uncounted::{Narrowing, UncountedTimes};
 use settings::{Copies, IntakeSettings, SettingsChange};
 use tenants::{TenantLimits, TenantRecord};
-use uncounted::{Narrowing, UncountedTimes};
 
 /// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

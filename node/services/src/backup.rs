@@ -24,9 +24,10 @@ use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
 
+use crate::config;
 use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
-use crate::{config, pause};
+use crate::node::pause;
 use manifest::Manifest;
 use place::Place;
 use record::{Made, Record};

@@ -12,7 +12,6 @@ pub mod ingest;
 pub mod lake;
 pub mod node;
 pub mod panel_metrics;
-mod pause;
 pub mod query;
 pub mod replay;
 pub mod request;

@@ -5,3 +5,4 @@ pub mod ids;
 pub mod life;
 pub mod machine;
 pub mod metrics;
+pub(crate) mod pause;

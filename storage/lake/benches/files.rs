@@ -12,7 +12,7 @@ use parquet::file::reader::FileReader;
 use parquet::file::serialized_reader::SerializedFileReader;
 use tallymesh_lake::events::columns::Typing;
 use tallymesh_lake::events::{ParquetEvents, write_events};
-use tallymesh_lake::write::{Written, write_leaving};
+use tallymesh_lake::windows::write::{Written, write_leaving};
 use tallymesh_protocol::command::{encode_batches, encode_configure, encode_history, encode_tick};
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};

@@ -20,7 +20,7 @@ use tallymesh_storage::windows::Piece;
 use crate::Packing;
 use crate::events;
 use crate::events::columns::Typing;
-use crate::write::{self, Written};
+use crate::windows::write::{self, Written};
 
 /// Maximum size of the data that is copied together, in bytes. Sorting it takes up to five times as
 /// much memory.

@@ -23,7 +23,7 @@ use parquet::schema::types::Type;
 use tallymesh_protocol::history::HistoryFile;
 
 use crate::digest;
-use crate::open::OpenError;
+use crate::windows::open::OpenError;
 pub use merge::{MergedEvents, merge_events};
 pub use read::ParquetEvents;
 pub use rewrite::{first_gone, has_any, write_without};

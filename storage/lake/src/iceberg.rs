@@ -19,7 +19,8 @@ use tallymesh_protocol::time::{month_of, rfc3339};
 use tallymesh_storage::shard::held::TableOf;
 
 use crate::events::columns::PropertyColumns;
-use crate::{digest, events, schema};
+use crate::windows::schema;
+use crate::{digest, events};
 use avro::Record;
 pub use changes::PartChanges;
 

@@ -1,10 +1,7 @@
 //! History files: windows and raw events that were moved out of the memory of the shards, as
 //! Parquet files that any engine can read.
 //!
-//! - [`write`](mod@write) and [`read`] handle files of windows, [`events`] files of raw events.
-//! - [`merge`](mod@merge) combines several files, and [`rewrite()`](rewrite::rewrite) leaves out
-//!   data that does not count any more.
-//! - [`open`] caches open files.
+//! - [`windows`] and [`events`] write, read and merge the two kinds of files.
 //! - `store` (with the feature `store`) puts files into a directory or bucket that all nodes share,
 //!   and [`tiering`] decides when.
 //! - [`iceberg`] publishes the files of all shards as one table, and [`copies`] adds copies of the
@@ -16,19 +13,14 @@
 pub mod copies;
 pub mod events;
 pub mod iceberg;
-pub mod merge;
-pub mod open;
 pub mod orphans;
 mod pages;
-pub mod read;
-pub mod rewrite;
-mod schema;
 #[cfg(feature = "store")]
 pub mod store;
 #[cfg(test)]
 mod tests;
 pub mod tiering;
-pub mod write;
+pub mod windows;
 
 use parquet::basic::{Compression, ZstdLevel};
 use sha2::{Digest, Sha256};
@@ -74,7 +66,7 @@ pub fn digest(bytes: &[u8]) -> String {
 /// The columns that every file of a table has, as a Parquet schema.
 pub fn columns_of(of: TableOf) -> &'static str {
     match of {
-        TableOf::Windows(_) => schema::MESSAGE,
+        TableOf::Windows(_) => windows::schema::MESSAGE,
         TableOf::Events => events::MESSAGE,
     }
 }

@@ -36,10 +36,10 @@ use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::shard::{ShardOptions, ShardState};
 use tallymesh_storage::windows::{KeptFile, OpenHistory, WindowRow};
 
-use crate::merge::merge;
-use crate::open::OpenFiles;
 use crate::store::Lake;
-use crate::write::{Written, write_leaving};
+use crate::windows::merge::merge;
+use crate::windows::open::OpenFiles;
+use crate::windows::write::{Written, write_leaving};
 use faults::{Fault, Faulty};
 
 /// 2026-01-01T00:00:00Z.

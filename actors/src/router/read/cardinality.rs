@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tallymesh_cluster::messages::Ask;
-use tallymesh_cluster::meta::dimension_history::IncompatibleDefinition;
+use tallymesh_cluster::meta::metrics::dimension_history::IncompatibleDefinition;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::tenant::Tenant;

@@ -19,7 +19,7 @@ import { usePanel } from "../../panels/usePanel";
 import { rangeMs, rowsFor, STEP_MS, zoomOf } from "../../search/view";
 import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { ShareOverTime } from "../boards/panels/ShareOverTime";
-import { sourcesOf, useEventsBehind } from "../boards/panels/useEventsBehind";
+import { sourcesOf, useEventsBehind } from "../boards/panels/events/useEventsBehind";
 import { inWords, queryOf, titleOf } from "../boards/questions";
 import { Compared } from "./Compared";
 import { covered, earlierQuery, funnelQuery } from "./question";

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::Packing;
 use tallymesh_lake::copies::Copies;
-use tallymesh_lake::write::Written;
+use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;

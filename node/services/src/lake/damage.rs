@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tallymesh_lake::digest;
-use tallymesh_lake::open::OpenError;
+use tallymesh_lake::windows::open::OpenError;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_replica::local::{OtherCopies, Unread};
 use tallymesh_storage::windows::KeptFile;

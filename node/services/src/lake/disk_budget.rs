@@ -36,7 +36,7 @@ use tallymesh_storage::space::SpaceThresholds;
 
 use super::tables;
 use crate::config::Config;
-use crate::pause;
+use crate::node::pause;
 pub(super) use store_disk::has_evicted;
 use store_disk::{Shortage, replicas_have_evicted, stored_bytes};
 

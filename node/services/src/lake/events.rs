@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::columns::{Typing, Wanted};
 use tallymesh_lake::events::{ParquetEvents, write_events};
-use tallymesh_lake::write::Written;
+use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::retention::OwnRetention;

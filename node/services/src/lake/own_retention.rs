@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::rewrite::rewrite;
-use tallymesh_lake::write::Written;
+use tallymesh_lake::windows::rewrite::rewrite;
+use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;

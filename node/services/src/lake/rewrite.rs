@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::{ParquetEvents, first_gone, has_any, write_without};
-use tallymesh_lake::write::Written;
+use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;

@@ -2,7 +2,7 @@
 //! than they should.
 
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::write::{Written, write_at_most};
+use tallymesh_lake::windows::write::{Written, write_at_most};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::log_format::FORMAT_EARLY;

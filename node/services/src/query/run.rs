@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tallymesh_cluster::meta::uncounted::common;
+use tallymesh_cluster::meta::metrics::uncounted::common;
 use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};

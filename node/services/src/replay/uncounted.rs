@@ -1,4 +1,4 @@
-//! Finds out which times a new metric has not counted ([`tallymesh_cluster::meta::uncounted`]):
+//! Finds out which times a new metric has not counted ([`tallymesh_cluster::meta::metrics::uncounted`]):
 //! those in which it has fewer events than were counted under their names. For a metric with a
 //! filter, that may include times in which no event matched.
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaCommand;
-use tallymesh_cluster::meta::uncounted::{Narrowing, Times, common};
+use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, Times, common};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, ShardQuery, Slice};

@@ -9,7 +9,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
-use crate::pause;
+use crate::node::pause;
 
 /// Initial and maximum interval between attempts, in milliseconds. The interval doubles each time.
 const PAUSE_MS: i64 = 1_000;

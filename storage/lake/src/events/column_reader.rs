@@ -17,7 +17,7 @@ use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 
 use super::split::inner;
 use super::{PROPERTIES_KEY, SCHEMA};
-use crate::read::column::Column;
+use crate::windows::read::column::Column;
 
 /// A property that has a column in a file.
 pub(super) struct OwnColumn {

@@ -11,7 +11,7 @@ use tallymesh_storage::windows::ScanStopped;
 use super::columns::Typing;
 use super::{About, ParquetEvents, write_some};
 use crate::Packing;
-use crate::write::Written;
+use crate::windows::write::Written;
 
 /// Maximum size of the texts in one merge, in bytes. They are sorted in memory, where repetitive
 /// ones can be a hundred times as large as in their files.

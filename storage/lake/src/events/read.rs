@@ -20,8 +20,8 @@ use tallymesh_storage::windows::ScanStopped;
 
 use super::TEXTS;
 use super::column_reader::{Early, OwnCells, OwnColumn, invalid, text};
-use crate::read::column::Column;
-use crate::schema::{VERSION, VERSION_KEY};
+use crate::windows::read::column::Column;
+use crate::windows::schema::{VERSION, VERSION_KEY};
 
 pub struct ParquetEvents {
     name: String,

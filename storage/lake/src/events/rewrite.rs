@@ -13,7 +13,7 @@ use super::columns::Typing;
 use super::write::{GATHERED_BYTES_MAX, write_within};
 use super::{About, ParquetEvents};
 use crate::Packing;
-use crate::write::Written;
+use crate::windows::write::Written;
 
 fn invalid(what: &str) -> ParquetError {
     ParquetError::General(what.to_owned())

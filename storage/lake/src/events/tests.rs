@@ -30,7 +30,7 @@ use super::columns::Typing;
 use super::*;
 use crate::Packing;
 use crate::copies::{Copies, write_copy};
-use crate::write::Written;
+use crate::windows::write::Written;
 
 /// 2026-01-31T23:59:00Z, so that some events are in the next month.
 const T0: i64 = 1_769_903_940_000;

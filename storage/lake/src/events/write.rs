@@ -16,8 +16,8 @@ use super::ids::codes;
 use super::split::{Split, Splitter};
 use crate::Packing;
 use crate::pages::{FileWriter, Group, Levels, Optional, Style, TextList};
-use crate::schema::{VERSION, VERSION_KEY};
-use crate::write::{GROUP_ROWS, Written};
+use crate::windows::schema::{VERSION, VERSION_KEY};
+use crate::windows::write::{GROUP_ROWS, Written};
 
 /// Limit for the rows that are sorted together, in bytes. Highly repetitive texts can be a hundred
 /// times as large in memory as in their source.

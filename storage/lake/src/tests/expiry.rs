@@ -5,8 +5,8 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_storage::shard::initial_settings;
 
 use super::*;
-use crate::read::ParquetHistory;
-use crate::rewrite::rewrite;
+use crate::windows::read::ParquetHistory;
+use crate::windows::rewrite::rewrite;
 
 #[test]
 fn a_file_loses_its_expired_days_once_a_day() {

@@ -21,10 +21,10 @@ fn invalid_files_are_refused() {
             .swap_remove(0)
             .bytes
     };
-    assert!(crate::read::ParquetHistory::open("good", good.clone().into()).is_ok());
+    assert!(crate::windows::read::ParquetHistory::open("good", good.clone().into()).is_ok());
     for cut in [0, 4, good.len() / 2, good.len() - 1] {
         assert!(
-            crate::read::ParquetHistory::open("cut", good[..cut].to_vec().into()).is_err(),
+            crate::windows::read::ParquetHistory::open("cut", good[..cut].to_vec().into()).is_err(),
             "{cut}"
         );
     }
@@ -45,7 +45,7 @@ fn a_file_of_version_1_is_still_read() {
     }
     let golden = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/rollups-v1.parquet"))
         .expect("golden");
-    let file = crate::read::ParquetHistory::open("golden", golden.into()).expect("golden");
+    let file = crate::windows::read::ParquetHistory::open("golden", golden.into()).expect("golden");
     let place = |key: &[u8], row: &WindowRow| {
         (
             (vec![Some(String::from_utf8_lossy(key).into_owned())], (row.start_ms - T0) as u32),
@@ -110,7 +110,7 @@ fn what_a_row_costs() {
             );
             if file.grain == Grain::Minute {
                 for (name, size) in
-                    crate::read::column_bytes(content.clone().into()).expect("own file")
+                    crate::windows::read::column_bytes(content.clone().into()).expect("own file")
                 {
                     *columns.entry(name).or_default() += size;
                 }

@@ -4,7 +4,7 @@ use tallymesh_protocol::log_format::FORMAT_HISTORY;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
 use super::*;
-use crate::write::write_at_most;
+use crate::windows::write::write_at_most;
 
 /// Moves as much of a selection as fits into `bytes_max`. Returns the size of the files.
 fn leave_some(shard: &mut Shard, mut leaving: LeavingShard, bytes_max: usize) -> usize {

@@ -7,7 +7,7 @@ use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_storage::files::ShardFiles;
 
 use super::*;
-use crate::rewrite::rewrite;
+use crate::windows::rewrite::rewrite;
 
 const OPTIONS: ShardOptions = ShardOptions { dedup_memory_bytes_max: 1 << 20 };
 /// The days for which metric 2 is recomputed: the first of the two.
@@ -61,7 +61,7 @@ impl Replicas {
     }
 }
 
-fn opened(kept: &KeptFile) -> Arc<crate::read::ParquetHistory> {
+fn opened(kept: &KeptFile) -> Arc<crate::windows::read::ParquetHistory> {
     OpenFiles::default().open(&kept.file, kept.content().expect("it is here")).expect("opens")
 }
 

@@ -6,7 +6,7 @@ use tallymesh_protocol::time::MINUTE_MS;
 
 use super::*;
 use crate::Packing;
-use crate::write::{About, write};
+use crate::windows::write::{About, write};
 
 #[test]
 fn a_file_is_the_same_from_blocks_as_from_whole_rows() {

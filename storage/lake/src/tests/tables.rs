@@ -7,7 +7,7 @@ use super::*;
 use crate::Packing;
 use crate::copies::{Copies, write_copy};
 use crate::events::columns::Typing;
-use crate::read::ParquetHistory;
+use crate::windows::read::ParquetHistory;
 
 /// Number of events by start of the window and key.
 type Counts = BTreeMap<(i64, Vec<u8>), u64>;

@@ -9,7 +9,7 @@ import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
-import { sourcesOf, useEventsBehind } from "./useEventsBehind";
+import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 
 /** How many minutes a person counts as active after an event. */
 const ACTIVE_MINUTES = 5;

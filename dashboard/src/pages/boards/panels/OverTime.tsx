@@ -22,7 +22,7 @@ import {
 } from "../../explore/question";
 import { aggregatesOf, filtersOf, listOf, queryOf, titleOf, wantedBy } from "../questions";
 import { eventOf, type Shown, withUnit } from "./pictureProps";
-import { sourcesOf, useEventsBehind } from "./useEventsBehind";
+import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 
 const STEP_SAID: Record<string, string> = {
   "1m": "minute",

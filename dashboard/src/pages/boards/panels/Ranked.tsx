@@ -12,7 +12,7 @@ import { addsUp } from "../../explore/question";
 import { aggregatesOf, inWords, listOf, queryOf, titleOf } from "../questions";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
 import { Ranking } from "./Ranking";
-import { sourcesOf, useEventsBehind } from "./useEventsBehind";
+import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 
 const Ring = lazy(() => import("./Ring"));
 

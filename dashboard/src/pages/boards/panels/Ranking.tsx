@@ -3,7 +3,7 @@ import type { ReactNode } from "react";
 import { isShown } from "../../../api/client/session";
 import { number, shareText, shownName } from "../../../lib/format";
 import { Delta } from "../../../panels/Delta";
-import { EventsButton } from "./EventsButton";
+import { EventsButton } from "./events/EventsButton";
 import { withUnit } from "./pictureProps";
 
 interface RankingProps {

@@ -1,7 +1,7 @@
 import type { Row } from "@tallymesh/react";
 import { SERIES_COLORS } from "../../../charts/model";
 import { number, shareText, shownName } from "../../../lib/format";
-import { EventsButton } from "./EventsButton";
+import { EventsButton } from "./events/EventsButton";
 import { PARTS_MAX, withUnit } from "./pictureProps";
 
 const RADIUS = 15.915;

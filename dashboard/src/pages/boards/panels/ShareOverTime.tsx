@@ -23,7 +23,7 @@ import {
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
 import { eventOf, type Shown } from "./pictureProps";
-import { sourcesOf, useEventsBehind } from "./useEventsBehind";
+import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 
 /** With more steps than this, the trend is hard to see, so a moving average is drawn as well. */
 const NOISY_STEPS = 240;

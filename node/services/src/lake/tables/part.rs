@@ -10,7 +10,7 @@ use tallymesh_lake::Packing;
 use tallymesh_lake::copies::write_copy;
 use tallymesh_lake::events::columns::{PropertyColumns, Typing};
 use tallymesh_lake::iceberg::{DataFile, ShardPart};
-use tallymesh_lake::write::Written;
+use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::shard::held::{HeldShard, TableOf};

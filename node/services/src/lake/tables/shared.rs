@@ -20,7 +20,7 @@ use tallymesh_protocol::hash::ShardId;
 
 use super::{ASKED_MS, PublishError, Published, PublisherState, TableState, Tables};
 use crate::config::tables::TableName;
-use crate::pause;
+use crate::node::pause;
 
 pub const FOLDER: &str = "_tables";
 const ASKED: &str = "asked";

@@ -21,7 +21,7 @@ use super::coded::{Coded, cells};
 use super::{ParquetEvents, Stopped};
 use crate::events::SCHEMA;
 use crate::events::column_reader::{Early, OwnColumn, close, invalid, text};
-use crate::read::column::Column;
+use crate::windows::read::column::Column;
 
 /// Number of rows between checks that the caller is still waiting.
 const ROWS_BETWEEN_LOOKS: usize = 1 << 12;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::definition::{DefinitionSet, FieldRef, MetricDefinition};
 use tallymesh_protocol::tenant::Tenant;
 
-use super::MetaState;
+use crate::meta::MetaState;
 
 /// Maximum number of metric names remembered per tenant; beyond that, new names are not recorded.
 const NAMES_MAX: usize = 4_096;
@@ -48,7 +48,7 @@ impl DimensionHistory {
 
     /// Records the dimensions that a change removes. An incompatible change can only reach this
     /// point if nothing has been counted yet.
-    pub(super) fn note(
+    pub(in crate::meta) fn note(
         &mut self,
         tenant: Tenant,
         before: &[MetricDefinition],
@@ -115,9 +115,9 @@ mod tests {
     use rand::rngs::StdRng;
     use tallymesh_storage::shard::initial_settings;
 
-    use super::super::MetaCommand;
-    use super::super::tenants::TenantRecord;
     use super::*;
+    use crate::meta::MetaCommand;
+    use crate::meta::tenants::TenantRecord;
 
     fn metric(name: &str, dimensions: &[&str]) -> MetricDefinition {
         let dimensions = dimensions.iter().map(|name| (*name).to_owned()).collect();

@@ -17,7 +17,7 @@ use tallymesh_protocol::aggregate::{
 use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::windows::{FileKeys, OpenHistory, ScanStopped, WindowRow};
 
-use crate::schema::{KEYS_KEY, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
+use crate::windows::schema::{KEYS_KEY, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
 use column::Column;
 
 /// Maximum number of rows in a group, as a protection against damaged files.

@@ -2,12 +2,12 @@ import type { MetricQuery } from "@tallymesh/react";
 import { useNavigate } from "@tanstack/react-router";
 import { ZoomIn } from "lucide-react";
 import { useState } from "react";
-import { Dialog } from "../../../components/Dialog";
-import { moment } from "../../../lib/format";
-import { useView } from "../../../search/useView";
-import { heldOf, rangeName, stepSpanOf, zoomOf } from "../../../search/view";
-import { Events } from "../../explore/Events";
-import type { Question } from "../../explore/question";
+import { Dialog } from "../../../../components/Dialog";
+import { moment } from "../../../../lib/format";
+import { useView } from "../../../../search/useView";
+import { heldOf, rangeName, stepSpanOf, zoomOf } from "../../../../search/view";
+import { Events } from "../../../explore/Events";
+import type { Question } from "../../../explore/question";
 
 /** One kind of events that a panel counts. */
 export interface Source {

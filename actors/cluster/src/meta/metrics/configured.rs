@@ -4,7 +4,7 @@
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::MetaState;
+use crate::meta::MetaState;
 
 /// Returns the metrics in `there` plus those that exist only in the configuration, or `None` if the
 /// configuration adds nothing. An existing metric keeps its definition, because it may have been

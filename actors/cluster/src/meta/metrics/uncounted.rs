@@ -10,7 +10,7 @@ use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::log_format::FORMAT_UNCOUNTED;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::MetaState;
+use crate::meta::MetaState;
 
 /// Maximum number of ranges for one metric. Beyond it, the oldest become one.
 const RANGES_MAX: usize = 64;
@@ -68,7 +68,7 @@ impl UncountedTimes {
         })
     }
 
-    pub(super) fn narrow(&mut self, to: &Narrowing) {
+    pub(in crate::meta) fn narrow(&mut self, to: &Narrowing) {
         let Some(metrics) = self.metrics.get_mut(&to.tenant) else { return };
         let Some(missed) = metrics.get_mut(&to.metric).filter(|of| of.version <= to.version) else {
             return;
@@ -87,7 +87,11 @@ impl UncountedTimes {
 
 impl MetaState {
     /// Records the metrics that a tenant has gained and lost since it had those `before`.
-    pub(super) fn note_uncounted(&mut self, tenant: &Tenant, before: Vec<MetricDefinition>) {
+    pub(in crate::meta) fn note_uncounted(
+        &mut self,
+        tenant: &Tenant,
+        before: Vec<MetricDefinition>,
+    ) {
         // A member with an older build would not, and all replicas must have the same state.
         if !self.all_read(FORMAT_UNCOUNTED) {
             return;

@@ -10,7 +10,7 @@ use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::windows::OpenHistory;
 
 use crate::digest;
-use crate::read::ParquetHistory;
+use crate::windows::read::ParquetHistory;
 
 /// Limits of the cache: the number of files, and the memory used by their keys, in bytes.
 const OPEN_FILES_MAX: usize = 256;

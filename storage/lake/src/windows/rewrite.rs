@@ -9,8 +9,8 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::windows::{FileKeys, KeptFile, OpenHistory, OwnGone, WindowRow};
 
 use crate::Packing;
-use crate::read::ParquetHistory;
-use crate::write::{About, Written, write};
+use crate::windows::read::ParquetHistory;
+use crate::windows::write::{About, Written, write};
 
 fn invalid(what: &str) -> ParquetError {
     ParquetError::General(what.to_owned())

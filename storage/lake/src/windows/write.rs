@@ -13,7 +13,7 @@ use tallymesh_storage::windows::{FileKeys, LeavingRow, WindowRow};
 
 use crate::Packing;
 use crate::pages::{Dictionary, FileWriter};
-use crate::schema::{KEYS_KEY, SCHEMA, VERSION, VERSION_KEY};
+use crate::windows::schema::{KEYS_KEY, SCHEMA, VERSION, VERSION_KEY};
 use columns::{Columns, KeyTexts};
 
 /// Number of rows in a row group, which readers skip or read together.

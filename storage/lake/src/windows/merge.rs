@@ -10,8 +10,8 @@ use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::windows::{FileKeys, OpenHistory, WindowRow, order_of};
 
 use crate::Packing;
-use crate::read::ParquetHistory;
-use crate::write::{About, Written, write};
+use crate::windows::read::ParquetHistory;
+use crate::windows::write::{About, Written, write};
 
 type Row = Result<WindowRow, ParquetError>;
 

@@ -1,12 +1,12 @@
 // Opens the events behind a panel's point, bar or row, over the page, which stays as it is.
 import { filterFor, type Row } from "@tallymesh/react";
 import { lazy, Suspense, useState } from "react";
-import { isShown } from "../../../api/client/session";
-import type { Asked } from "../../../api/dashboards";
-import type { ChartProps } from "../../../charts/model";
-import type { PanelView } from "../../../panels/usePanel";
-import { groupLabel } from "../../explore/question";
-import { inWords, listOf, queryOf } from "../questions";
+import { isShown } from "../../../../api/client/session";
+import type { Asked } from "../../../../api/dashboards";
+import type { ChartProps } from "../../../../charts/model";
+import type { PanelView } from "../../../../panels/usePanel";
+import { groupLabel } from "../../../explore/question";
+import { inWords, listOf, queryOf } from "../../questions";
 import type { Behind, Source } from "./EventsDialog";
 
 const EventsDialog = lazy(() => import("./EventsDialog"));

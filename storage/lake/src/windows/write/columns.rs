@@ -10,7 +10,7 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::windows::{PlainRow, WindowRow};
 
 use crate::pages::{Group, Levels, Optional, Style, TextList};
-use crate::schema::{LAST_ORDER_MASK, LAST_ORDER_SHIFT};
+use crate::windows::schema::{LAST_ORDER_MASK, LAST_ORDER_SHIFT};
 
 /// A column of optional lists.
 #[derive(Default)]

@@ -1,0 +1,6 @@
+//! What the cluster knows about defined metrics besides their current definitions: which came from
+//! a configuration, which dimensions they had earlier, and which times they have not counted.
+
+pub mod configured;
+pub mod dimension_history;
+pub mod uncounted;
