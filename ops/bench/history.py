@@ -265,10 +265,17 @@ def merged(program, directory, events=600_000, days=8):
                 files = [task.file for task in catalog.load_table(("default", table)).scan().plan_files()]
                 rows, size = sum(file.record_count for file in files), sum(file.file_size_in_bytes for file in files)
                 print(f"  {table}: {size / rows:.2f} bytes a row, {rows} rows, {len(files)} files")
-            # Another range each time, so that no answer comes from the cache.
-            starts = iter(range(first * 86_400_000 + 60_000, 2**63, 60_000))
-            ask = lambda: node.get("/v1/query", metric="event_name_1", agg="users", **{"from": next(starts), "to": (first + days) * 86_400_000})
-            print(f"  users of one name, from minutes, hours and days: {percentiles(ask, 20)}")
+            ask_days(node, first, days)
+
+
+def ask_days(node, first, days):
+    """Times queries whose range begins within the day `first`, so that they read all three grains."""
+    kathmandu = {"step": "1d", "tz": "Asia/Kathmandu"}
+    for question in ({"agg": "count"}, {"agg": "users"}, {"agg": "p95"}, {"agg": "users", "group_by": "country_code"}, {"agg": "users", **kathmandu}):
+        # Another range each time, so that no answer comes from the cache.
+        starts = iter(range(first * 86_400_000 + 60_000, 2**63, 60_000))
+        ask = lambda: node.get("/v1/query", metric="event_name_1", **question, **{"from": next(starts), "to": (first + days) * 86_400_000})
+        print(f"  {urllib.parse.urlencode(question)}: {percentiles(ask, 20)}; {ask()['data'][0]['values']}")
 
 
 def entropy(program, directory, events=3_000_000):

@@ -40,7 +40,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 pub use history::{
-    Departed, EARLY_BYTES_MIN, Early, FileKeys, HistoryView, KeptFile, KeyUse, Leaving,
+    Departed, EARLY_BYTES_MIN, Early, FileKeys, FileWindow, HistoryView, KeptFile, KeyUse, Leaving,
     LeavingFile, LeavingFiles, LeavingRow, NotCounted, OpenHistory, Opener, OwnGone, PlainRow,
     PlainValues, Superseded, order_of,
 };

@@ -419,7 +419,6 @@ impl Group<'_> {
             for (levels, top) in [(levels.repeats, top_repeat), (levels.defined, top)] {
                 if top > 0 {
                     put_levels(&mut self.packer.page, &levels[cut.levels.clone()], top);
-                    self.packer.end_section();
                 }
             }
             (column.encode)(cut.values.clone(), &mut self.packer.page);

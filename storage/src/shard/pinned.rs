@@ -139,7 +139,8 @@ impl PinnedWindows {
                 let is_wanted = |place: u32| {
                     numbered.get(place as usize).is_some_and(|number| *number != UNWANTED)
                 };
-                part.read(wants, &is_wanted, &|| false, &mut |_, row| {
+                part.read(wants, &is_wanted, &|| false, &mut |_, window| {
+                    let row = window.into_row()?;
                     left.push(WindowRow { key: numbered[row.key as usize], ..row });
                     Ok(())
                 })?;

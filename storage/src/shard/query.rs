@@ -228,15 +228,15 @@ impl PinnedQuery {
                     .get(place as usize)
                     .is_some_and(|(group, other)| *group != NONE || other.is_some())
             };
-            part.read(self.wants, &is_read, should_stop, &mut |bucket, row| {
-                let (group, is_other) = judged[row.key as usize];
+            part.read(self.wants, &is_read, should_stop, &mut |bucket, window| {
+                let (group, is_other) = judged[window.key as usize];
                 match is_other {
-                    Some(true) => other.counted += row.values.count,
-                    Some(false) => other.unjudged += row.values.count,
+                    Some(true) => other.counted += window.events,
+                    Some(false) => other.unjudged += window.events,
                     None => {}
                 }
                 if group != NONE {
-                    cells.cell(group, bucket)?.merge(&row.values);
+                    window.add_to(cells.cell(group, bucket)?)?;
                 }
                 Ok(())
             })?;

@@ -37,7 +37,7 @@ pub use leaving::{Leaving, LeavingFile, LeavingFiles, LeavingRow, PlainRow, Plai
 pub(super) use list::SavedList;
 pub use own_retention::OwnGone;
 pub use superseded::{NotCounted, Superseded};
-pub use view::{HistoryView, OpenHistory, Opener};
+pub use view::{FileWindow, HistoryView, OpenHistory, Opener};
 
 use self::list::FileList;
 use super::block::Block;

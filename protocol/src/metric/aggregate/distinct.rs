@@ -8,7 +8,7 @@ use std::sync::Arc;
 use datasketches::hll::{HllSketch, HllType, HllUnion};
 use hashbrown::HashSet;
 
-use super::registers::{Registers, coupon_of, hash_of_coupon, is_coupon};
+use super::registers::{COUPON_SLOT_BITS, Registers, coupon_of, hash_of_coupon, is_coupon};
 use crate::limits::{ANSWER_EXACT_ENTRIES_MAX, HLL_LG_K};
 
 /// Two standard errors of a merged HLL estimate: 2 x 1.04 / sqrt(2^lgK).
@@ -19,14 +19,15 @@ const _: () = assert!(HLL_LG_K == 13, "90.5 above is sqrt(2^13)");
 const COUPONS_RELATIVE_ERROR: f64 = 0.000_04;
 const _: () = assert!(ANSWER_EXACT_ENTRIES_MAX == 16_384, "the error above is that of this size");
 
-/// A hasher that returns its input. Identities are XXH3 or SipHash values already, so hashing them
-/// again would only cost time, and the state of a seeded hasher would be most of a small cell.
+/// A hasher that hardly changes its input. Identities are XXH3 or SipHash values already, so hashing
+/// them again would only cost time, and the state of a seeded hasher would be most of a small cell.
 #[derive(Clone, Default)]
 pub struct IdentityHasher(u64);
 
 impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
-        self.0
+        // The table tells its entries apart by the highest bits, which all coupons have in common.
+        self.0 ^ self.0 << (u64::BITS - COUPON_SLOT_BITS)
     }
 
     fn write(&mut self, bytes: &[u8]) {
@@ -66,7 +67,6 @@ impl ExactSet {
         }
     }
 
-    #[cold]
     fn insert_coupon(&mut self, coupon: u32) {
         if !std::mem::replace(&mut self.are_coupons, true) {
             self.members =
@@ -144,6 +144,12 @@ impl Distinct {
                 self.insert(hash);
             }
         }
+    }
+
+    /// Adds an identity of which only the coupon is known.
+    #[inline]
+    pub fn insert_coupon(&mut self, coupon: u32) {
+        self.insert(hash_of_coupon(coupon));
     }
 
     /// Merges a stored HLL sketch of a window (see [`sketch_of`]).
@@ -277,7 +283,7 @@ impl Distinct {
         match members {
             Members::Coupons(coupons) => {
                 let mut set = Self::default();
-                coupons.into_iter().for_each(|coupon| set.insert(hash_of_coupon(coupon)));
+                coupons.into_iter().for_each(|coupon| set.insert_coupon(coupon));
                 set
             }
             Members::Registers(registers) => Self::Sketch(registers),
@@ -518,6 +524,12 @@ mod tests {
             right.merge(&of(coupons.clone()));
             assert_eq!(left.estimate(), right.estimate());
         }
+    }
+
+    #[test]
+    fn coupons_differ_in_the_bits_that_a_table_compares_first() {
+        let tag = |hash| IdentityHasher(hash_of_coupon(coupon_of(hash))).finish() >> 57;
+        assert_eq!(hashes(0..5_000).map(tag).collect::<HashedSet>().len(), 128);
     }
 
     fn set_of(range: std::ops::Range<u32>) -> Distinct {

@@ -15,7 +15,7 @@ const REGISTERS: usize = 1 << HLL_LG_K;
 /// The default seed of DataSketches.
 const SEED: u64 = 9_001;
 /// Number of bits of a coupon that are its slot. The rest is the value of the register.
-const COUPON_SLOT_BITS: u32 = 26;
+pub(super) const COUPON_SLOT_BITS: u32 = 26;
 /// HLL4 stores this marker for a register that does not fit into 4 bits. The real value is in a
 /// separate list.
 const NIBBLE_ELSEWHERE: u8 = 15;

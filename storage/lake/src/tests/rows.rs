@@ -1,6 +1,7 @@
 //! Windows reach a file in two ways: straight from blocks, and as whole rows when files are merged.
 
 use parquet::file::reader::{FileReader, SerializedFileReader};
+use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 use tallymesh_protocol::time::MINUTE_MS;
 
@@ -103,4 +104,53 @@ fn many_sketches_are_written_and_read_a_few_at_a_time() {
     });
     each.expect("reads");
     assert_eq!(read, (171..260).map(row).map(users).collect::<Vec<_>>());
+}
+
+/// The window of a row's number. It has up to three events, and sometimes a weight.
+fn numbered(row: u64) -> Accumulator {
+    let (mut values, start_ms) = (Accumulator::default(), T0 + row as i64 * MINUTE_MS);
+    for event in 0..=row % 3 {
+        let value = (row % 5 > 0).then_some((row + event) as f64);
+        values.add(EVERYTHING, start_ms + event as i64, 0, row % 7 * (event + 1), row % 99, value);
+    }
+    if row.is_multiple_of(11) {
+        values.weigh(2 * WEIGHT_ONE);
+    }
+    values
+}
+
+#[test]
+fn a_scan_adds_exactly_the_selected_windows_of_a_file_of_many_pages() {
+    let leaving = golden_shard().state.leaving(0).expect("its hours are closed");
+    let made = leaving.files().expect("every key is known");
+    let (keys, time) = (&made.files[0].keys, |row: u64| T0 + row as i64 * MINUTE_MS);
+    // The second key has a whole page to itself.
+    let key = |row: u64| u32::from((19_000..43_000).contains(&row) || row.is_multiple_of(13));
+    let rows = (0..50_000)
+        .map(|row| Ok(WindowRow { key: key(row), start_ms: time(row), values: numbered(row) }));
+    let (tenant, grain, packing) = ("default", Grain::Minute, Packing::Small);
+    let about = About { shard: SHARD, applied_index: 1, tenant, grain, keys, merges: 1, packing };
+    let Written { bytes, file } = write(&about, rows).expect("writes");
+    let open = OpenFiles::default().open(&file, bytes.into()).expect("opens");
+
+    let ranges =
+        [0..2, 2..3, 2_047..2_049, 4_095..4_100, 18_990..20_010, 42_990..43_100, 49_999..50_000];
+    let times = ranges.clone().map(|rows| time(rows.start)..time(rows.end));
+    // The values of some windows are not asked for.
+    let cell_of = |row: u64| (row % 4 > 0).then(|| (Vec::new(), row as u32 / 16));
+    for wanted in 0..2 {
+        let selected: Vec<u64> =
+            ranges.iter().cloned().flatten().filter(|row| key(*row) == wanted).collect();
+        let (mut seen, mut read, mut right) = (Vec::new(), Cells::new(), Cells::new());
+        let scanned = open.scan(&times, EVERYTHING, &|key| key == wanted, &mut |window| {
+            let row = ((window.start_ms - T0) / MINUTE_MS) as u64;
+            seen.push(row);
+            cell_of(row).map_or(Ok(()), |cell| window.add_to(read.entry(cell).or_default()))
+        });
+        assert_eq!((scanned, &seen), (Ok(()), &selected));
+        for (cell, row) in selected.into_iter().filter_map(|row| Some((cell_of(row)?, row))) {
+            right.entry(cell).or_default().merge(&numbered(row));
+        }
+        assert_same(&read, &right);
+    }
 }

@@ -2,6 +2,7 @@
 //! and only row groups that may have matching times and keys.
 
 pub(crate) mod column;
+mod selection;
 
 use std::ops::Range;
 
@@ -10,15 +11,15 @@ use parquet::data_type::{DoubleType, Int32Type, Int64Type};
 use parquet::errors::ParquetError;
 use parquet::file::reader::{FileReader, RowGroupReader};
 use parquet::file::serialized_reader::SerializedFileReader;
-use parquet::file::statistics::Statistics;
 use tallymesh_protocol::aggregate::{
-    Accumulator, Distinct, Extra, Last, Members, Registers, Wants,
+    Accumulator, Distinct, Extra, Last, Members, Quantiles, Registers, Wants,
 };
 use tallymesh_protocol::weight::WEIGHT_ONE;
-use tallymesh_storage::windows::{FileKeys, OpenHistory, ScanStopped, WindowRow};
+use tallymesh_storage::windows::{FileKeys, FileWindow, OpenHistory, ScanStopped, WindowRow};
 
 use crate::windows::schema::{KEYS_KEY, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
 use column::Column;
+use selection::{Selected, Selection};
 
 /// Maximum number of rows in a group, as a protection against damaged files.
 const GROUP_ROWS_MAX: i64 = 1 << 24;
@@ -94,7 +95,7 @@ impl ParquetHistory {
     /// All windows, in order.
     pub fn rows(&self) -> impl Iterator<Item = Result<WindowRow, ParquetError>> + '_ {
         let groups = (0..self.file.num_row_groups())
-            .map(|group| GroupRows::open(&self.file, group, ALL, |_, _| true));
+            .map(|group| GroupRows::open(&self.file, group, ALL, &Selection::ALL));
         groups.flat_map(|rows| {
             let (rows, error) = match rows {
                 Ok(rows) => (rows, None),
@@ -110,59 +111,27 @@ impl OpenHistory for ParquetHistory {
         &self.keys
     }
 
-    fn read(
+    fn scan(
         &self,
-        times: Range<i64>,
+        times: &[Range<i64>],
         wants: Wants,
         selects: &dyn Fn(u32) -> bool,
-        each: &mut dyn FnMut(WindowRow) -> Result<(), ScanStopped>,
+        each: &mut dyn FnMut(FileWindow<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
-        let failed = |group: usize, error: ParquetError| {
-            tracing::error!(file = self.name, group, %error, "a history file cannot be read");
-            ScanStopped::History
-        };
         for group in 0..self.file.num_row_groups() {
-            if !may_hold(&self.file, group, &times, selects) {
-                continue;
-            }
-            let is_read = |key: u32, start_ms: i64| times.contains(&start_ms) && selects(key);
-            let rows = GroupRows::open(&self.file, group, wants, is_read)
-                .map_err(|error| failed(group, error))?;
-            for row in rows.into_iter().flatten() {
-                each(row.map_err(|error| failed(group, error))?)?;
+            let failed = |error: ParquetError| {
+                tracing::error!(file = self.name, group, %error, "a history file cannot be read");
+                ScanStopped::History
+            };
+            let rows = GroupRows::open(&self.file, group, wants, &Selection { times, selects });
+            let Some(mut rows) = rows.map_err(failed)? else { continue };
+            while let Some((at, events)) = rows.next_selected().map_err(failed)? {
+                let mut add = |cell: &mut _| rows.add(at, events, cell).map_err(failed);
+                each(FileWindow::new(at.key, at.start_ms, events, &mut add))?;
             }
         }
         Ok(())
     }
-}
-
-/// Whether a row group may have matching windows, judging by its statistics.
-fn may_hold(
-    file: &SerializedFileReader<Bytes>,
-    group: usize,
-    times: &Range<i64>,
-    selects: &dyn Fn(u32) -> bool,
-) -> bool {
-    let columns = file.metadata().row_group(group).columns();
-    let statistics = |name: &str| {
-        columns
-            .iter()
-            .find(|column| column.column_path().string() == name)
-            .and_then(|column| column.statistics())
-    };
-    if let Some(Statistics::Int64(known)) = statistics("time")
-        && let (Some(first), Some(last)) = (known.min_opt(), known.max_opt())
-        && (last.div_euclid(1_000) < times.start || first.div_euclid(1_000) >= times.end)
-    {
-        return false;
-    }
-    if let Some(Statistics::Int32(known)) = statistics("key")
-        && let (Some(first), Some(last)) = (known.min_opt(), known.max_opt())
-        && !(*first..=*last).any(|key| selects(key as u32))
-    {
-        return false;
-    }
-    true
 }
 
 /// Compressed size of each column, by its top-level name.
@@ -190,25 +159,21 @@ impl Identities {
         Ok(Self { lists: Column::open(group, lists)?, registers })
     }
 
-    fn skip(&mut self) {
-        self.lists.skip();
-        self.registers.skip();
+    fn skip_rows(&mut self, rows: usize) {
+        self.lists.skip_rows(rows);
+        self.registers.skip_rows(rows);
     }
 
-    fn next(&mut self) -> Result<Distinct, ParquetError> {
-        let mut coupons = Vec::new();
-        self.lists.next_list(|coupon| coupons.push(coupon as u32))?;
-        let mut registers = Vec::new();
-        if !self
-            .registers
-            .next_list(|value| registers.push(u8::try_from(value).unwrap_or(u8::MAX)))?
-        {
-            return Ok(Distinct::of(Members::Coupons(coupons)));
+    /// Adds the identities of the next window to `out`.
+    fn add_next(&mut self, out: &mut Distinct) -> Result<(), ParquetError> {
+        self.lists.next_list(|coupon| out.insert_coupon(coupon as u32))?;
+        let mut values = Vec::new();
+        if self.registers.next_list(|value| values.push(u8::try_from(value).unwrap_or(u8::MAX)))? {
+            let registers =
+                Registers::of(values).ok_or_else(|| invalid("registers that no set has"))?;
+            out.merge(&Distinct::of(Members::Registers(registers)));
         }
-        let registers = Registers::of(registers);
-        registers
-            .map(|registers| Distinct::of(Members::Registers(registers)))
-            .ok_or_else(|| invalid("registers that no set has"))
+        Ok(())
     }
 }
 
@@ -233,6 +198,29 @@ struct Bins {
     counts: Column<Int64Type>,
     weighted: Column<Int32Type>,
     weights: Column<DoubleType>,
+    /// The bins of the current window.
+    listed: Vec<i32>,
+}
+
+impl Bins {
+    fn add_next(&mut self, out: &mut Quantiles) -> Result<(), ParquetError> {
+        self.listed.clear();
+        self.bins.next_list(|bin| self.listed.push(bin))?;
+        let plain = self.listed.len();
+        self.weighted.next_list(|bin| self.listed.push(bin))?;
+        let (mut plain, mut weighted) = (self.listed[..plain].iter(), self.listed[plain..].iter());
+        self.counts.next_list(|count| {
+            if let Some(bin) = plain.next() {
+                out.add(*bin, count as u64);
+            }
+        })?;
+        self.weights.next_list(|weight| {
+            if let Some(bin) = weighted.next() {
+                out.add_weight(*bin, (weight * WEIGHT_ONE as f64).round() as u128);
+            }
+        })?;
+        Ok(())
+    }
 }
 
 impl Values {
@@ -250,6 +238,7 @@ impl Values {
                 counts: Column::open(group, "bin_counts")?,
                 weighted: Column::open(group, "weighted_bins")?,
                 weights: Column::open(group, "bin_weights")?,
+                listed: Vec::new(),
             })
         };
         Ok(Self {
@@ -263,41 +252,31 @@ impl Values {
         })
     }
 
-    fn skip(&mut self) {
-        self.count.skip();
+    fn skip_rows(&mut self, rows: usize) {
+        self.count.skip_rows(rows);
         [&mut self.sum, &mut self.min, &mut self.max, &mut self.weight]
             .into_iter()
-            .for_each(Column::skip);
+            .for_each(|column| column.skip_rows(rows));
         if let Some(LastValue { value, after, order }) = &mut self.last {
-            value.skip();
-            after.skip();
-            order.skip();
+            value.skip_rows(rows);
+            after.skip_rows(rows);
+            order.skip_rows(rows);
         }
-        if let Some(Bins { bins, counts, weighted, weights }) = &mut self.bins {
-            bins.skip();
-            counts.skip();
-            weighted.skip();
-            weights.skip();
+        if let Some(Bins { bins, counts, weighted, weights, .. }) = &mut self.bins {
+            bins.skip_rows(rows);
+            counts.skip_rows(rows);
+            weighted.skip_rows(rows);
+            weights.skip_rows(rows);
         }
     }
 
-    /// Reads the values of a window into `out`, and returns their weight if they have one.
-    fn next(&mut self, start_ms: i64, out: &mut Accumulator) -> Result<Option<f64>, ParquetError> {
+    /// Adds the values of the next window to `out`. Returns the [`extra`] weight that they have.
+    fn add_next(&mut self, start_ms: i64, out: &mut Accumulator) -> Result<i128, ParquetError> {
         let (count, sum, min, max) =
             (self.count.next()?, self.sum.next()?, self.min.next()?, self.max.next()?);
         let weight = self.weight.next()?;
-        if let Some(Bins { bins, counts, weighted, weights }) = &mut self.bins {
-            let (mut places, mut held) = (Vec::new(), Vec::new());
-            bins.next_list(|bin| places.push(bin))?;
-            counts.next_list(|count| held.push(count as u64))?;
-            places.drain(..).zip(held).for_each(|(bin, count)| out.quantiles.add(bin, count));
-            let mut held = Vec::new();
-            weighted.next_list(|bin| places.push(bin))?;
-            weights.next_list(|weight| held.push((weight * WEIGHT_ONE as f64).round() as u128))?;
-            places
-                .into_iter()
-                .zip(held)
-                .for_each(|(bin, weight)| out.quantiles.add_weight(bin, weight));
+        if let Some(bins) = &mut self.bins {
+            bins.add_next(&mut out.quantiles)?;
         }
         let last = match &mut self.last {
             Some(LastValue { value, after, order }) => {
@@ -305,19 +284,19 @@ impl Values {
             }
             None => None,
         };
-        if let (Some(count), Some(sum)) = (count, sum) {
-            (out.value_count, out.sum) = (count as u64, sum);
-            (out.min, out.max) = (min.unwrap_or(sum), max.unwrap_or(sum));
-            out.last = last.and_then(|(value, after, order)| {
-                let id = u64::from(order.unwrap_or_default() as u32) << LAST_ORDER_SHIFT;
-                Some(Last {
-                    time_ms: start_ms.saturating_add(i64::from(after?)),
-                    id,
-                    value: value.unwrap_or(sum),
-                })
+        let (Some(count), Some(sum)) = (count, sum) else { return Ok(0) };
+        out.value_count += count as u64;
+        out.sum += sum;
+        out.min = out.min.min(min.unwrap_or(sum));
+        out.max = out.max.max(max.unwrap_or(sum));
+        if let Some((value, Some(after), order)) = last {
+            out.offer_last(Last {
+                time_ms: start_ms.saturating_add(i64::from(after)),
+                id: u64::from(order.unwrap_or_default() as u32) << LAST_ORDER_SHIFT,
+                value: value.unwrap_or(sum),
             });
         }
-        Ok(weight)
+        Ok(weight.map_or(0, |weight| extra(weight, count as u64)))
     }
 }
 
@@ -328,8 +307,10 @@ fn extra(weight: f64, events: u64) -> i128 {
 
 /// The requested rows of a group.
 struct GroupRows {
-    /// The key position and start time of each row, or `None` for a row that is not requested.
-    places: std::vec::IntoIter<Option<(u32, i64)>>,
+    selected: std::vec::IntoIter<Selected>,
+    /// The next row of `events`, and that of all other columns.
+    events_row: u32,
+    values_row: u32,
     events: Column<Int64Type>,
     count: Column<DoubleType>,
     values: Option<Values>,
@@ -344,24 +325,22 @@ impl GroupRows {
         file: &SerializedFileReader<Bytes>,
         group: usize,
         wants: Wants,
-        is_read: impl Fn(u32, i64) -> bool,
+        selection: &Selection<'_>,
     ) -> Result<Option<Self>, ParquetError> {
+        if !selection.may_be_in(file.metadata().row_group(group)) {
+            return Ok(None);
+        }
         let group = file.get_row_group(group)?;
         let group = &*group;
-        let rows = group.metadata().num_rows() as usize;
-        let (mut keys, mut starts) =
-            (Column::<Int32Type>::open(group, "key")?, Column::<Int64Type>::open(group, "time")?);
-        let mut places = Vec::with_capacity(rows);
-        for _ in 0..rows {
-            let (key, start_ms) = (keys.required()? as u32, starts.required()?.div_euclid(1_000));
-            places.push(is_read(key, start_ms).then_some((key, start_ms)));
-        }
-        if places.iter().all(Option::is_none) {
+        let selected = selection.rows_of(group)?;
+        if selected.is_empty() {
             return Ok(None);
         }
         let reads_values = wants.values || wants.last || wants.quantiles;
         Ok(Some(Self {
-            places: places.into_iter(),
+            selected: selected.into_iter(),
+            events_row: 0,
+            values_row: 0,
             events: Column::open(group, "events")?,
             count: Column::open(group, "count")?,
             values: reads_values.then(|| Values::open(group, wants)).transpose()?,
@@ -376,32 +355,47 @@ impl GroupRows {
         }))
     }
 
-    fn skip(&mut self) {
-        self.events.skip();
-        self.count.skip();
-        self.values.iter_mut().for_each(Values::skip);
-        self.users.iter_mut().chain(&mut self.sessions).for_each(Identities::skip);
+    /// Returns the next selected row, and its number of events.
+    #[inline]
+    fn next_selected(&mut self) -> Result<Option<(Selected, u64)>, ParquetError> {
+        let Some(at) = self.selected.next() else { return Ok(None) };
+        self.events.skip_rows((at.row - self.events_row) as usize);
+        self.events_row = at.row + 1;
+        Ok(Some((at, self.events.required()? as u64)))
     }
 
-    fn row(&mut self, key: u32, start_ms: i64) -> Result<WindowRow, ParquetError> {
-        let mut values =
-            Accumulator { count: self.events.required()? as u64, ..Accumulator::default() };
-        let weight = self.count.next()?;
-        let value_weight = match &mut self.values {
-            Some(columns) => columns.next(start_ms, &mut values)?,
-            None => None,
+    /// Adds the row that [`Self::next_selected`] has just returned to `out`.
+    fn add(
+        &mut self,
+        at: Selected,
+        events: u64,
+        out: &mut Accumulator,
+    ) -> Result<(), ParquetError> {
+        let passed = (at.row - self.values_row) as usize;
+        self.values_row = at.row + 1;
+        if passed > 0 {
+            self.count.skip_rows(passed);
+            self.values.iter_mut().for_each(|columns| columns.skip_rows(passed));
+            self.users
+                .iter_mut()
+                .chain(&mut self.sessions)
+                .for_each(|columns| columns.skip_rows(passed));
+        }
+        out.count += events;
+        let of_values = match &mut self.values {
+            Some(columns) => columns.add_next(at.start_ms, out)?,
+            None => 0,
         };
-        if let Some(weight) = weight {
-            let of_values = value_weight.map_or(0, |weight| extra(weight, values.value_count));
-            values.add_extra(Extra { events: extra(weight, values.count), values: of_values });
+        if let Some(weight) = self.count.next()? {
+            out.add_extra(Extra { events: extra(weight, events), values: of_values });
         }
         if let Some(users) = &mut self.users {
-            values.users = users.next()?;
+            users.add_next(&mut out.users)?;
         }
         if let Some(sessions) = &mut self.sessions {
-            values.sessions = sessions.next()?;
+            sessions.add_next(&mut out.sessions)?;
         }
-        Ok(WindowRow { key, start_ms, values })
+        Ok(())
     }
 }
 
@@ -409,11 +403,10 @@ impl Iterator for GroupRows {
     type Item = Result<WindowRow, ParquetError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            match self.places.next()? {
-                Some((key, start_ms)) => return Some(self.row(key, start_ms)),
-                None => self.skip(),
-            }
-        }
+        Some(self.next_selected().transpose()?.and_then(|(at, events)| {
+            let mut values = Accumulator::default();
+            self.add(at, events, &mut values)?;
+            Ok(WindowRow { key: at.key, start_ms: at.start_ms, values })
+        }))
     }
 }

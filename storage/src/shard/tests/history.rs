@@ -13,7 +13,7 @@ use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, month_of};
 use super::*;
 use crate::shard::history::{EarlyStep, LeavingShard};
 use crate::shard::pinned::WindowsOf;
-use crate::windows::{FileKeys, KeptFile, OpenHistory, ScanStopped, WindowRow};
+use crate::windows::{FileKeys, FileWindow, KeptFile, OpenHistory, ScanStopped, WindowRow};
 use model::{Step, query, steps};
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::query::answer::PartialAnswer;
@@ -28,18 +28,22 @@ impl OpenHistory for Listed {
         &self.keys
     }
 
-    fn read(
+    fn scan(
         &self,
-        times: Range<i64>,
+        times: &[Range<i64>],
         _: Wants,
         selects: &dyn Fn(u32) -> bool,
-        each: &mut dyn FnMut(WindowRow) -> Result<(), ScanStopped>,
+        each: &mut dyn FnMut(FileWindow<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
         self.rows
             .iter()
-            .filter(|row| times.contains(&row.start_ms) && selects(row.key))
-            .cloned()
-            .try_for_each(each)
+            .filter(|row| times.iter().any(|of| of.contains(&row.start_ms)) && selects(row.key))
+            .try_for_each(|row| {
+                each(FileWindow::new(row.key, row.start_ms, row.values.count, &mut |cell| {
+                    cell.merge(&row.values);
+                    Ok(())
+                }))
+            })
     }
 }
 

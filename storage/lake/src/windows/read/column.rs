@@ -22,6 +22,8 @@ pub struct Column<D: DataType> {
     rows: usize,
     /// Number of rows to skip before the next one is read.
     skipped: usize,
+    /// Whether every row is null, so that nothing has to be decoded.
+    is_null: bool,
 }
 
 impl<D: DataType> Column<D> {
@@ -45,6 +47,8 @@ impl<D: DataType> Column<D> {
     ) -> Result<Self, ParquetError> {
         let reader = get_typed_column_reader::<D>(group.get_column_reader(at)?);
         let (levels, repeats) = (Vec::new(), Vec::new());
+        let about = group.metadata().column(at);
+        let nulls = about.statistics().and_then(|known| known.null_count_opt());
         Ok(Self {
             name,
             reader,
@@ -55,6 +59,7 @@ impl<D: DataType> Column<D> {
             at: 0,
             rows: 0,
             skipped: 0,
+            is_null: nulls == Some(about.num_values() as u64),
         })
     }
 
@@ -69,8 +74,30 @@ impl<D: DataType> Column<D> {
         self.skipped += 1;
     }
 
+    pub fn skip_rows(&mut self, rows: usize) {
+        self.skipped += rows;
+    }
+
+    /// Reads the next rows of a required column at once. It must not be read row by row as well.
+    pub fn next_rows(&mut self, rows: usize, out: &mut Vec<D::T>) -> Result<(), ParquetError> {
+        debug_assert_eq!(self.rows, 0);
+        out.clear();
+        self.pass_skipped()?;
+        let (read, ..) = self.reader.read_records(rows, None, None, out)?;
+        if read == rows { Ok(()) } else { Err(self.ends_early()) }
+    }
+
     /// Moves to the next row that is read.
+    #[inline]
     fn begin(&mut self) -> Result<(), ParquetError> {
+        if self.skipped > 0 || self.rows == 0 {
+            self.seek()?;
+        }
+        self.rows -= 1;
+        Ok(())
+    }
+
+    fn pass_skipped(&mut self) -> Result<(), ParquetError> {
         while self.skipped > 0 {
             if self.rows == 0 {
                 let skipped = self.reader.skip_records(self.skipped)?;
@@ -83,6 +110,12 @@ impl<D: DataType> Column<D> {
                 self.skipped -= 1;
             }
         }
+        Ok(())
+    }
+
+    /// Passes the skipped rows, and decodes a batch if the current one has ended.
+    fn seek(&mut self) -> Result<(), ParquetError> {
+        self.pass_skipped()?;
         if self.rows == 0 {
             self.levels.clear();
             self.repeats.clear();
@@ -98,7 +131,6 @@ impl<D: DataType> Column<D> {
             }
             (self.values, self.at, self.rows) = (values.into_iter(), 0, rows);
         }
-        self.rows -= 1;
         Ok(())
     }
 
@@ -107,6 +139,7 @@ impl<D: DataType> Column<D> {
     }
 
     /// Passes the values of the row to `each`. Returns whether the row is not null.
+    #[inline]
     fn take(&mut self, mut each: impl FnMut(D::T)) -> bool {
         if self.levels.is_empty() {
             // A required column has no levels.
@@ -140,16 +173,20 @@ impl<D: DataType> Column<D> {
     }
 
     /// Reads a value of an optional column.
+    #[inline]
     pub fn next(&mut self) -> Result<Option<D::T>, ParquetError> {
-        self.begin()?;
         let mut value = None;
-        self.take(|one| value = Some(one));
+        self.next_list(|one| value = Some(one))?;
         Ok(value)
     }
 
     /// Reads a row of a list column: passes the entries to `each` and returns whether there is a
     /// list.
+    #[inline]
     pub fn next_list(&mut self, each: impl FnMut(D::T)) -> Result<bool, ParquetError> {
+        if self.is_null {
+            return Ok(false);
+        }
         self.begin()?;
         Ok(self.take(each))
     }
