@@ -8,8 +8,8 @@ import { Panel } from "../../../panels/Panel";
 import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { queryOf, titleOf } from "../questions";
-import { eventOf, type Shown } from "./pictureProps";
 import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { eventOf, type Shown } from "./pictureProps";
 
 /** How many minutes a person counts as active after an event. */
 const ACTIVE_MINUTES = 5;

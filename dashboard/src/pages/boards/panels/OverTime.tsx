@@ -21,8 +21,8 @@ import {
   totalSeries,
 } from "../../explore/question";
 import { aggregatesOf, filtersOf, listOf, queryOf, titleOf, wantedBy } from "../questions";
-import { eventOf, type Shown, withUnit } from "./pictureProps";
 import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { eventOf, type Shown, withUnit } from "./pictureProps";
 
 const STEP_SAID: Record<string, string> = {
   "1m": "minute",

@@ -10,9 +10,9 @@ import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, inWords, listOf, queryOf, titleOf } from "../questions";
+import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
 import { Ranking } from "./Ranking";
-import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
 
 const Ring = lazy(() => import("./Ring"));
 

@@ -22,8 +22,8 @@ import {
 } from "../../../search/view";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
-import { eventOf, type Shown } from "./pictureProps";
 import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { eventOf, type Shown } from "./pictureProps";
 
 /** With more steps than this, the trend is hard to see, so a moving average is drawn as well. */
 const NOISY_STEPS = 240;
