@@ -234,9 +234,13 @@ impl Standing {
     pub fn cannot_be_judged(&mut self, at_ms: i64, why: &str) {
         let why = why.chars().take(WHY_CHARS_MAX).collect();
         let since_ms = self.unknown_since_ms().unwrap_or(at_ms);
-        let is_uncounted = self.unjudged.as_ref().is_some_and(|unjudged| unjudged.is_uncounted);
-        self.unjudged =
-            Some(Unjudged { since_ms, why, is_young: false, is_uncounted, until_ms: None });
+        let wait = self.unjudged.as_ref().filter(|unjudged| unjudged.is_uncounted);
+        // One failed read must not make an incident of a wait that is nearly over.
+        let until_ms = wait
+            .and_then(|wait| wait.until_ms)
+            .filter(|until_ms| at_ms - until_ms < UNKNOWN_MS_MIN);
+        let is_uncounted = wait.is_some();
+        self.unjudged = Some(Unjudged { since_ms, why, is_young: false, is_uncounted, until_ms });
     }
 
     /// Records that the rule reads time that its metric has not counted.

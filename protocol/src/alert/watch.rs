@@ -81,7 +81,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Ends a round that began with the state `before`, and records a wait for uncounted time.
-    /// Once that is an incident, it lasts while the rule lacks anything: a verdict now and then
+    /// Once that is an incident, it lasts while each minute lacks events: a verdict now and then
     /// would otherwise notify people again and again.
     pub fn finish(self, rule: &Rule, before: &Standing, at_ms: i64) -> Standing {
         let Self { mut standing, waits_for, lacks, .. } = self;

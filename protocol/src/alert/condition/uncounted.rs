@@ -214,6 +214,8 @@ mod tests {
         assert_eq!(told(rule("alert"), 50, |_| Some(1.0)), [6, 50]);
         assert!(told(rule("keep"), 50, |_| Some(1.0)).is_empty());
         assert!(told(rule("alert"), 8, |_| Some(1.0)).is_empty(), "it is nearly over");
+        assert!(told(rule("alert"), 8, |minute| (minute != 7).then_some(1.0)).is_empty());
+        assert_eq!(told(rule("alert"), 8, |minute| (minute < 7).then_some(1.0)), [13], "an outage");
         let rises = |minute| Some(if minute < 20 { 1.0 } else { 99.0 });
         assert_eq!(told(rule("alert"), 50, rises), [6, 20, 20], "it hides no real incident");
     }

@@ -22,7 +22,8 @@ pub struct Column<D: DataType> {
     rows: usize,
     /// Number of rows to skip before the next one is read.
     skipped: usize,
-    /// Whether every row is null, so that nothing has to be decoded.
+    /// Whether every row is null, so that nothing has to be decoded. Statistics count empty lists
+    /// as null too, and we write none.
     is_null: bool,
 }
 
