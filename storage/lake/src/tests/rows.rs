@@ -110,7 +110,7 @@ fn many_sketches_are_written_and_read_a_few_at_a_time() {
 fn numbered(row: u64) -> Accumulator {
     let (mut values, start_ms) = (Accumulator::default(), T0 + row as i64 * MINUTE_MS);
     for event in 0..=row % 3 {
-        let value = (row % 5 > 0).then_some((row + event) as f64);
+        let value = (!row.is_multiple_of(5)).then_some((row + event) as f64);
         values.add(EVERYTHING, start_ms + event as i64, 0, row % 7 * (event + 1), row % 99, value);
     }
     if row.is_multiple_of(11) {
@@ -137,7 +137,7 @@ fn a_scan_adds_exactly_the_selected_windows_of_a_file_of_many_pages() {
         [0..2, 2..3, 2_047..2_049, 4_095..4_100, 18_990..20_010, 42_990..43_100, 49_999..50_000];
     let times = ranges.clone().map(|rows| time(rows.start)..time(rows.end));
     // The values of some windows are not asked for.
-    let cell_of = |row: u64| (row % 4 > 0).then(|| (Vec::new(), row as u32 / 16));
+    let cell_of = |row: u64| (!row.is_multiple_of(4)).then(|| (Vec::new(), row as u32 / 16));
     for wanted in 0..2 {
         let selected: Vec<u64> =
             ranges.iter().cloned().flatten().filter(|row| key(*row) == wanted).collect();
