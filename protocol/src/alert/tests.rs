@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-fn rule(more: Value) -> Rule {
+pub(super) fn rule(more: Value) -> Rule {
     let mut rule = json!({"query": {"metric": "error"}, "when": "> 10", "keep": "0s", "to": "ops"});
     for (name, value) in more.as_object().expect("an object") {
         rule[name] = value.clone();
