@@ -14,10 +14,28 @@ use crate::limits::{ANSWER_EXACT_ENTRIES_MAX, HLL_LG_K};
 /// Two standard errors of a merged HLL estimate: 2 x 1.04 / sqrt(2^lgK).
 pub const DISTINCT_TWO_STANDARD_ERRORS: f64 = 2.0 * 1.04 / 90.509_667_991_878_08;
 const _: () = assert!(HLL_LG_K == 13, "90.5 above is sqrt(2^13)");
-/// Among n identities, about n^2 / (4 x 10^8) share their coupon with another and are not counted.
-/// This is their share in the largest set that is listed.
-const COUPONS_RELATIVE_ERROR: f64 = 0.000_04;
-const _: () = assert!(ANSWER_EXACT_ENTRIES_MAX == 16_384, "the error above is that of this size");
+/// Probability that two identities have the same coupon: the same slot, and in one case of three
+/// the same value.
+const COLLISION_PROBABILITY: f64 = 1.0 / (3u64 << COUPON_SLOT_BITS) as f64;
+/// Probability that a count of coupons is further off than its stated error.
+const COUPONS_RISK: f64 = 1e-4;
+/// The least error that is stated for coupons, because 0 would promise an exact count.
+const COUPONS_ERROR_MIN: f64 = 0.000_04;
+
+/// The relative error of a count of coupons. Collisions follow a Poisson distribution and lose
+/// whole identities, so their average would be exceeded by the very first one.
+fn error_of_coupons(coupons: usize) -> f64 {
+    let count = coupons.max(1) as f64;
+    let expected = count * (count + 1.0) / 2.0 * COLLISION_PROBABILITY;
+    let mut exactly = (-expected).exp();
+    let (mut lost, mut at_most) = (0.0, exactly);
+    while 1.0 - at_most > COUPONS_RISK {
+        lost += 1.0;
+        exactly *= expected / lost;
+        at_most += exactly;
+    }
+    (lost / count).max(COUPONS_ERROR_MIN)
+}
 
 /// A hasher that hardly changes its input. Identities are XXH3 or SipHash values already, so hashing
 /// them again would only cost time, and the state of a seeded hasher would be most of a small cell.
@@ -321,12 +339,12 @@ impl Distinct {
         }
     }
 
-    /// The stated relative error: 0 for a list of hashes, the expected loss for a list of coupons,
-    /// and two standard errors for a sketch.
+    /// The stated relative error: 0 for a list of hashes, the loss that one list of coupons in
+    /// 10,000 exceeds, and two standard errors for a sketch.
     pub fn relative_error(&self) -> f64 {
         match &*self.materialized() {
             Self::Sketch(_) => DISTINCT_TWO_STANDARD_ERRORS,
-            Self::Exact(set) if set.are_coupons => COUPONS_RELATIVE_ERROR,
+            Self::Exact(set) if set.are_coupons => error_of_coupons(set.len()),
             Self::Empty | Self::Exact(_) | Self::Shared(_) => 0.0,
         }
     }

@@ -51,13 +51,31 @@ fn a_member_known_by_hash_and_by_coupon_counts_once() {
                 .all(|set| set.is_exact() && set.estimate() == distinct),
             "{left:?} {right:?} {shared:?} {sent:?}"
         );
-        assert_eq!([&left, &right, &shared, &sent].map(Distinct::relative_error), [4e-5; 4]);
+        let errors = [&left, &right, &shared, &sent].map(Distinct::relative_error);
+        assert_eq!(errors, [error_of_coupons(distinct as usize); 4]);
         // An identity sets the same register whether it is added by its hash or by its coupon.
         let (mut left, mut right) = (set_of(hashed), set_of(0..30_000));
         left.merge(&right);
         right.merge(&of(coupons.clone()));
         assert_eq!(left.estimate(), right.estimate());
     }
+}
+
+#[test]
+fn the_stated_error_covers_users_who_share_a_coupon() {
+    for (users, sets) in [(2_700, 200), (16_000, 20)] {
+        let mut too_low = 0;
+        for first in (0..sets).map(|set| set * users) {
+            let mut set = Distinct::default();
+            hashes(first..first + users).for_each(|hash| set.insert_coupon(coupon_of(hash)));
+            let error = 1.0 - set.estimate() / f64::from(users);
+            assert!(error <= set.relative_error(), "{set:?} of {users}");
+            too_low += usize::from(error > 0.0);
+        }
+        assert!(too_low > 0, "no set of {users} has a collision");
+    }
+    let mut errors = (0..=ANSWER_EXACT_ENTRIES_MAX).map(error_of_coupons);
+    assert!(errors.all(|error| error > 0.0 && error <= 0.005));
 }
 
 #[test]
