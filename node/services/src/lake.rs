@@ -32,8 +32,8 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::OpenEvents;
 use tallymesh_lake::tiering::{Effect, Input, Tiering};
+use tallymesh_lake::windows::OpenFiles;
 use tallymesh_lake::windows::merge::merge;
-use tallymesh_lake::windows::open::OpenFiles;
 use tallymesh_lake::windows::read::ParquetHistory;
 use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
@@ -387,7 +387,9 @@ impl History {
                 }
             }
         }
-        let names = kept.iter().map(|kept| kept.file.name.clone()).collect();
+        let names: Vec<String> = kept.iter().map(|kept| kept.file.name.clone()).collect();
+        // They are about to be replaced, and would fill the cache until the next sweep.
+        names.iter().for_each(|name| self.open.forget(name));
         let merged = tokio::task::spawn_blocking(move || {
             let files: Vec<(&ParquetHistory, &HistoryFile)> =
                 open.iter().map(|open| &**open).zip(kept.iter().map(|kept| &kept.file)).collect();

@@ -13,17 +13,11 @@ mod split;
 mod tests;
 mod write;
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use parquet::schema::parser::parse_message_type;
 use parquet::schema::types::Type;
-use tallymesh_protocol::history::HistoryFile;
 
-use crate::digest;
-use crate::windows::open::OpenError;
 pub use merge::{MergedEvents, merge_events};
 pub use read::ParquetEvents;
 pub use rewrite::{first_gone, has_any, write_without};
@@ -33,14 +27,6 @@ pub(crate) use write::{About, write_some};
 /// Metadata key for the property columns of a file, in order: `[["page", false]]`. The flag says
 /// whether some events have the property in their JSON as well.
 const PROPERTIES_KEY: &str = "tallymesh.properties";
-
-/// Limits of the cache of open files: their number, and their size in bytes. Each takes as much
-/// memory as its size, unless it is memory-mapped. Opening a file again means checking its digest,
-/// which takes longer than most queries of it, so the cache should hold a day of all shards.
-const OPEN_FILES_MAX: usize = 256;
-const OPEN_BYTES_MAX: usize = 256 << 20;
-/// Number of files that stay open whatever their size.
-const OPEN_FILES_MIN: usize = 32;
 
 /// The columns of every file. `number` is the order of arrival within the shard. Column ids are
 /// permanent, as in files of windows, and property columns follow. New columns must begin with
@@ -86,59 +72,5 @@ pub(crate) static SCHEMA: LazyLock<Arc<Type>> = LazyLock::new(|| {
     )
 });
 
-/// Files by name, with the time of their last use.
-type Held = HashMap<String, (Arc<ParquetEvents>, u64)>;
-
-/// Whether files of these sizes in bytes are too much for the cache.
-fn is_over_limits(sizes: impl ExactSizeIterator<Item = usize>) -> bool {
-    let files = sizes.len();
-    files > OPEN_FILES_MAX || (files > OPEN_FILES_MIN && sizes.sum::<usize>() > OPEN_BYTES_MAX)
-}
-
-/// A cache of open files.
-#[derive(Default)]
-pub struct OpenEvents(Mutex<(u64, Held)>);
-
-impl OpenEvents {
-    pub fn get(&self, name: &str) -> Option<Arc<ParquetEvents>> {
-        let mut held = self.0.lock();
-        held.0 += 1;
-        let now = held.0;
-        let (file, used) = held.1.get_mut(name)?;
-        *used = now;
-        Some(file.clone())
-    }
-
-    /// Removes a deleted file from the cache.
-    pub fn forget(&self, name: &str) {
-        self.0.lock().1.remove(name);
-    }
-
-    /// Opens a file with the given content.
-    ///
-    /// # Errors
-    /// The content differs from what the log says, or has an unknown format.
-    pub fn open(&self, file: &HistoryFile, bytes: Bytes) -> Result<Arc<ParquetEvents>, OpenError> {
-        if let Some(open) = self.get(&file.name) {
-            return Ok(open);
-        }
-        if bytes.len() as u64 != file.bytes || digest(&bytes) != file.sha256 {
-            return Err(OpenError::Damaged(file.name.clone()));
-        }
-        let open = ParquetEvents::open(&file.name, bytes).map_err(|error| {
-            OpenError::Unreadable { name: file.name.clone(), detail: error.to_string() }
-        })?;
-        let open = Arc::new(open);
-        let mut held = self.0.lock();
-        let now = held.0;
-        held.1.insert(file.name.clone(), (open.clone(), now));
-        while is_over_limits(held.1.values().map(|(file, _)| file.bytes)) {
-            let oldest =
-                held.1.iter().min_by_key(|(_, (_, used))| *used).map(|(name, _)| name.clone());
-            if let Some(name) = oldest {
-                held.1.remove(&name);
-            }
-        }
-        Ok(open)
-    }
-}
+/// The open files of raw events.
+pub type OpenEvents = crate::open::OpenCache<ParquetEvents>;

@@ -1,7 +1,8 @@
 //! History files: windows and raw events that were moved out of the memory of the shards, as
 //! Parquet files that any engine can read.
 //!
-//! - [`windows`] and [`events`] write, read and merge the two kinds of files.
+//! - [`windows`] and [`events`] write, read and merge the two kinds of files, and [`open`] keeps
+//!   them open.
 //! - `store` (with the feature `store`) puts files into a directory or bucket that all nodes share,
 //!   and [`tiering`] decides when.
 //! - [`iceberg`] publishes the files of all shards as one table, and [`copies`] adds copies of the
@@ -13,8 +14,10 @@
 pub mod copies;
 pub mod events;
 pub mod iceberg;
+pub mod open;
 pub mod orphans;
 mod pages;
+mod sized_lru;
 #[cfg(feature = "store")]
 pub mod store;
 #[cfg(test)]
@@ -25,6 +28,7 @@ pub mod windows;
 use parquet::basic::{Compression, ZstdLevel};
 use sha2::{Digest, Sha256};
 use tallymesh_protocol::hash::text_hash;
+use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::shard::held::TableOf;
 
 /// How a file is compressed and named, depending on its purpose.
@@ -61,6 +65,11 @@ impl Packing {
 /// Returns the SHA-256 of a file's content, in hexadecimal.
 pub fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Whether `bytes` are the content that the log has recorded for a file.
+pub fn is_whole(file: &HistoryFile, bytes: &[u8]) -> bool {
+    bytes.len() as u64 == file.bytes && digest(bytes) == file.sha256
 }
 
 /// The columns that every file of a table has, as a Parquet schema.

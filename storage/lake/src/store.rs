@@ -5,12 +5,13 @@
 //! read is compared with the digest in the log: a flipped bit leads to an error or another
 //! download, never to a wrong number.
 
+mod cache;
+mod downloads;
 mod error;
 mod listing;
 mod repair;
 
-use std::collections::HashMap;
-use std::path::{Path as DiskPath, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,12 +24,15 @@ use object_store::{
     Attribute, Attributes, BackoffConfig, ClientOptions, ObjectStore, ObjectStoreExt, PutOptions,
     RetryConfig,
 };
-use parking_lot::Mutex;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::disk::Disk;
-use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
 
-use crate::digest;
+use crate::is_whole;
+pub use cache::CacheStats;
+use cache::DiskCache;
+use downloads::{Downloads, SLOW_DOWNLOAD, download};
 pub use error::LakeError;
 use error::{ARCHIVED, DENIED};
 
@@ -36,22 +40,13 @@ use error::{ARCHIVED, DENIED};
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of parallel downloads. Each of them holds a file in memory.
-const FETCHES_MAX: usize = 4;
 /// Maximum number of names returned by one listing of a folder.
 pub const LISTED_MAX: usize = 100_000;
-/// Suffix of cache files that are being written.
-const PARTIAL: &str = ".part";
 /// Folder where nodes register. Folders of tenants never have this name.
 const SIGNED: &str = "_nodes";
 
-/// Locally cached files by name: size, and time of their last use.
-#[derive(Default)]
-struct FileCache {
-    kept: HashMap<String, (u64, u64)>,
-    uses: u64,
-}
-
+/// A client of the store. Its clones share the cache and the limits.
+#[derive(Clone)]
 pub struct Lake {
     /// Description of the store for use in messages. It contains no secrets.
     place: String,
@@ -62,21 +57,8 @@ pub struct Lake {
     disk: Arc<dyn Disk>,
     /// The store's directory, if the store is local. Its files are then read in place.
     in_place: Option<PathBuf>,
-    cache_dir: PathBuf,
-    cache_bytes_max: u64,
-    cache: Mutex<FileCache>,
-    fetches: Semaphore,
-}
-
-/// Number and size of the locally cached files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CacheStats {
-    pub files: u64,
-    pub bytes: u64,
-}
-
-fn digest_is(bytes: &[u8], file: &HistoryFile) -> bool {
-    bytes.len() as u64 == file.bytes && digest(bytes) == file.sha256
+    cache: Option<Arc<DiskCache>>,
+    downloads: Arc<Downloads>,
 }
 
 impl Lake {
@@ -194,33 +176,15 @@ impl Lake {
         cache_dir: PathBuf,
         cache_bytes_max: u64,
     ) -> Result<Self, LakeError> {
-        let mut cache = FileCache::default();
-        if in_place.is_none() && !cache_dir.as_os_str().is_empty() {
-            let failed = |source| LakeError::Directory { path: cache_dir.clone(), source };
-            disk.create_dir_all(&cache_dir).map_err(failed)?;
-            for name in disk.list(&cache_dir).map_err(failed)? {
-                let path = cache_dir.join(&name);
-                if name.ends_with(PARTIAL) {
-                    disk.remove(&path).map_err(failed)?;
-                } else {
-                    cache.kept.insert(name, (disk.len(&path).map_err(failed)?, 0));
-                }
-            }
-        }
-        let (cache, fetches) = (Mutex::new(cache), Semaphore::new(FETCHES_MAX));
-        let (access, prefix) = (Vec::new(), Path::from(prefix));
-        Ok(Self {
-            place,
-            access,
-            store,
-            prefix,
-            disk,
-            in_place,
-            cache_dir,
-            cache_bytes_max,
-            cache,
-            fetches,
-        })
+        let has_cache = in_place.is_none() && !cache_dir.as_os_str().is_empty();
+        let cache = has_cache
+            .then(|| {
+                DiskCache::open(disk.clone(), cache_dir.clone(), cache_bytes_max).map(Arc::new)
+            })
+            .transpose()
+            .map_err(|source| LakeError::Directory { path: cache_dir, source })?;
+        let (access, prefix, downloads) = (Vec::new(), Path::from(prefix), Arc::default());
+        Ok(Self { place, access, store, prefix, disk, in_place, cache, downloads })
     }
 
     /// Returns a description of the store for use in messages.
@@ -229,22 +193,11 @@ impl Lake {
     }
 
     pub fn stats(&self) -> CacheStats {
-        let cache = self.cache.lock();
-        CacheStats {
-            files: cache.kept.len() as u64,
-            bytes: cache.kept.values().map(|kept| kept.0).sum(),
-        }
+        self.cache.as_deref().map(DiskCache::stats).unwrap_or_default()
     }
 
     fn path(&self, name: &str) -> Path {
         Path::from(format!("{}/{name}", self.prefix))
-    }
-
-    fn disk_path(&self, name: &str) -> PathBuf {
-        match &self.in_place {
-            Some(dir) => dir.join(self.path(name).as_ref()),
-            None => self.cache_dir.join(cached_name(name)),
-        }
     }
 
     async fn call<T>(
@@ -297,88 +250,135 @@ impl Lake {
             Err(error) if !is_moved && error.is_refusal() => Some(error),
             Err(error) => return Err(error),
         };
-        let read = match (self.get_if(file, |read| *read == bytes).await, refusal) {
+        let read = self.get(file).await;
+        let read =
+            read.and_then(|read| (read == bytes).then_some(()).ok_or_else(|| self.damaged(file)));
+        match (read, refusal) {
             // The object is in its target class, and was checked when it was first uploaded.
             (Err(LakeError::Archived { .. }), _) if is_moved => return Ok(()),
             (Err(_), Some(refusal)) => return Err(refusal),
             (read, _) => read?,
-        };
-        if self.is_bucket() {
-            // The next reader is probably on this machine. A full local disk must not prevent the
-            // upload.
-            self.keep(file, &read).unwrap_or_else(|error| {
-                tracing::warn!(
-                    %error, "a history file could not be cached on this machine"
-                )
-            });
+        }
+        // The next reader is probably on this machine.
+        if let Some(cache) = self.cache.clone() {
+            let name = file.name.clone();
+            self.joined(spawn_blocking(move || cache.keep(&name, &bytes))).await?;
         }
         Ok(())
     }
 
-    async fn get(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
-        self.get_if(file, |read| digest_is(read, file)).await
+    fn damaged(&self, file: &HistoryFile) -> LakeError {
+        LakeError::Damaged { place: self.place.clone(), name: file.name.clone() }
     }
 
-    async fn get_if(
+    async fn joined<T>(&self, task: JoinHandle<T>) -> Result<T, LakeError> {
+        task.await.map_err(|error| self.failed(error.into()))
+    }
+
+    /// Hashes, reads or writes a file off the async threads, where it would delay heartbeats.
+    async fn blocking<T: Send + 'static>(
         &self,
         file: &HistoryFile,
-        is_whole: impl FnOnce(&Bytes) -> bool,
-    ) -> Result<Bytes, LakeError> {
+        work: impl FnOnce(&Self, &HistoryFile) -> T + Send + 'static,
+    ) -> Result<T, LakeError> {
+        let (lake, file) = (self.clone(), file.clone());
+        self.joined(spawn_blocking(move || work(&lake, &file))).await
+    }
+
+    /// Reads a file from the store, without checking it.
+    async fn get(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
         let path = self.path(&file.name);
-        let read = self.call(async { self.store.get(&path).await?.bytes().await }).await;
-        let bytes = match read {
-            Err(LakeError::Store { source, .. }) if format!("{source:?}").contains(ARCHIVED) => {
-                return Err(LakeError::Archived {
-                    name: file.name.clone(),
-                    restore: format!(
-                        "aws s3api restore-object --bucket {} --key {path} --restore-request \
-                         Days=7",
-                        self.bucket()
-                    ),
-                });
-            }
-            read => read?,
-        };
-        if is_whole(&bytes) {
-            Ok(bytes)
-        } else {
-            Err(LakeError::Damaged { place: self.place.clone(), name: file.name.clone() })
+        if !self.is_bucket() {
+            // Asking a file system that hangs again would only block another thread.
+            return self.call(async { self.store.get(&path).await?.bytes().await }).await;
         }
+        match self.call(download(&*self.store, &path, file.bytes)).await {
+            Err(LakeError::Store { source, .. }) if format!("{source:?}").contains(ARCHIVED) => {
+                let bucket = self.bucket();
+                let restore = format!(
+                    "aws s3api restore-object --bucket {bucket} --key {path} --restore-request Days=7"
+                );
+                Err(LakeError::Archived { name: file.name.clone(), restore })
+            }
+            read => read,
+        }
+    }
+
+    async fn get_whole(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
+        let bytes = self.get(file).await?;
+        let whole = self.blocking(file, |_, file| is_whole(file, &bytes).then_some(bytes));
+        whole.await?.ok_or_else(|| self.damaged(file))
     }
 
     /// The cached content of a file, without checking it. Reads only the disk, never the network.
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {
-        if self.is_bucket() {
-            let mut cache = self.cache.lock();
-            cache.uses += 1;
-            let now = cache.uses;
-            cache.kept.get_mut(&cached_name(&file.name))?.1 = now;
+        match &self.in_place {
+            Some(dir) => self.disk.read(&dir.join(self.path(&file.name).as_ref())).ok(),
+            None => self.cache.as_ref()?.read(&file.name),
         }
-        self.disk.read(&self.disk_path(&file.name)).ok()
     }
 
-    /// Downloads a file and checks it.
+    /// Returns the checked content of a file, from the cache or else from the store.
     ///
     /// # Errors
     /// Fails if the file is not available. Queries that need it then cannot be answered.
     pub async fn fetch(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
-        // The semaphore is never closed.
-        let _one_of_few = self.fetches.acquire().await;
-        if let Some(bytes) = self.kept(file).filter(|bytes| digest_is(bytes, file)) {
-            return Ok(bytes);
+        match self.fetch_once(file).await {
+            Err(error) if error.is_throttling() => {
+                self.downloads.throttle();
+                self.fetch_once(file).await
+            }
+            fetched => fetched,
         }
-        self.forget_kept(&file.name);
-        let bytes = self.get(file).await?;
-        if self.is_bucket() {
-            // A full local disk must not prevent reading.
-            self.keep(file, &bytes).unwrap_or_else(|error| {
-                tracing::warn!(
-                    %error, "a history file could not be cached on this machine"
-                )
-            });
+    }
+
+    async fn fetch_once(&self, file: &HistoryFile) -> Result<Bytes, LakeError> {
+        let mut claim = self.downloads.claim(&file.name).await;
+        if let Some(bytes) = &*claim {
+            return Ok(bytes.clone());
         }
-        // If the file was cached, use its mapping, which takes no memory of its own.
-        Ok(self.kept(file).filter(|kept| *kept == bytes).unwrap_or(bytes))
+        let slots = self.downloads.slots_for(file.bytes).await;
+        let (lake, file) = (self.clone(), file.clone());
+        // A download that has begun goes on if its query gives up. Otherwise a file that takes
+        // longer than the query's timeout would never arrive.
+        let task = tokio::spawn(async move {
+            let _slots = slots;
+            if let Some(bytes) = lake.blocking(&file, Self::kept_whole).await? {
+                return Ok(bytes);
+            }
+            let began = Instant::now();
+            let read = lake.get_whole(&file).await;
+            if began.elapsed() >= SLOW_DOWNLOAD {
+                lake.downloads.throttle();
+            }
+            let bytes = read?;
+            let bytes = lake.blocking(&file, |lake, file| lake.keep(file, bytes)).await?;
+            Ok(claim.insert(bytes).clone())
+        });
+        self.joined(task).await?
+    }
+
+    /// The cached content of a file if it is intact. A damaged copy is removed from the cache.
+    fn kept_whole(&self, file: &HistoryFile) -> Option<Bytes> {
+        let whole = self.kept(file).filter(|bytes| is_whole(file, bytes));
+        if whole.is_none() {
+            self.forget_kept(&file.name);
+        }
+        whole
+    }
+
+    /// Caches a file. Returns its content, if possible as a mapping, which takes no memory.
+    fn keep(&self, file: &HistoryFile, bytes: Bytes) -> Bytes {
+        if let Some(cache) = &self.cache {
+            cache.keep(&file.name, &bytes);
+        }
+        self.kept(file).filter(|kept| *kept == bytes).unwrap_or(bytes)
+    }
+
+    fn forget_kept(&self, name: &str) {
+        if let Some(cache) = &self.cache {
+            cache.forget(name);
+        }
     }
 
     /// Reads a file from the store itself, even if it is cached.
@@ -386,57 +386,8 @@ impl Lake {
     /// # Errors
     /// As [`Self::fetch`]; [`LakeError::is_loss`] if the file is missing or damaged.
     pub async fn check(&self, file: &HistoryFile) -> Result<(), LakeError> {
-        // The semaphore is never closed.
-        let _one_of_few = self.fetches.acquire().await;
-        self.get(file).await.map(drop)
-    }
-
-    /// Caches a file, and removes the least recently used ones if there is no room.
-    fn keep(&self, file: &HistoryFile, bytes: &Bytes) -> Result<(), LakeError> {
-        let path = self.disk_path(&file.name);
-        let failed = |source| LakeError::Directory { path: path.clone(), source };
-        let mut cache = self.cache.lock();
-        cache.uses += 1;
-        let now = cache.uses;
-        if cache.kept.contains_key(&cached_name(&file.name)) {
-            return Ok(());
-        }
-        let mut held: u64 = cache.kept.values().map(|kept| kept.0).sum();
-        while held + file.bytes > self.cache_bytes_max && !cache.kept.is_empty() {
-            let oldest = cache
-                .kept
-                .iter()
-                .min_by_key(|(_, (_, used))| *used)
-                .map(|(name, (bytes, _))| (name.clone(), *bytes));
-            let Some((name, bytes)) = oldest else { break };
-            // Current readers can continue, because removing the file only unlinks its name.
-            cache.kept.remove(&name);
-            held -= bytes;
-            remove(&*self.disk, &self.cache_dir.join(name)).map_err(failed)?;
-        }
-        // The file need not survive a power cut, because its content is checked when it is read.
-        let partial = self.cache_dir.join(cached_name(&file.name) + PARTIAL);
-        remove(&*self.disk, &partial).map_err(failed)?;
-        let written = self
-            .disk
-            .create(&partial)
-            .and_then(|mut out| out.append(bytes))
-            .and_then(|()| self.disk.rename(&partial, &path));
-        if let Err(error) = written {
-            // Best effort: a leftover file is removed at the next startup.
-            let _ = remove(&*self.disk, &partial);
-            return Err(failed(error));
-        }
-        cache.kept.insert(cached_name(&file.name), (file.bytes, now));
-        Ok(())
-    }
-
-    /// Removes a file from the cache.
-    pub fn forget_kept(&self, name: &str) {
-        if self.is_bucket() && self.cache.lock().kept.remove(&cached_name(name)).is_some() {
-            // Best effort: the file is overwritten when it is cached again.
-            let _ = remove(&*self.disk, &self.disk_path(name));
-        }
+        let _slots = self.downloads.slots_for(file.bytes).await;
+        self.get_whole(file).await.map(drop)
     }
 
     fn bucket(&self) -> &str {
@@ -560,22 +511,13 @@ impl Lake {
     /// # Errors
     /// Fails if the request to the store fails.
     pub async fn delete(&self, name: &str) -> Result<(), LakeError> {
+        // A running download would cache the file again.
+        let _claim = self.downloads.claim(name).await;
         self.forget_kept(name);
         let path = self.path(name);
         match self.call(self.store.delete(&path)).await {
             Err(LakeError::Store { source: object_store::Error::NotFound { .. }, .. }) => Ok(()),
             other => other,
         }
-    }
-}
-
-fn cached_name(name: &str) -> String {
-    name.replace('/', "+")
-}
-
-fn remove(disk: &dyn Disk, path: &DiskPath) -> std::io::Result<()> {
-    match disk.remove(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 //! shards that keep everything in memory. This file has what the tests share.
 
 mod answers;
+mod downloads;
 mod expiry;
 mod faults;
 mod format;
@@ -37,8 +38,8 @@ use tallymesh_storage::shard::{ShardOptions, ShardState};
 use tallymesh_storage::windows::{KeptFile, OpenHistory, WindowRow};
 
 use crate::store::Lake;
+use crate::windows::OpenFiles;
 use crate::windows::merge::merge;
-use crate::windows::open::OpenFiles;
 use crate::windows::write::{Written, write_leaving};
 use faults::{Fault, Faulty};
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all, try_join_all};
+use futures::future::{BoxFuture, join_all};
+use futures::{StreamExt, TryStreamExt, stream};
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::error::Problem;
@@ -26,6 +27,12 @@ use crate::shard::Shard;
 
 /// Maximum wait for an entry to be committed.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
+/// Number of files that a query asks for at a time; the share of each shard is rounded up. Downloads
+/// are served in order, so a query that asked for all at once would make every other one wait.
+const QUERY_FETCHES_MAX: usize = 32;
+/// Size of the files that a query fetches before it reads and closes them, in bytes. Those of one
+/// shard are fetched together even if they are larger.
+const ROUND_BYTES_MAX: u64 = 64 << 20;
 
 /// The replicas of shards on other nodes.
 pub trait OtherCopies: Send + Sync {
@@ -116,6 +123,34 @@ pub(super) struct QueryFiles {
     pub archived: HashMap<String, String>,
 }
 
+/// The files that the shards of a query lack.
+pub(super) type Missing = BTreeMap<ShardId, Vec<Arc<KeptFile>>>;
+
+/// Returns how many shards are fetched for next, given the bytes that each lacks. At least one.
+fn shards_of_round(bytes: impl Iterator<Item = u64>) -> usize {
+    let mut total = 0;
+    let fitting = bytes.take_while(|bytes| {
+        total += bytes;
+        total <= ROUND_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+/// Runs fetches `at_once` at a time, and gives up at the first failure.
+async fn fetch_all<T>(
+    fetches: Vec<impl Future<Output = Result<T, Problem>>>,
+    at_once: usize,
+    until: Instant,
+) -> Result<Vec<T>, Problem> {
+    let fetched = stream::iter(fetches).buffer_unordered(at_once).try_collect();
+    tokio::time::timeout_at(until, fetched).await.map_err(|_| {
+        unavailable(
+            "the history store did not answer in time; the files that have arrived are cached, so \
+             ask again, or with a longer `timeout_ms`",
+        )
+    })?
+}
+
 enum Opened {
     Windows(Arc<dyn OpenHistory>),
     Events(Arc<dyn OpenRaw>),
@@ -142,17 +177,43 @@ impl LocalShards {
         self.inner.history.get()?.open_raw(kept)
     }
 
+    /// Takes the first shards out of `missing`, and fetches their files. Returns them together with
+    /// those that each shard had in `held`. A file that the store refuses fails only its own shard.
+    pub(super) async fn fetch_round(
+        &self,
+        others: &dyn OtherCopies,
+        missing: &mut Missing,
+        held: &BTreeMap<ShardId, QueryFiles>,
+        allows_gaps: bool,
+        until: Instant,
+    ) -> Vec<(ShardId, Result<QueryFiles, Problem>)> {
+        let bytes = missing.values().map(|files| files.iter().map(|kept| kept.file.bytes).sum());
+        let shards = shards_of_round(bytes);
+        let round: Vec<_> = std::iter::from_fn(|| missing.pop_first()).take(shards).collect();
+        let total: usize = round.iter().map(|(_, lacked)| lacked.len()).sum();
+        let fetching = round.into_iter().map(|(shard, lacked)| async move {
+            let at_once = (QUERY_FETCHES_MAX * lacked.len()).div_ceil(total);
+            let mut files = held.get(&shard).cloned().unwrap_or_default();
+            let fetched = self
+                .fetch_for_query(others, &lacked, allows_gaps, &mut files, at_once, until)
+                .await;
+            (shard, fetched.map(|()| files))
+        });
+        join_all(fetching).await
+    }
+
     /// Fetches the files that a metric query lacks, and adds them to `files`.
     ///
     /// # Errors
     /// Why one of them is not available before the deadline. With `allows_gaps`, an archived file
     /// is no error.
-    pub(super) async fn fetch_for_query(
+    async fn fetch_for_query(
         &self,
         others: &dyn OtherCopies,
         missing: &[Arc<KeptFile>],
         allows_gaps: bool,
         files: &mut QueryFiles,
+        at_once: usize,
         until: Instant,
     ) -> Result<(), Problem> {
         let reader = self.inner.history.get().ok_or_else(|| {
@@ -164,7 +225,7 @@ impl LocalShards {
             } else {
                 reader.fetch(others, kept).await.map(Opened::Windows)
             };
-            opened.or_else(|Unread { why, restore }| {
+            let opened = opened.or_else(|Unread { why, restore }| {
                 let problem = unavailable(format!(
                     "a part of the range is in a file that cannot be read now: {why}"
                 ));
@@ -173,15 +234,11 @@ impl LocalShards {
                     Some(_) => Err(gap::offer(problem)),
                     None => Err(problem),
                 }
-            })
+            });
+            Ok((kept.file.name.clone(), opened?))
         });
-        // Downloads go on after one has failed, so that the next attempt finds them in the cache.
-        let opened = tokio::time::timeout_at(until, join_all(fetching))
-            .await
-            .map_err(|_| unavailable("the history store did not answer in time"))?;
-        for (kept, opened) in missing.iter().zip(opened) {
-            let name = kept.file.name.clone();
-            match opened? {
+        for (name, opened) in fetch_all(fetching.collect(), at_once, until).await? {
+            match opened {
                 Opened::Windows(open) => drop(files.windows.insert(name, open)),
                 Opened::Events(open) => drop(files.events.insert(name, open)),
                 Opened::Archived { restore } => drop(files.archived.insert(name, restore)),
@@ -190,8 +247,7 @@ impl LocalShards {
         Ok(())
     }
 
-    /// Fetches files of raw events. Returns them by name. Unlike [`Self::fetch_for_query`], it
-    /// gives up at the first failure, because there may be very many such files.
+    /// Fetches files of raw events. Returns them by name.
     ///
     /// # Errors
     /// Why one of them is not available before the deadline.
@@ -205,17 +261,14 @@ impl LocalShards {
             unavailable("some of the events are in files, which this node cannot read yet")
         })?;
         let fetching = missing.iter().map(|kept| async move {
-            reader.fetch_raw(others, kept).await.map(|open| (kept.file.name.clone(), open))
+            let open = reader.fetch_raw(others, kept).await.map_err(|detail| {
+                unavailable(format!(
+                    "some of the events are in a file that cannot be read now: {detail}"
+                ))
+            });
+            Ok((kept.file.name.clone(), open?))
         });
-        let fetched = tokio::time::timeout_at(until, try_join_all(fetching)).await;
-        let fetched =
-            fetched.map_err(|_| unavailable("the history store did not answer in time"))?;
-        let fetched = fetched.map_err(|detail| {
-            unavailable(format!(
-                "some of the events are in a file that cannot be read now: {detail}"
-            ))
-        })?;
-        Ok(fetched.into_iter().collect())
+        Ok(fetch_all(fetching.collect(), QUERY_FETCHES_MAX, until).await?.into_iter().collect())
     }
 
     /// Fetches files of windows for a reader that needs all of them.
@@ -229,7 +282,9 @@ impl LocalShards {
         timeout: Duration,
     ) -> Result<Fetched, Problem> {
         let (mut files, until) = (QueryFiles::default(), Instant::now() + timeout);
-        let fetched = self.fetch_for_query(others, missing, false, &mut files, until).await;
+        let fetched = self
+            .fetch_for_query(others, missing, false, &mut files, QUERY_FETCHES_MAX, until)
+            .await;
         // These readers cannot ask for gaps, so none are offered.
         fetched.map_err(|problem| Problem { field: None, ..problem })?;
         Ok(files.windows)

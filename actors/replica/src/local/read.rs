@@ -26,7 +26,7 @@ use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
 use super::append::LEADER_CHECK_INTERVAL;
-use super::history::QueryFiles;
+use super::history::{Missing, QueryFiles};
 use super::problems::timed_out;
 use super::replicas::Slot;
 use super::{ClusterContext, LocalShards};
@@ -65,10 +65,11 @@ struct QueryRun {
     local: LocalShards,
     /// The keys that hash users and sessions of the query's tenant.
     identities: Option<IdentityKeys>,
-    files: Arc<QueryFiles>,
+    /// Files that were fetched for shards that have not answered yet.
+    files: Arc<BTreeMap<ShardId, QueryFiles>>,
     /// Files that the query needs and that are not on this machine. They are fetched later, because
     /// these threads do not wait for the network.
-    missing: Arc<Mutex<BTreeMap<String, Arc<KeptFile>>>>,
+    missing: Arc<Mutex<Missing>>,
 }
 
 impl QueryRun {
@@ -96,29 +97,25 @@ impl QueryRun {
                 self.clock.monotonic(),
             )
         };
-        let archived = &self.files.archived;
+        let none = QueryFiles::default();
+        let QueryFiles { windows, events, archived } =
+            self.files.get(&shard.parts.id).unwrap_or(&none);
         let left_out = prepared.leave_out(&|kept| archived.contains_key(&kept.file.name));
         let gaps = left_out.iter().filter_map(|kept| {
             Gap::of(&kept.file, &self.query.plan, archived.get(&kept.file.name)?)
         });
         let gaps = gap::bounded(gaps.collect(), GAPS_MAX);
         let mut missing = prepared.open_history(&|kept| {
-            self.files.windows.get(&kept.file.name).cloned().or_else(|| self.local.open_kept(kept))
+            windows.get(&kept.file.name).cloned().or_else(|| self.local.open_kept(kept))
         });
         if matches!(self.query.metric, MetricSelector::Events(_)) {
             let open = |kept: &KeptFile| {
-                self.files
-                    .events
-                    .get(&kept.file.name)
-                    .cloned()
-                    .or_else(|| self.local.open_raw(kept))
+                events.get(&kept.file.name).cloned().or_else(|| self.local.open_raw(kept))
             };
             missing.extend(prepared.open_events(self.identities, &open));
         }
         if !missing.is_empty() {
-            self.missing
-                .lock()
-                .extend(missing.into_iter().map(|kept| (kept.file.name.clone(), kept)));
+            self.missing.lock().insert(shard.parts.id, missing);
             return (Err(unreadable_file()), seen_at);
         }
         // Checks for cancellation, because acquiring the lock may have taken a long time.
@@ -206,7 +203,7 @@ impl LocalShards {
                 Err((shard, problem)) => answers.push((shard, Err(problem))),
             }
         }
-        let mut oldest = None;
+        let (ready, mut waiting, mut oldest) = (running.clone(), Missing::new(), None);
         loop {
             let mut batches: Vec<Vec<Arc<Shard>>> = vec![Vec::new(); inner.query_threads.max(1)];
             let count = batches.len();
@@ -222,25 +219,27 @@ impl LocalShards {
                 oldest = seen_at.into_iter().chain(oldest).min();
                 computed.extend(answered);
             }
-            let missing: Vec<Arc<KeptFile>> =
-                std::mem::take(&mut *run.missing.lock()).into_values().collect();
-            if missing.is_empty() {
-                answers.extend(computed);
+            waiting.append(&mut run.missing.lock());
+            answers.extend(computed.into_iter().filter(|(shard, _)| !waiting.contains_key(shard)));
+            if waiting.is_empty() {
                 break;
             }
-            // The shards that need these files are queried again from the start, so that each
-            // answer reflects a single point in time.
+            // The shards that lack files are queried again from the start, so that each answer
+            // reflects a single point in time.
             let (allows_gaps, files) = (run.query.allows_gaps, Arc::make_mut(&mut run.files));
-            let problem =
-                self.fetch_for_query(cluster, &missing, allows_gaps, files, until).await.err();
-            let (done, waiting): (Vec<_>, Vec<_>) =
-                computed.into_iter().partition(|(_, answer)| answer.is_ok());
-            answers.extend(done);
-            if let Some(problem) = problem {
-                answers.extend(waiting.into_iter().map(|(shard, _)| (shard, Err(problem.clone()))));
-                break;
+            files.retain(|shard, _| waiting.contains_key(shard));
+            running.clear();
+            for (id, fetched) in
+                self.fetch_round(cluster, &mut waiting, files, allows_gaps, until).await
+            {
+                match fetched {
+                    Ok(fetched) => {
+                        files.insert(id, fetched);
+                        running.extend(ready.iter().find(|shard| shard.parts.id == id).cloned());
+                    }
+                    Err(problem) => answers.push((id, Err(problem))),
+                }
             }
-            running.retain(|shard| waiting.iter().any(|(id, _)| *id == shard.parts.id));
         }
         answers.sort_by_key(|(shard, _)| *shard);
         let freshness = clock.monotonic().saturating_sub(oldest.unwrap_or(began));

@@ -4,17 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tallymesh_lake::digest;
-use tallymesh_lake::windows::open::OpenError;
+use tallymesh_lake::is_whole;
+use tallymesh_lake::open::OpenError;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_replica::local::{OtherCopies, Unread};
 use tallymesh_storage::windows::KeptFile;
 
 use super::History;
-
-pub(super) fn is_whole(file: &HistoryFile, bytes: &[u8]) -> bool {
-    bytes.len() as u64 == file.bytes && digest(bytes) == file.sha256
-}
 
 /// Runs a verification off the async threads, as it takes some milliseconds.
 async fn checked<T: Send + 'static, E: ToString + Send + 'static>(

@@ -54,6 +54,7 @@ impl History {
         let may_be_more = match merged.await {
             Ok(Ok(MergedEvents::First(files, Written { bytes, file }))) => {
                 names.truncate(files);
+                names.iter().for_each(|name| self.open_events.forget(name));
                 let (events, what) = (file.events, Move::Merge { names, file });
                 let has_merged =
                     apply(router, shard, &HistoryEntry { number, what }, &[bytes]).await;

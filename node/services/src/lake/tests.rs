@@ -5,6 +5,7 @@ mod audit;
 mod copies;
 mod damage;
 mod erasure;
+mod fetching;
 mod maintenance;
 pub(super) mod presence;
 
@@ -72,6 +73,16 @@ impl Node {
     }
 
     async fn start(store: &Path, shards: u16, member: Option<ClusterOptions>) -> Self {
+        Box::pin(Self::start_with(store, shards, member, |_| ())).await
+    }
+
+    /// Like [`Self::start`]. `prepare` runs before the history service is opened.
+    async fn start_with(
+        store: &Path,
+        shards: u16,
+        member: Option<ClusterOptions>,
+        prepare: impl FnOnce(&ShardRouter),
+    ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut config, machine) = (Config::default(), Machine::this_one());
         config.node.data_dir = dir.path().display().to_string();
@@ -87,6 +98,7 @@ impl Node {
         };
         let started = tokio::time::timeout(PATIENCE, Box::pin(starting)).await;
         let router = started.expect("in time").expect("starts");
+        prepare(&router);
         let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
         Self { router, history, dir }
     }

@@ -20,13 +20,12 @@ use tallymesh_storage::windows::ScanStopped;
 
 use super::TEXTS;
 use super::column_reader::{Early, OwnCells, OwnColumn, invalid, text};
+use crate::open::OpenFile;
 use crate::windows::read::column::Column;
 use crate::windows::schema::{VERSION, VERSION_KEY};
 
 pub struct ParquetEvents {
     name: String,
-    /// Size of the file.
-    pub(super) bytes: usize,
     file: SerializedFileReader<Bytes>,
     own: Vec<OwnColumn>,
 }
@@ -58,7 +57,7 @@ impl ParquetEvents {
     /// # Errors
     /// The bytes are not a file of this kind and version.
     pub fn open(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        let (bytes, file) = (bytes.len(), SerializedFileReader::new(bytes)?);
+        let file = SerializedFileReader::new(bytes)?;
         let about = file.metadata().file_metadata();
         let version = about
             .key_value_metadata()
@@ -68,7 +67,7 @@ impl ParquetEvents {
             .and_then(|fact| fact.value.as_deref());
         let own = OwnColumn::all(file.metadata()).filter(|_| version == Some(VERSION));
         let own = own.ok_or_else(|| invalid("its version or its columns are not known here"))?;
-        Ok(Self { name: name.to_owned(), bytes, file, own })
+        Ok(Self { name: name.to_owned(), file, own })
     }
 
     /// Whether a row group may have events in a time range, judging by its statistics.
@@ -180,6 +179,18 @@ impl ParquetEvents {
             each(&raw).map_err(Stopped::Asker)?;
         }
         Ok(())
+    }
+}
+
+impl OpenFile for ParquetEvents {
+    const CONTENT_BYTES_MAX: u64 = 7 << 20;
+
+    fn decode(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
+        Self::open(name, bytes)
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        self.file.metadata().memory_size()
     }
 }
 

@@ -11,6 +11,7 @@ use tallymesh_protocol::event::parse::parse_event;
 use tallymesh_protocol::event::raw::RawColumns;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::{ShardId, event_hash, key_hash};
+use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::answer::Cell;

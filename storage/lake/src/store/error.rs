@@ -16,6 +16,9 @@ pub(super) const DENIED: [&str; 6] = [
     "TokenRefreshRequired",
 ];
 
+/// How stores ask for fewer requests.
+const THROTTLED: [&str; 3] = ["SlowDown", "503 Service Unavailable", "429 Too Many Requests"];
+
 #[derive(Debug, thiserror::Error)]
 pub enum LakeError {
     #[error(
@@ -50,6 +53,13 @@ impl LakeError {
         };
         matches!(self, Self::Denied { .. })
             || matches!(self, Self::Store { source, .. } if is_store(source))
+    }
+
+    /// Whether the store has asked for fewer requests.
+    pub(super) fn is_throttling(&self) -> bool {
+        let Self::Store { source, .. } = self else { return false };
+        let text = source.to_string();
+        THROTTLED.iter().any(|sign| text.contains(sign))
     }
 
     /// Whether the store answered and the file is missing or damaged.

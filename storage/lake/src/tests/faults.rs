@@ -1,13 +1,15 @@
 //! An object store that fails like real ones.
 
 use std::fmt;
+use std::time::Duration;
 
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream, StreamExt};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+    CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload,
+    PutResult, Result,
 };
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -15,7 +17,7 @@ use proptest::prelude::*;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// HTTP 500 or 503.
+    /// HTTP 500.
     Refused,
     /// HTTP 409 or 412, as if another client had written the object, although it was written by an
     /// earlier attempt of this program.
@@ -26,6 +28,12 @@ pub enum Fault {
     Silent,
     /// 400: the credentials have expired.
     Denied,
+    /// The answer comes after this many seconds.
+    Slow(u64),
+    /// A download stops after half of its bytes, without an error.
+    CutShort,
+    /// The store asks for fewer requests.
+    Throttled,
 }
 
 impl Arbitrary for Fault {
@@ -58,7 +66,7 @@ impl fmt::Display for Faulty {
 }
 
 fn lost() -> Error {
-    Error::Generic { store: "faulty", source: "503 Slow Down".into() }
+    Error::Generic { store: "faulty", source: "500 Internal Server Error".into() }
 }
 
 impl Faulty {
@@ -66,10 +74,22 @@ impl Faulty {
         Self { store, faults: Mutex::new(faults) }
     }
 
+    /// Number of faults that no request has met yet.
+    pub fn faults_left(&self) -> usize {
+        self.faults.lock().len()
+    }
+
     async fn call<T>(&self, call: impl Future<Output = Result<T>> + Send) -> Result<T> {
         let fault = self.faults.lock().pop().unwrap_or(Fault::None);
         match fault {
-            Fault::None => call.await,
+            Fault::None | Fault::CutShort => call.await,
+            Fault::Slow(seconds) => {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                call.await
+            }
+            Fault::Throttled => {
+                Err(Error::Generic { store: "faulty", source: "<Code>SlowDown</Code>".into() })
+            }
             Fault::Refused => Err(lost()),
             Fault::Conflict => call.await.and_then(|_| {
                 Err(Error::AlreadyExists { path: String::new(), source: "409 Conflict".into() })
@@ -104,7 +124,15 @@ impl ObjectStore for Faulty {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.call(self.store.get_opts(location, options)).await
+        let is_cut_short = self.faults.lock().last() == Some(&Fault::CutShort);
+        let mut answer = self.call(self.store.get_opts(location, options)).await?;
+        if is_cut_short {
+            let (start, end) = (answer.range.start, answer.range.end);
+            let half = self.store.get_range(location, start..start.midpoint(end)).await;
+            let pieces = stream::iter([half]).chain(stream::pending());
+            answer.payload = GetResultPayload::Stream(pieces.boxed());
+        }
+        Ok(answer)
     }
 
     fn delete_stream(

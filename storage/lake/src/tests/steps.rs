@@ -190,7 +190,7 @@ fn files_of_an_older_writer_are_merged_with_new_ones() {
 }
 
 /// Creates a history file that contains a single event.
-fn one_file() -> (HistoryFile, bytes::Bytes) {
+pub(super) fn one_file() -> (HistoryFile, bytes::Bytes) {
     let event = Event {
         time_ms: T0 + MINUTE_MS,
         metric: 0,

@@ -17,6 +17,7 @@ use tallymesh_protocol::aggregate::{
 use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::windows::{FileKeys, FileWindow, OpenHistory, ScanStopped, WindowRow};
 
+use crate::open::OpenFile;
 use crate::windows::schema::{KEYS_KEY, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
 use column::Column;
 use selection::{Selected, Selection};
@@ -103,6 +104,18 @@ impl ParquetHistory {
             };
             rows.into_iter().flatten().chain(error)
         })
+    }
+}
+
+impl OpenFile for ParquetHistory {
+    const CONTENT_BYTES_MAX: u64 = 1 << 20;
+
+    fn decode(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
+        Self::open(name, bytes)
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        self.file.metadata().memory_size() + self.keys.memory_bytes()
     }
 }
 

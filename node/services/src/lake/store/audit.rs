@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures::StreamExt;
 use tallymesh_actors::ShardRouter;
+use tallymesh_lake::is_whole;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
@@ -18,7 +19,6 @@ use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
 
 use super::client::Store;
-use crate::lake::damage::is_whole;
 use crate::lake::{History, led, look};
 
 /// Maximum number of bytes per shard that an audit reads back, starting with the newest files: of

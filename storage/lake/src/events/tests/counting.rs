@@ -1,5 +1,6 @@
 //! Counting by kinds of events gives the same answers as judging each event by itself.
 
+use bytes::Bytes;
 use tallymesh_protocol::command::{encode_replay, encode_tick};
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::Event;
@@ -387,13 +388,6 @@ fn a_query_by_ids_or_values_judges_each_event() {
     {
         assert_eq!(deciding(filter, field), None, "{filter}, {field}");
     }
-}
-
-#[test]
-fn many_small_files_or_a_few_large_ones_stay_open() {
-    let is_over = |files: usize, bytes: usize| is_over_limits(std::iter::repeat_n(bytes, files));
-    assert!(!is_over(100, 2 << 20) && !is_over(OPEN_FILES_MIN, OPEN_BYTES_MAX));
-    assert!(is_over(OPEN_FILES_MAX + 1, 1) && is_over(OPEN_FILES_MIN + 1, OPEN_BYTES_MAX / 32));
 }
 
 #[test]

@@ -1,0 +1,65 @@
+//! A table of files by name that drops the least recently used ones to stay within a size.
+
+use lru::LruCache;
+
+pub struct SizedLru<V> {
+    entries: LruCache<String, (V, u64)>,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl<V> SizedLru<V> {
+    pub fn new(bytes_max: u64) -> Self {
+        Self { entries: LruCache::unbounded(), bytes: 0, bytes_max }
+    }
+
+    /// Returns an entry, which counts as a use of it.
+    pub fn get(&mut self, name: &str) -> Option<&V> {
+        self.entries.get(name).map(|(value, _)| value)
+    }
+
+    /// Adds or replaces an entry, even if it exceeds the size by itself. Returns the names of those
+    /// that had to go.
+    pub fn insert(&mut self, name: &str, value: V, bytes: u64) -> Vec<String> {
+        self.remove(name);
+        let mut dropped = Vec::new();
+        while self.bytes + bytes > self.bytes_max
+            && let Some((oldest, (_, freed))) = self.entries.pop_lru()
+        {
+            self.bytes -= freed;
+            dropped.push(oldest);
+        }
+        self.entries.put(name.to_owned(), (value, bytes));
+        self.bytes += bytes;
+        dropped
+    }
+
+    pub fn remove(&mut self, name: &str) -> Option<V> {
+        let (value, bytes) = self.entries.pop(name)?;
+        self.bytes -= bytes;
+        Some(value)
+    }
+
+    /// The number of entries, and their size in bytes.
+    #[cfg(feature = "store")]
+    pub fn usage(&self) -> (u64, u64) {
+        (self.entries.len() as u64, self.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_recently_used_entries_make_room() {
+        let mut table = SizedLru::new(10);
+        for name in ["a", "b", "c", "c"] {
+            assert!(table.insert(name, (), 3).is_empty());
+        }
+        table.get("a");
+        assert_eq!(table.insert("d", (), 4), ["b"]);
+        assert_eq!(table.insert("huge", (), 11), ["c", "a", "d"]);
+        assert_eq!(table.usage(), (1, 11));
+    }
+}

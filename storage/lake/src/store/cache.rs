@@ -1,0 +1,97 @@
+//! The files of a bucket that are cached on this machine's disk. They need not survive a power cut,
+//! because whoever reads them checks their digests.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tallymesh_storage::disk::Disk;
+
+use crate::sized_lru::SizedLru;
+
+/// Suffix of files that are being written.
+const PARTIAL: &str = ".part";
+
+/// Number and size of the cached files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheStats {
+    pub files: u64,
+    pub bytes: u64,
+}
+
+pub(super) struct DiskCache {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    files: Mutex<SizedLru<()>>,
+}
+
+fn cached_name(name: &str) -> String {
+    name.replace('/', "+")
+}
+
+impl DiskCache {
+    /// Opens the cache with the files that it had before, as far as they still fit.
+    pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, bytes_max: u64) -> io::Result<Self> {
+        disk.create_dir_all(&dir)?;
+        let cache = Self { disk, dir, files: Mutex::new(SizedLru::new(bytes_max)) };
+        for name in cache.disk.list(&cache.dir)? {
+            if name.ends_with(PARTIAL) {
+                cache.remove(&name);
+            } else {
+                let bytes = cache.disk.len(&cache.dir.join(&name))?;
+                cache
+                    .files
+                    .lock()
+                    .insert(&name, (), bytes)
+                    .iter()
+                    .for_each(|old| cache.remove(old));
+            }
+        }
+        Ok(cache)
+    }
+
+    pub fn stats(&self) -> CacheStats {
+        let (files, bytes) = self.files.lock().usage();
+        CacheStats { files, bytes }
+    }
+
+    pub fn read(&self, name: &str) -> Option<Bytes> {
+        let name = cached_name(name);
+        self.files.lock().get(&name)?;
+        self.disk.read(&self.dir.join(name)).ok()
+    }
+
+    /// Caches a file, and removes the least recently used ones if there is no room. A failure is
+    /// only logged: a full disk must prevent neither uploads nor queries.
+    pub fn keep(&self, name: &str, bytes: &[u8]) {
+        let (name, mut files) = (cached_name(name), self.files.lock());
+        if files.get(&name).is_some() {
+            return;
+        }
+        files.insert(&name, (), bytes.len() as u64).iter().for_each(|old| self.remove(old));
+        let partial = format!("{name}{PARTIAL}");
+        let path = self.dir.join(&partial);
+        let written = self.disk.create(&path).and_then(|mut out| out.append(bytes));
+        if let Err(error) = written.and_then(|()| self.disk.rename(&path, &self.dir.join(&name))) {
+            files.remove(&name);
+            self.remove(&partial);
+            let path = path.display();
+            tracing::warn!(%path, %error, "a history file could not be cached on this machine");
+        }
+    }
+
+    pub fn forget(&self, name: &str) {
+        let (name, mut files) = (cached_name(name), self.files.lock());
+        if files.remove(&name).is_some() {
+            self.remove(&name);
+        }
+    }
+
+    /// Unlinks a file, which its current readers can go on reading. If that fails, the next start
+    /// finds the file again.
+    fn remove(&self, cached_name: &str) {
+        let _ = self.disk.remove(&self.dir.join(cached_name));
+    }
+}

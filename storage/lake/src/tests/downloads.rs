@@ -1,0 +1,127 @@
+//! Downloads from a store that is slow or loses requests, and the caches that spare them. Time is
+//! simulated.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use object_store::ObjectStoreExt;
+use tallymesh_protocol::history::HistoryFile;
+use tokio::time::{Instant, timeout};
+
+use super::steps::one_file;
+use super::*;
+
+struct Bucket {
+    lake: Lake,
+    store: Arc<Faulty>,
+    disk: SimDisk,
+    files: Vec<HistoryFile>,
+}
+
+impl Bucket {
+    /// A bucket with files of `bytes` each. Its requests meet the faults in the given order.
+    async fn new(files: usize, bytes: u64, faults: &[Fault]) -> Self {
+        let content: Bytes = (0..bytes).map(|at| (at % 251) as u8).collect();
+        let like = HistoryFile { bytes, sha256: crate::digest(&content), ..one_file().0 };
+        let files: Vec<_> =
+            (0..files).map(|nth| HistoryFile { name: format!("f{nth}"), ..like.clone() }).collect();
+        let (inner, disk) = (InMemory::new(), SimDisk::new());
+        for file in &files {
+            let path = format!("cluster/{}", file.name).into();
+            inner.put(&path, content.clone().into()).await.expect("writes");
+        }
+        let store = Arc::new(Faulty::new(inner, faults.iter().rev().copied().collect()));
+        Self { lake: lake(store.clone(), &disk, 1 << 20), store, disk, files }
+    }
+
+    async fn seconds_to_fetch(&self) -> u64 {
+        let began = Instant::now();
+        try_join_all(self.files.iter().map(|file| self.lake.fetch(file))).await.expect("arrive");
+        began.elapsed().as_secs()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_small_files_than_large_ones_are_fetched_at_once() {
+    for (files, bytes, seconds) in [(32, 100, 1), (33, 100, 2), (17, (1 << 20) + 1, 2)] {
+        let bucket = Bucket::new(files, bytes, &[Fault::Slow(1); 33]).await;
+        assert_eq!(bucket.seconds_to_fetch().await, seconds, "{files} of {bytes} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queries_that_need_the_same_file_share_its_download_even_on_a_full_disk() {
+    let mut bucket = Bucket::new(1, 100, &[Fault::Slow(1); 6]).await;
+    bucket.disk.set_capacity(Some(0));
+    bucket.files = vec![bucket.files[0].clone(); 6];
+    assert_eq!((bucket.seconds_to_fetch().await, bucket.store.faults_left()), (1, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_outlives_the_query_that_began_it() {
+    let bucket = Bucket::new(1, 100, &[Fault::Slow(1), Fault::Denied]).await;
+    let given_up = timeout(Duration::from_millis(500), bucket.lake.fetch(&bucket.files[0])).await;
+    assert!(given_up.is_err());
+    assert_eq!(bucket.seconds_to_fetch().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_costs_seconds_and_a_slow_answer_is_still_taken() {
+    for (faults, seconds) in [
+        (&[Fault::Silent][..], 2),
+        (&[Fault::Silent; 2], 6),
+        (&[Fault::CutShort; 2], 6),
+        (&[Fault::Slow(9); 3], 9),
+        (&[Fault::Slow(3), Fault::Refused], 3),
+    ] {
+        let bucket = Bucket::new(1, 1_000, faults).await;
+        assert_eq!(bucket.seconds_to_fetch().await, seconds, "{faults:?}");
+    }
+    let bucket = Bucket::new(1, 100, &[Fault::Silent; 9]).await;
+    assert!(bucket.lake.fetch(&bucket.files[0]).await.is_err());
+    assert_eq!(bucket.store.faults_left(), 4, "five requests in a minute");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_store_gets_four_requests_at_a_time() {
+    for overload in [&[Fault::Throttled, Fault::None][..], &[Fault::Slow(40); 5]] {
+        let mut bucket = Bucket::new(13, 100, &[overload, &[Fault::Slow(1); 12]].concat()).await;
+        bucket.lake.fetch(&bucket.files.remove(0)).await.expect("arrives in the end");
+        assert_eq!(bucket.seconds_to_fetch().await, 3, "{overload:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_deleted_during_its_download_is_not_cached() {
+    let Bucket { lake, files, .. } = Bucket::new(1, 100, &[Fault::Slow(1)]).await;
+    let (fetched, deleted) = tokio::join!(lake.fetch(&files[0]), lake.delete("f0"));
+    assert_eq!((fetched.is_ok(), deleted.is_ok(), lake.stats().files), (true, true, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_of_another_size_is_damaged() {
+    let bucket = Bucket::new(1, 100, &[]).await;
+    for bytes in [0, 99, 101] {
+        bucket.lake.write("f0", (0..bytes).collect()).await.expect("writes");
+        assert!(bucket.lake.fetch(&bucket.files[0]).await.is_err_and(|error| error.is_loss()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_smaller_cache_frees_the_disk_at_the_start() {
+    let bucket = Bucket::new(5, 100, &[]).await;
+    bucket.seconds_to_fetch().await;
+    assert_eq!(lake(bucket.store, &bucket.disk, 250).stats().bytes, 200);
+    assert_eq!(bucket.disk.list("/shelf".as_ref()).expect("lists").len(), 2);
+}
+
+#[test]
+fn the_small_files_of_seven_years_stay_open() {
+    let (open, (file, bytes)) = (OpenFiles::default(), one_file());
+    for nth in 0..7 * 12 * 16 {
+        let file = HistoryFile { name: nth.to_string(), ..file.clone() };
+        open.open(&file, bytes.clone()).expect("opens");
+    }
+    assert!(open.get("0").is_some());
+}
