@@ -35,7 +35,7 @@ use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 pub(crate) use find::{Done, Needs};
-pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener};
+pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener, SearchProgress};
 pub use held::HeldRaw;
 pub use leaving::{Each, LeavingRaw, StoredEvent};
 pub use own_retention::ExpiredEarlier;

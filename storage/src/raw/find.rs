@@ -4,16 +4,13 @@
 mod codes;
 mod count;
 mod numbered;
+mod page;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::query::events::{
-    EventMatcher, EventRecord, FoundEvent, FoundEvents, PAGE_BYTES_MAX, SCAN_BYTES_MAX,
-    ShardEventsQuery, TextsRead,
-};
+use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
 use tallymesh_protocol::replay::deleted::Numbers;
 
 use super::file_format::{Stretch, directory};
@@ -27,14 +24,10 @@ use crate::windows::{KeptFile, ScanStopped};
 pub(super) use codes::CodeCache;
 pub(crate) use count::Needs;
 pub(crate) use numbered::Done;
+pub use page::SearchProgress;
 
-/// Maximum number of bytes read by a search that has no events to return yet. This happens if
-/// events did not arrive in time order, because any file may then contain the newest ones.
-const STUCK_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
 /// Number of events between checks that the caller is still waiting.
 const EVENTS_BETWEEN_LOOKS: u32 = 1 << 10;
-/// Number of files that a search requests at once.
-const FETCHED_AT_ONCE: usize = 8;
 
 /// The parts of a file's events that a caller needs. The rest does not have to be read.
 #[derive(Clone, Copy, Debug)]
@@ -193,77 +186,6 @@ impl RawStore {
     }
 }
 
-/// A page of results that is being filled.
-struct Page<'q> {
-    asked: &'q ShardEventsQuery,
-    matcher: EventMatcher<'q>,
-    before: (i64, u64),
-    /// Results by time and number.
-    found: BTreeMap<(i64, u64), EventRecord>,
-    found_bytes: usize,
-    /// Position (time and event number) before which there may be more events that are not in
-    /// `found`.
-    rest: Option<(i64, u64)>,
-}
-
-impl Page<'_> {
-    fn is_full(&self) -> bool {
-        self.found.len() >= self.asked.limit
-    }
-
-    fn add(&mut self, raw: &RawEvent<'_>) {
-        let place = (raw.event.timestamp_ms.unwrap_or(raw.received_ms), raw.number);
-        if place >= self.before || place.0 < self.asked.from_ms || Some(place) < self.rest {
-            return;
-        }
-        if self.is_full() && self.found.first_key_value().is_some_and(|(last, _)| place < *last) {
-            // Leave it to a later page to check whether this event matches.
-            self.rest = self.rest.max(Some((place.0, place.1 + 1)));
-            return;
-        }
-        if !self.matcher.matches(&raw.event) {
-            return;
-        }
-        let record = EventRecord::of(&raw.event, raw.received_ms, raw.is_cut);
-        self.found_bytes += record.bytes();
-        self.found.insert(place, record);
-        while self.found.len() > self.asked.limit
-            || (self.found_bytes > PAGE_BYTES_MAX && self.found.len() > 1)
-        {
-            let Some(((time_ms, number), gone)) = self.found.pop_first() else { break };
-            self.found_bytes -= gone.bytes();
-            self.rest = self.rest.max(Some((time_ms, number + 1)));
-        }
-    }
-
-    fn take(&mut self, raw: &RawEvent<'_>) -> Result<(), ScanStopped> {
-        self.add(raw);
-        Ok(())
-    }
-
-    /// Whether stopping at this time would make progress, meaning that the next page would begin
-    /// earlier than this one.
-    fn would_advance(&self, time_ms: i64) -> bool {
-        (time_ms.saturating_add(1), 0) < self.before
-    }
-
-    /// Records that events up to this time were not searched.
-    fn stop_at(&mut self, time_ms: i64) {
-        let rest = (time_ms.saturating_add(1), 0);
-        self.rest = self.rest.max(Some(rest.min(self.before)));
-    }
-}
-
-/// Lists the next files to fetch. It lists several at once, because the search starts over after
-/// each fetch.
-fn missing(sources: &[(i64, u64, Source)], open: RawOpener<'_>) -> FindStopped {
-    let file = |source: &(i64, u64, Source)| match &source.2 {
-        Source::File(kept) if open(kept).is_none() => Some(kept.clone()),
-        _ => None,
-    };
-    FindStopped::Missing(sources.iter().filter_map(file).take(FETCHED_AT_ONCE).collect())
-}
-
 impl PinnedRaw {
     /// Size of everything that was pinned, in stored bytes.
     pub fn bytes(&self) -> u64 {
@@ -314,8 +236,9 @@ impl PinnedRaw {
     }
 
     /// Passes every event with a matching name and roughly the right time to `each`, in any order.
-    /// `each` has to check the exact time and the filters itself. History files come last, and each
-    /// is opened just before its events are passed: deletions rely on that to tell where they are.
+    /// `each` has to check the exact time and the filters itself. History files come last, in the
+    /// order of [`Self::left`], and each is opened just before its events are passed: deletions
+    /// rely on that to tell where they are.
     ///
     /// # Errors
     /// Errors of `each`, or [`ScanStopped::History`] if some data cannot be read or has to be
@@ -410,93 +333,6 @@ impl PinnedRaw {
         );
         sources.sort_by_key(|(newest_ms, ..)| std::cmp::Reverse(*newest_ms));
         Ok(sources)
-    }
-
-    /// Finds the next page of matching events, newest first.
-    ///
-    /// # Errors
-    /// See [`FindStopped`]. After fetching missing files, search again.
-    pub fn find(
-        &self,
-        asked: &ShardEventsQuery,
-        shard: u16,
-        open: RawOpener<'_>,
-        should_stop: &dyn Fn() -> bool,
-    ) -> Result<FoundEvents, FindStopped> {
-        let mut page = Page {
-            asked,
-            matcher: EventMatcher::new(asked),
-            before: asked.before_in(shard),
-            found: BTreeMap::new(),
-            found_bytes: 0,
-            rest: None,
-        };
-        // This matcher checks only names, so it needs no mutable access.
-        let names = EventMatcher::new(asked);
-        let (mut scanned_bytes, mut has_read_files) = (0, false);
-        let sources = self.sources(asked)?;
-        for (at, (newest_ms, bytes, source)) in sources.iter().enumerate() {
-            let (newest_ms, bytes) = (*newest_ms, *bytes);
-            // Everything in this source, and in all later ones, comes after the end of the page.
-            let is_behind = page.is_full()
-                && page
-                    .found
-                    .first_key_value()
-                    .is_some_and(|((last_ms, _), _)| newest_ms < *last_ms);
-            // If stopping here would not advance the search, read further.
-            let bytes_max =
-                if page.would_advance(newest_ms) { SCAN_BYTES_MAX } else { STUCK_BYTES_MAX };
-            if is_behind || (scanned_bytes > 0 && scanned_bytes + bytes > bytes_max) {
-                page.stop_at(newest_ms);
-                break;
-            }
-            if should_stop() {
-                return Err(FindStopped::Cancelled);
-            }
-            let mut unpacked_bytes = 0;
-            match source {
-                Source::Part(part) => {
-                    unpacked_bytes = self.part(part, &names, &mut |event| page.take(event))?
-                }
-                Source::Stretch(file, stretch) => {
-                    let bytes = file
-                        .content
-                        .as_ref()
-                        .and_then(|content| stretch.of(content))
-                        .ok_or(FindStopped::Damaged)?;
-                    for part in stretch.parts(bytes) {
-                        unpacked_bytes +=
-                            self.part(&part.ok_or(FindStopped::Damaged)?, &names, &mut |event| {
-                                page.take(event)
-                            })?;
-                    }
-                }
-                Source::File(kept) => {
-                    has_read_files = true;
-                    let Some(file) = open(kept) else { return Err(missing(&sources[at..], open)) };
-                    let times = asked.from_ms..asked.before.time_ms.saturating_add(1);
-                    let looked = Looked { filters: &asked.filters, ..Looked::ALL };
-                    file.read_looked(&looked, times, &|name| names.has_name(name), &mut |event| {
-                        if self.is_kept(asked, event) {
-                            page.add(event);
-                        }
-                        if should_stop() { Err(ScanStopped::Cancelled) } else { Ok(()) }
-                    })?;
-                }
-            }
-            scanned_bytes += unpacked_bytes.max(bytes);
-        }
-        let rest = page.rest;
-        let events = page.found.into_iter().rev().filter(|(place, _)| Some(*place) >= rest);
-        Ok(FoundEvents {
-            events: events
-                .map(|((time_ms, number), record)| FoundEvent { time_ms, number, record })
-                .collect(),
-            rest,
-            scanned_bytes,
-            kept_since_ms: self.kept_since_ms,
-            has_read_files,
-        })
     }
 
     /// Whether an event from a file has not been deleted or expired.

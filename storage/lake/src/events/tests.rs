@@ -96,7 +96,7 @@ fn found_by(
         open.open(&kept.file, kept.content()?).ok().map(|open| open as Arc<dyn OpenRaw>)
     };
     let Ok(FoundEvents { events, rest: None, has_read_files, .. }) =
-        state.pin_raw(&asked).find(&asked, 0, &opener, &|| false)
+        state.pin_raw(&asked).find(&asked, 0, &mut Default::default(), &opener, &|| false)
     else {
         panic!("a page has them all")
     };

@@ -135,7 +135,9 @@ pub fn raw_events(state: &ShardState) -> Vec<(i64, u64, EventRecord)> {
     let mut asked = every_raw();
     let mut all = Vec::new();
     loop {
-        let Ok(found) = state.pin_raw(&asked).find(&asked, 0, &|_| None, &|| false) else {
+        let Ok(found) =
+            state.pin_raw(&asked).find(&asked, 0, &mut Default::default(), &|_| None, &|| false)
+        else {
             panic!("they are all here")
         };
         all.extend(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
-use tallymesh_storage::raw::{FindStopped, OpenRaw};
+use tallymesh_storage::raw::{FindStopped, OpenRaw, SearchProgress};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
@@ -32,20 +32,20 @@ impl LocalShards {
             let asked = asked.clone();
             Arc::new(self.look(cluster, shard, until, move |state| state.pin_raw(&asked)).await?)
         };
-        // Files that had to be downloaded, by name.
+        // The files that the search asked for last, by name.
         let mut fetched: HashMap<String, Arc<dyn OpenRaw>> = HashMap::new();
+        let mut progress = SearchProgress::default();
         loop {
-            let (local, pinned, asked, at_hand) =
-                (self.clone(), pinned.clone(), asked.clone(), fetched.clone());
+            let (local, pinned, asked) = (self.clone(), pinned.clone(), asked.clone());
             let open = move |kept: &KeptFile| {
-                at_hand.get(&kept.file.name).cloned().or_else(|| local.open_raw(kept))
+                fetched.get(&kept.file.name).cloned().or_else(|| local.open_raw(kept))
             };
-            match self
-                .run_with_permit(until, move |should_stop| {
-                    pinned.find(&asked, shard.0, &open, should_stop)
-                })
-                .await?
-            {
+            let search = self.run_with_permit(until, move |should_stop| {
+                (pinned.find(&asked, shard.0, &mut progress, &open, should_stop), progress)
+            });
+            let outcome;
+            (outcome, progress) = search.await?;
+            match outcome {
                 Ok(found) => return Ok(found),
                 Err(FindStopped::Cancelled) => return Err(timed_out()),
                 Err(FindStopped::Damaged) => {
@@ -55,7 +55,7 @@ impl LocalShards {
                     )));
                 }
                 Err(FindStopped::Missing(missing)) => {
-                    fetched.extend(self.fetch_raw(cluster, &missing, until).await?)
+                    fetched = self.fetch_raw(cluster, &missing, until).await?
                 }
             }
         }

@@ -1,0 +1,205 @@
+//! Fills one page of events, newest first. The search pauses at a file that has to be fetched, and
+//! continues there.
+
+use std::collections::BTreeMap;
+
+use tallymesh_protocol::query::events::{
+    EventMatcher, EventRecord, FoundEvent, FoundEvents, PAGE_BYTES_MAX, SCAN_BYTES_MAX,
+    ShardEventsQuery,
+};
+
+use super::{FindStopped, Looked, PinnedRaw, RawOpener, Source};
+use crate::raw::RawEvent;
+use crate::windows::ScanStopped;
+
+/// Maximum number of bytes read by a search that has no events to return yet. This happens if
+/// events did not arrive in time order, because any file may then contain the newest ones.
+const STUCK_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
+/// Maximum number of files that a search requests at once.
+const FETCHED_FILES_MAX: usize = 8;
+
+/// How far a search has come. It belongs to one [`PinnedRaw`] and one query.
+#[derive(Default)]
+pub struct SearchProgress {
+    /// Results by time and number.
+    found: BTreeMap<(i64, u64), EventRecord>,
+    found_bytes: usize,
+    /// Position (time and event number) before which there may be more events that are not in
+    /// `found`.
+    rest: Option<(i64, u64)>,
+    sources_read: usize,
+    /// How many of those were history files.
+    files_read: usize,
+    scanned_bytes: u64,
+}
+
+impl SearchProgress {
+    /// Lists the files to fetch, given the sources from the missing one on. Most pages are filled
+    /// by one file, so there are only more when several have not sufficed.
+    fn missing(&self, unread: &[(i64, u64, Source)], bytes_max: u64) -> FindStopped {
+        let (mut files, mut total) = (Vec::new(), self.scanned_bytes);
+        for (_, bytes, source) in unread.iter().take(self.files_read.clamp(1, FETCHED_FILES_MAX)) {
+            total += bytes;
+            if let Source::File(kept) = source
+                && (files.is_empty() || total <= bytes_max)
+            {
+                files.push(kept.clone());
+            }
+        }
+        FindStopped::Missing(files)
+    }
+}
+
+/// A page of results that is being filled.
+struct Page<'q> {
+    asked: &'q ShardEventsQuery,
+    matcher: EventMatcher<'q>,
+    before: (i64, u64),
+    progress: &'q mut SearchProgress,
+}
+
+impl Page<'_> {
+    fn is_full(&self) -> bool {
+        self.progress.found.len() >= self.asked.limit
+    }
+
+    fn add(&mut self, raw: &RawEvent<'_>) {
+        let place = (raw.event.timestamp_ms.unwrap_or(raw.received_ms), raw.number);
+        if place >= self.before || place.0 < self.asked.from_ms || Some(place) < self.progress.rest
+        {
+            return;
+        }
+        if self.is_full()
+            && self.progress.found.first_key_value().is_some_and(|(last, _)| place < *last)
+        {
+            // Leave it to a later page to check whether this event matches.
+            self.progress.rest = self.progress.rest.max(Some((place.0, place.1 + 1)));
+            return;
+        }
+        if !self.matcher.matches(&raw.event) {
+            return;
+        }
+        let record = EventRecord::of(&raw.event, raw.received_ms, raw.is_cut);
+        self.progress.found_bytes += record.bytes();
+        self.progress.found.insert(place, record);
+        while self.progress.found.len() > self.asked.limit
+            || (self.progress.found_bytes > PAGE_BYTES_MAX && self.progress.found.len() > 1)
+        {
+            let Some(((time_ms, number), gone)) = self.progress.found.pop_first() else { break };
+            self.progress.found_bytes -= gone.bytes();
+            self.progress.rest = self.progress.rest.max(Some((time_ms, number + 1)));
+        }
+    }
+
+    fn take(&mut self, raw: &RawEvent<'_>) -> Result<(), ScanStopped> {
+        self.add(raw);
+        Ok(())
+    }
+
+    /// Whether stopping at this time would make progress, meaning that the next page would begin
+    /// earlier than this one.
+    fn would_advance(&self, time_ms: i64) -> bool {
+        (time_ms.saturating_add(1), 0) < self.before
+    }
+
+    /// Records that events up to this time were not searched.
+    fn stop_at(&mut self, time_ms: i64) {
+        let rest = (time_ms.saturating_add(1), 0);
+        self.progress.rest = self.progress.rest.max(Some(rest.min(self.before)));
+    }
+}
+
+impl PinnedRaw {
+    /// Finds the next page of matching events, newest first.
+    ///
+    /// # Errors
+    /// See [`FindStopped`]. After fetching missing files, call it again with the same `progress`.
+    pub fn find(
+        &self,
+        asked: &ShardEventsQuery,
+        shard: u16,
+        progress: &mut SearchProgress,
+        open: RawOpener<'_>,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<FoundEvents, FindStopped> {
+        let mut page = Page {
+            asked,
+            matcher: EventMatcher::new(asked),
+            before: asked.before_in(shard),
+            progress,
+        };
+        // This matcher checks only names, so it needs no mutable access.
+        let names = EventMatcher::new(asked);
+        let sources = self.sources(asked)?;
+        for (at, (newest_ms, bytes, source)) in
+            sources.iter().enumerate().skip(page.progress.sources_read)
+        {
+            let (newest_ms, bytes, scanned_bytes) =
+                (*newest_ms, *bytes, page.progress.scanned_bytes);
+            // Everything in this source, and in all later ones, comes after the end of the page.
+            let is_behind = page.is_full()
+                && page
+                    .progress
+                    .found
+                    .first_key_value()
+                    .is_some_and(|((last_ms, _), _)| newest_ms < *last_ms);
+            // If stopping here would not advance the search, read further.
+            let bytes_max =
+                if page.would_advance(newest_ms) { SCAN_BYTES_MAX } else { STUCK_BYTES_MAX };
+            if is_behind || (scanned_bytes > 0 && scanned_bytes + bytes > bytes_max) {
+                page.stop_at(newest_ms);
+                break;
+            }
+            if should_stop() {
+                return Err(FindStopped::Cancelled);
+            }
+            let mut unpacked_bytes = 0;
+            match source {
+                Source::Part(part) => {
+                    unpacked_bytes = self.part(part, &names, &mut |event| page.take(event))?
+                }
+                Source::Stretch(file, stretch) => {
+                    let bytes = file
+                        .content
+                        .as_ref()
+                        .and_then(|content| stretch.of(content))
+                        .ok_or(FindStopped::Damaged)?;
+                    for part in stretch.parts(bytes) {
+                        unpacked_bytes +=
+                            self.part(&part.ok_or(FindStopped::Damaged)?, &names, &mut |event| {
+                                page.take(event)
+                            })?;
+                    }
+                }
+                Source::File(kept) => {
+                    let Some(file) = open(kept) else {
+                        return Err(page.progress.missing(&sources[at..], bytes_max));
+                    };
+                    page.progress.files_read += 1;
+                    let times = asked.from_ms..asked.before.time_ms.saturating_add(1);
+                    let looked = Looked { filters: &asked.filters, ..Looked::ALL };
+                    file.read_looked(&looked, times, &|name| names.has_name(name), &mut |event| {
+                        if self.is_kept(asked, event) {
+                            page.add(event);
+                        }
+                        if should_stop() { Err(ScanStopped::Cancelled) } else { Ok(()) }
+                    })?;
+                }
+            }
+            page.progress.scanned_bytes += unpacked_bytes.max(bytes);
+            page.progress.sources_read += 1;
+        }
+        let SearchProgress { found, rest, scanned_bytes, files_read, .. } =
+            std::mem::take(page.progress);
+        let events = found.into_iter().rev().filter(|(place, _)| Some(*place) >= rest);
+        Ok(FoundEvents {
+            events: events
+                .map(|((time_ms, number), record)| FoundEvent { time_ms, number, record })
+                .collect(),
+            rest,
+            scanned_bytes,
+            kept_since_ms: self.kept_since_ms,
+            has_read_files: files_read > 0,
+        })
+    }
+}
