@@ -32,6 +32,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Decides when a download may begin.
 pub(super) struct Downloads {
     slots: Arc<Semaphore>,
+    /// Downloads wait here, so that they learn how many slots they need only when they are next.
+    queue: AsyncMutex<()>,
     /// A lock for each file that somebody waits for, by name.
     wanted: Mutex<HashMap<String, Weak<AsyncMutex<Option<Bytes>>>>>,
     throttled_at: Mutex<Option<Instant>>,
@@ -40,7 +42,12 @@ pub(super) struct Downloads {
 impl Default for Downloads {
     fn default() -> Self {
         let slots = Arc::new(Semaphore::new(SLOTS as usize));
-        Self { slots, wanted: Mutex::default(), throttled_at: Mutex::default() }
+        Self {
+            slots,
+            queue: AsyncMutex::default(),
+            wanted: Mutex::default(),
+            throttled_at: Mutex::default(),
+        }
     }
 }
 
@@ -60,6 +67,7 @@ impl Downloads {
 
     /// Waits until there is room for a download of this size.
     pub async fn slots_for(&self, bytes: u64) -> OwnedSemaphorePermit {
+        let _next = self.queue.lock().await;
         let is_throttled = self.throttled_at.lock().is_some_and(|at| at.elapsed() < THROTTLED_FOR);
         let by_size = bytes.div_ceil(SLOT_BYTES).clamp(1, DOWNLOAD_SLOTS_MAX.into()) as u32;
         let slots = if is_throttled { DOWNLOAD_SLOTS_MAX } else { by_size };

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::steps::one_file;
 use super::*;
+use crate::open::{OpenCache, OpenFile};
 
 struct Bucket {
     lake: Lake,
@@ -93,6 +94,13 @@ async fn an_overloaded_store_gets_four_requests_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn downloads_that_already_wait_are_throttled_too() {
+    let faults = [&[Fault::Throttled][..], &[Fault::Slow(1); 64]].concat();
+    let seconds = Bucket::new(64, 100, &faults).await.seconds_to_fetch().await;
+    assert!((9..=10).contains(&seconds), "32 at once, then four a second: {seconds} s");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_file_that_is_deleted_during_its_download_is_not_cached() {
     let Bucket { lake, files, .. } = Bucket::new(1, 100, &[Fault::Slow(1)]).await;
     let (fetched, deleted) = tokio::join!(lake.fetch(&files[0]), lake.delete("f0"));
@@ -124,4 +132,26 @@ fn the_small_files_of_seven_years_stay_open() {
         open.open(&file, bytes.clone()).expect("opens");
     }
     assert!(open.get("0").is_some());
+}
+
+#[test]
+fn only_some_large_files_stay_open() {
+    struct Large;
+    impl OpenFile for Large {
+        const CONTENT_BYTES_MAX: u64 = 0;
+
+        fn decode(_: &str, _: Bytes) -> parquet::errors::Result<Self> {
+            Ok(Self)
+        }
+
+        fn decoded_bytes(&self) -> usize {
+            100 << 20
+        }
+    }
+    let (open, (file, bytes), names) = (OpenCache::<Large>::default(), one_file(), ["a", "b", "c"]);
+    for name in names {
+        let file = HistoryFile { name: name.to_owned(), ..file.clone() };
+        open.open(&file, bytes.clone()).expect("opens");
+    }
+    assert_eq!(names.map(|name| open.get(name).is_some()), [false, true, true]);
 }
