@@ -7,12 +7,13 @@
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
 //! 4. `sweeps` deletes it once its shard has not referred to it for a while.
 //!
-//! All of them reach the store through `client`.
+//! All of them reach the store through `client`. Jobs that read many files use `read_ahead`.
 
 mod audit;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
 mod presence;
+mod read_ahead;
 mod sweeps;
 mod uploads;
 mod users;

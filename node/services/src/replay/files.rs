@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::history::OfMetric;
@@ -10,9 +11,8 @@ use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::log_format::FORMAT_ANEW;
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::windows::KeptFile;
+use tallymesh_storage::windows::{KeptFile, OpenHistory};
 
 use super::order::{Order, UnreadableFile};
 use super::read::ReplayError;
@@ -63,7 +63,7 @@ impl FilesSeen {
     pub async fn with_old(
         &self,
         router: &ShardRouter,
-        history: &History,
+        history: &Arc<History>,
         order: &Order,
         metrics: &[OfMetric],
         kept: &[Arc<KeptFile>],
@@ -72,22 +72,30 @@ impl FilesSeen {
         if metrics.is_empty() {
             return Ok(old);
         }
-        for kept in kept {
-            let known = {
-                let mut seen = self.0.lock();
-                if seen.0 != order.number {
-                    *seen = (order.number, HashMap::new());
+        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        {
+            let mut seen = self.0.lock();
+            if seen.0 != order.number {
+                *seen = (order.number, HashMap::new());
+            }
+            for kept in kept.iter().cloned() {
+                match seen.1.get(&kept.file.name) {
+                    Some(has) => known.push((kept, *has)),
+                    None => unknown.push(kept),
                 }
-                seen.1.get(&kept.file.name).copied()
-            };
-            let has = match known {
-                Some(has) => has,
-                None => {
-                    let has = look(router, history, metrics, kept).await?;
-                    self.0.lock().1.insert(kept.file.name.clone(), has);
-                    has
-                }
-            };
+            }
+        }
+        let mut files = history.windows_in_order(router, unknown);
+        while let Some((kept, opened)) = files.next().await {
+            let open = opened.map_err(|unread| {
+                let file = kept.file.name.clone();
+                ReplayError::Unreadable(UnreadableFile { file, why: unread.why, is_raw: false })
+            })?;
+            let has = contents(&*open, metrics);
+            self.0.lock().1.insert(kept.file.name.clone(), has);
+            known.push((kept, has));
+        }
+        for (kept, has) in known {
             let is_within = order
                 .days
                 .iter()
@@ -115,25 +123,7 @@ impl FilesSeen {
     }
 }
 
-async fn look(
-    router: &ShardRouter,
-    history: &History,
-    metrics: &[OfMetric],
-    kept: &KeptFile,
-) -> Result<Contents, ReplayError> {
-    let open = match history.open_kept(kept) {
-        Some(open) => open,
-        None => {
-            let unread = |why| {
-                ReplayError::Unreadable(UnreadableFile {
-                    file: kept.file.name.clone(),
-                    why,
-                    is_raw: false,
-                })
-            };
-            history.fetch(router, kept).await.map_err(String::from).map_err(unread)?
-        }
-    };
+fn contents(open: &dyn OpenHistory, metrics: &[OfMetric]) -> Contents {
     let keys = open.keys();
     let is_one = |key: KeyView<'_>| {
         metrics
@@ -142,9 +132,9 @@ async fn look(
     };
     let is_of = |place: &u32| keys.get(*place).is_some_and(is_one);
     let of = (0..keys.len() as u32).filter(is_of).count();
-    Ok(match of {
+    match of {
         0 => Contents::Nothing,
         all if all == keys.len() => Contents::All,
         _ => Contents::Part,
-    })
+    }
 }

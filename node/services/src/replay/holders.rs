@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::FORMAT_HOLDERS;
-use tallymesh_replica::local::HistoryReader;
+use tallymesh_replica::local::Unread;
+use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::replay::{Deletion, Holders};
-use tallymesh_storage::windows::KeptFile;
 
 use crate::lake::History;
 
@@ -39,7 +40,7 @@ impl HoldersSeen {
     pub async fn examine(
         &self,
         router: &ShardRouter,
-        history: &History,
+        history: &Arc<History>,
         shard: ShardId,
         deletion: Deletion,
     ) {
@@ -48,8 +49,9 @@ impl HoldersSeen {
         }
         let unknown = self.0.lock().entry(shard.0).or_default().unknown(&deletion);
         let (deletion, mut unread) = (Arc::new(deletion), 0);
-        for kept in unknown {
-            let holds = look(router, history, deletion.clone(), &kept).await;
+        let mut files = history.events_in_order(router, unknown);
+        while let Some((kept, opened)) = files.next().await {
+            let holds = look(deletion.clone(), opened).await;
             unread += usize::from(holds.is_none());
             let (attempt, holds) = (deletion.attempt, holds.unwrap_or(true));
             self.0.lock().entry(shard.0).or_default().note(attempt, &kept.file, holds);
@@ -74,15 +76,7 @@ impl HoldersSeen {
 }
 
 /// Whether a file holds events of the deletion. `None` if it cannot be read.
-async fn look(
-    router: &ShardRouter,
-    history: &History,
-    deletion: Arc<Deletion>,
-    kept: &KeptFile,
-) -> Option<bool> {
-    let open = match history.open_raw(kept) {
-        Some(open) => open,
-        None => history.fetch_raw(router, kept).await.ok()?,
-    };
+async fn look(deletion: Arc<Deletion>, opened: Result<Arc<dyn OpenRaw>, Unread>) -> Option<bool> {
+    let open = opened.ok()?;
     tokio::task::spawn_blocking(move || deletion.is_in(&*open).ok()).await.ok()?
 }

@@ -2,10 +2,12 @@
 //! windows are built. This runs on a thread of its own.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::StreamExt;
 use rkyv::util::AlignedVec;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::encode::recount::Recounter;
@@ -18,7 +20,6 @@ use tallymesh_protocol::replay::deleted::{
 };
 use tallymesh_protocol::replay::{Days, is_within, stretches_of};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
-use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::journeys::WithRows;
 use tallymesh_storage::raw::PinnedRaw;
 use tallymesh_storage::shard::PinnedQuery;
@@ -145,7 +146,7 @@ impl ShardEvents {
         mut again: Option<Recounter>,
         identities: &IdentityKeys,
         router: &ShardRouter,
-        history: &History,
+        history: &Arc<History>,
         pieces: &mpsc::Sender<Piece>,
         read: &AtomicU64,
     ) -> Result<Holders, ReplayError> {
@@ -156,14 +157,14 @@ impl ShardEvents {
         let last = RefCell::new(None);
         // Files are read one after the other, so an event is from the file that was opened last.
         let (holders, reading) = (RefCell::new(Holders::default()), RefCell::new(None));
+        let files = RefCell::new(history.events_in_order(router, raw.left().to_vec()));
         let open = |kept: &KeptFile| {
+            let next = waits.block_on(files.borrow_mut().next());
+            let (_, opened) = next.filter(|(next, _)| next.file.name == kept.file.name)?;
             if takes.is_some() {
                 holders.borrow_mut().note(attempt, &kept.file, false);
                 *reading.borrow_mut() = Some(kept.file.clone());
             }
-            let opened = history
-                .open_raw(kept)
-                .map_or_else(|| waits.block_on(history.fetch_raw(router, kept)), Ok);
             let why =
                 opened.as_ref().map_or_else(ToString::to_string, |_| "it is damaged".to_owned());
             *last.borrow_mut() =
@@ -357,12 +358,15 @@ fn too_many() -> ReplayError {
 fn by_day(
     mut counted: PinnedQuery,
     router: &ShardRouter,
-    history: &History,
+    history: &Arc<History>,
     waits: &Handle,
 ) -> Result<Vec<u64>, ReplayError> {
-    let open = |kept: &KeptFile| {
-        history.open_kept(kept).or_else(|| waits.block_on(history.fetch(router, kept)).ok())
-    };
+    let mut files = history.windows_in_order(router, counted.open_history(&|_| None));
+    let mut opened = HashMap::new();
+    while let Some((kept, Ok(open))) = waits.block_on(files.next()) {
+        opened.insert(kept.file.name.clone(), open);
+    }
+    let open = |kept: &KeptFile| opened.get(&kept.file.name).cloned();
     if let Some(kept) = counted.open_history(&open).first() {
         let why = "it has windows of these days, and cannot be read now".to_owned();
         return Err(ReplayError::Unreadable(UnreadableFile {

@@ -19,15 +19,12 @@ use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
 
 use super::client::Store;
+use super::read_ahead::at_once;
 use crate::lake::{History, led, look};
 
 /// Maximum number of bytes per shard that an audit reads back, starting with the newest files: of
 /// windows, and as many again of raw events. For older files it only checks that they exist.
 const READ_BYTES_MAX: u64 = 256 << 20;
-
-/// Number of files that an audit reads at once. The store's client makes four downloads at a time,
-/// so a query still gets one without waiting.
-const READS_AT_ONCE: usize = 3;
 
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
                     the store. Restore the file from a copy of the bucket or an older version of \
@@ -223,7 +220,7 @@ impl History {
                     )
                 }
             })
-            .buffered(READS_AT_ONCE);
+            .buffered(at_once(&stored));
         while let Some((file, found)) = checks.next().await {
             if should_stop.load(Ordering::Relaxed) {
                 return None;
