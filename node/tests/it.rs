@@ -37,7 +37,7 @@ mod http {
         mod named;
         mod postgres;
         mod prometheus;
-        mod sql;
+        pub mod sql;
         mod tail;
 
         mod query {

@@ -277,6 +277,7 @@ impl Engine {
                 plan => (plan, Output::Rows),
             };
             let plan = state.optimize(&plan)?;
+            scans.note_plan(&plan)?;
             Ok::<_, DataFusionError>((plan, output, state, shape))
         };
         let (plan, output, state, shape) = make().map_err(|error| problem(&error, &names))?;

@@ -6,4 +6,5 @@ pub mod cache;
 pub mod columns;
 mod derived_column;
 pub mod files;
+mod read_ahead;
 pub mod store;

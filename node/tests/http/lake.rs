@@ -1,17 +1,13 @@
 //! Windows that no longer fit into memory are moved to files, and answers stay the same.
 
 #[cfg(feature = "lake")]
-mod archived;
-#[cfg(feature = "lake")]
-mod backups;
+mod bucket;
 mod clocks;
 mod early;
 mod erasure;
 mod exceptions;
 mod expiry;
 mod limits;
-#[cfg(feature = "lake")]
-mod postponed;
 mod small_files;
 #[cfg(feature = "lake")]
 mod sweeps;

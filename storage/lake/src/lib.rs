@@ -17,7 +17,7 @@ pub mod iceberg;
 pub mod open;
 pub mod orphans;
 mod pages;
-mod sized_lru;
+pub mod sized_lru;
 #[cfg(feature = "store")]
 pub mod store;
 #[cfg(test)]

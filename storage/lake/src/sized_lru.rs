@@ -41,7 +41,6 @@ impl<V> SizedLru<V> {
     }
 
     /// The number of entries, and their size in bytes.
-    #[cfg(feature = "store")]
     pub fn usage(&self) -> (u64, u64) {
         (self.entries.len() as u64, self.bytes)
     }

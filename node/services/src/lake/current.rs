@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::Packing;
 use tallymesh_lake::copies::Copies;
+use tallymesh_lake::sized_lru::SizedLru;
 use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
@@ -48,6 +49,10 @@ const KEPT_TIME: Duration = Duration::from_secs(1_800);
 const WRITE_STEP_BYTES: usize = 512 << 10;
 /// Maximum number of file names to remember as verified.
 const CHECKED_MAX: usize = 100_000;
+/// Size of the latest downloads that stay readable, in bytes. Large ones are memory-mapped.
+const DOWNLOADED_BYTES_MAX: u64 = 128 << 20;
+/// The least that one of them counts for, in bytes, which limits their number.
+const DOWNLOAD_BYTES_MIN: u64 = 512 << 10;
 
 /// The copies that exist for a table of one shard.
 struct Copied {
@@ -117,6 +122,9 @@ pub struct Current {
     number: AtomicU64,
     shards: Mutex<BTreeMap<(TableName, ShardId), OfShard>>,
     checked: Mutex<HashSet<String>>,
+    /// The latest downloads. SQL reads a file in several parts, and a small `lake.warm` may drop it
+    /// between them.
+    downloaded: Mutex<SizedLru<Bytes>>,
     /// Files on this node that are leased to other nodes for reading.
     loans: Mutex<HashMap<u64, Loan>>,
     /// Limits concurrent reads from other nodes.
@@ -162,6 +170,7 @@ impl Current {
             number: AtomicU64::new(0),
             shards: Mutex::default(),
             checked: Mutex::default(),
+            downloaded: Mutex::new(SizedLru::new(DOWNLOADED_BYTES_MAX)),
             loans: Mutex::default(),
             remote_reads: Semaphore::new(REMOTE_READS_MAX),
             copiers: Semaphore::new(SHARDS_AT_ONCE),
@@ -221,6 +230,7 @@ impl Current {
             })
         };
         self.shards.lock().retain(|(name, _), of| is_needed(name, of));
+        *self.downloaded.lock() = SizedLru::new(DOWNLOADED_BYTES_MAX);
         let now = Instant::now();
         self.loans.lock().retain(|_, loan| loan.until > now);
     }
@@ -393,8 +403,6 @@ impl Current {
                 self.read_remote(*member, *loan, name, range).await
             }
             FileSource::History(kept) => {
-                // The content is not kept between reads: otherwise all files of a query would be in
-                // memory or on this disk at the same time.
                 let content = self.content(kept).await?;
                 let end = usize::try_from(range.end).map_err(|error| error.to_string())?;
                 // The content may be memory-mapped, so this can block on the disk.
@@ -410,6 +418,9 @@ impl Current {
 
     /// Reads a file, verifying its checksum only the first time.
     async fn content(&self, kept: &KeptFile) -> Result<Bytes, String> {
+        if let Some(content) = self.downloaded.lock().get(&kept.file.name) {
+            return Ok(content.clone());
+        }
         let was_checked = self.checked.lock().contains(&kept.file.name);
         let (own, history) = (kept.clone(), self.history.clone());
         let read = move || own.content().or_else(|| history.store.as_ref()?.kept(&own.file));
@@ -418,6 +429,10 @@ impl Current {
             return Ok(content);
         }
         let content = self.history.whole_content(&self.router, kept).await?;
+        if here.is_none() {
+            let bytes = kept.file.bytes.max(DOWNLOAD_BYTES_MIN);
+            self.downloaded.lock().insert(&kept.file.name, content.clone(), bytes);
+        }
         // It may be another node's copy, and the one here is still damaged.
         if here.is_some_and(|here| here != content) {
             return Ok(content);

@@ -26,6 +26,7 @@ use tallymesh_protocol::sql::File;
 
 use crate::plan::leaf::{Source, leaf};
 use crate::table::columns;
+use crate::table::read_ahead::Position;
 use crate::types::compact;
 
 /// Columns that no query has read for this long are dropped.
@@ -136,11 +137,16 @@ impl ColumnCache {
         partitions: usize,
         read: impl Fn(&File) -> Result<Arc<dyn ExecutionPlan>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let mut by_size: Vec<&File> = files.iter().collect();
-        by_size.sort_by_key(|file| std::cmp::Reverse(file.rows));
         let mut parts = vec![Vec::new(); partitions.clamp(1, files.len().max(1))];
+        let mut turns: Vec<(usize, &File)> = {
+            let mut by_size: Vec<&File> = files.iter().collect();
+            by_size.sort_by_key(|file| std::cmp::Reverse(file.rows));
+            by_size.into_iter().enumerate().collect()
+        };
+        // Partitions get files of all sizes, but read them in the order in which they are fetched.
+        turns.sort_by_cached_key(|(_, file)| Position::of(file));
         let mut bytes = 0;
-        for (turn, file) in by_size.into_iter().enumerate() {
+        for (turn, file) in turns {
             let cached = |column: &Column| self.batches.get(&(file.name.clone(), column.clone()));
             let part = match columns.iter().map(cached).collect::<Option<Vec<_>>>() {
                 Some(columns) => {

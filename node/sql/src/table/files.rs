@@ -37,11 +37,14 @@ use crate::plan::settings::Settings;
 use crate::table::adapt::Adapters;
 use crate::table::cache::{self, About, ColumnCache, Names};
 use crate::table::columns::{Columns, EVENTS, Source};
+use crate::table::read_ahead::Position;
 use crate::table::store::{Store, URL};
 
 /// The columns that decide whether an event has expired.
 const EVENT: &str = "event";
 const RECEIVED: &str = "received";
+/// The column whose bounds are known for each file.
+const TIME: &str = "time";
 
 type Filter = Arc<dyn PhysicalExpr>;
 
@@ -187,7 +190,12 @@ impl TableProvider for Files {
         let of = files.len();
         let filter =
             conjunction(filters.iter().cloned()).and_then(|all| self.filter(state, all).ok());
-        let files = self.kept(filter.as_ref(), files);
+        let mut files = self.kept(filter.as_ref(), files);
+        files.sort_by_cached_key(Position::of);
+        if self.scans.is_read_at_ends(&self.name) && !files.is_empty() {
+            // After the oldest and the newest file, `min(time)` and `max(time)` skip the others.
+            files.rotate_right(1);
+        }
         self.admit(&files).map_err(outer)?;
         self.scans
             .found
@@ -277,14 +285,13 @@ impl Files {
     }
 }
 
+fn timestamp(at_ms: i64) -> ScalarValue {
+    ScalarValue::TimestampMicrosecond(Some(at_ms.saturating_mul(1_000)), Some("UTC".into()))
+}
+
 /// The condition that events have not expired.
 fn is_kept(kept: &RetainedSince) -> Result<Expr> {
-    let at = |at_ms: i64| {
-        lit(ScalarValue::TimestampMicrosecond(
-            Some(at_ms.saturating_mul(1_000)),
-            Some("UTC".into()),
-        ))
-    };
+    let at = |at_ms: i64| lit(timestamp(at_ms));
     let mut own = kept
         .events
         .iter()
@@ -316,7 +323,10 @@ impl Files {
             })
         };
         let columns: Option<Vec<_>> = schema.fields().iter().map(column).collect();
-        let may_cache = self.name == EVENTS && wanted.limit.is_none();
+        // Filling the cache reads every file, which for history may mean downloading years.
+        let may_skip_history =
+            self.scans.is_read_at_ends(&self.name) && files.iter().any(|file| file.path.is_none());
+        let may_cache = self.name == EVENTS && wanted.limit.is_none() && !may_skip_history;
         let Some(columns) =
             columns.filter(|of| may_cache && self.cache.admits(self.number, of, files))
         else {
@@ -351,8 +361,12 @@ impl Files {
             num_rows: Precision::Exact(rows as usize),
             ..Statistics::new_unknown(schema)
         };
-        let groups = FileGroup::new(files.iter().map(|file| self.store.file(file)).collect())
-            .split_files(state.config().target_partitions());
+        let time = schema.index_of(TIME)?;
+        let file = |file: &File| {
+            self.store.file(&self.name, file).with_statistics(time_bounds(schema, time, file))
+        };
+        let groups = files.chunks(files.len().div_ceil(state.config().target_partitions()).max(1));
+        let groups = groups.map(|files| FileGroup::new(files.iter().map(file).collect())).collect();
         let metadata = state.runtime_env().cache_manager.get_file_metadata_cache();
         let readers = CachedParquetFileReaderFactory::new(self.store.clone(), metadata);
         let source = ParquetSource::new(schema.clone())
@@ -373,13 +387,25 @@ impl Files {
     }
 }
 
+/// The bounds of a file's column `time`, with which `order by time … limit` skips the file without
+/// fetching it. DataFusion ignores bounds that are not called exact. They must not become the
+/// statistics of a group or a scan, from which it would answer `min(time)`.
+fn time_bounds(schema: &SchemaRef, time: usize, file: &File) -> Arc<Statistics> {
+    let mut statistics = Statistics::new_unknown(schema);
+    let column = &mut statistics.column_statistics[time];
+    column.null_count = Precision::Exact(0);
+    column.min_value = Precision::Exact(timestamp(file.from_ms));
+    column.max_value = Precision::Exact(timestamp(file.to_ms));
+    Arc::new(statistics)
+}
+
 /// The time bounds of files.
 struct Bounds<'a>(&'a [File]);
 
 impl Bounds<'_> {
     fn times(&self, column: &Column, of: impl Fn(&File) -> i64) -> Option<ArrayRef> {
         let times = self.0.iter().map(|file| of(file).saturating_mul(1_000));
-        (column.name == "time").then(|| {
+        (column.name == TIME).then(|| {
             Arc::new(TimestampMicrosecondArray::from_iter_values(times).with_timezone("UTC"))
                 as ArrayRef
         })

@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -21,8 +21,10 @@ use datafusion::object_store::{
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use tallymesh_protocol::sql::File;
+use tokio::task::JoinSet;
 
 use crate::node::Node;
+use crate::table::read_ahead::{Position, ReadAhead};
 
 /// The URL under which plans refer to this store.
 pub const URL: &str = "tallymesh://files";
@@ -35,13 +37,24 @@ const GAP_BYTES_MAX: u64 = 16 << 10;
 struct Known {
     meta: ObjectMeta,
     path: Option<PathBuf>,
+    table: String,
+    position: Position,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    files: HashMap<Path, Known>,
+    /// By table.
+    read_ahead: HashMap<String, ReadAhead>,
+    /// The requests that read ahead. They end with the query.
+    requests: JoinSet<()>,
 }
 
 #[derive(Debug)]
 pub struct Store {
     node: Node,
     number: u64,
-    files: Mutex<HashMap<Path, Known>>,
+    state: Mutex<State>,
 }
 
 impl fmt::Display for Store {
@@ -59,24 +72,41 @@ fn refused<T>() -> Result<T> {
 
 impl Store {
     pub fn new(node: Node, number: u64) -> Arc<Self> {
-        Arc::new(Self { node, number, files: Mutex::default() })
+        Arc::new(Self { node, number, state: Mutex::default() })
     }
 
-    /// Registers a file, and returns it in the form that a scan needs.
-    pub fn file(&self, file: &File) -> PartitionedFile {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Registers a file of a table, and returns it in the form that a scan needs.
+    pub fn file(&self, table: &str, file: &File) -> PartitionedFile {
         let found = PartitionedFile::new(file.name.clone(), file.bytes);
-        let mut files = self.files.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let known =
-            Known { meta: found.object_meta.clone(), path: file.path.as_ref().map(PathBuf::from) };
-        files.insert(found.object_meta.location.clone(), known);
+        let (table, position, mut state) = (table.to_owned(), Position::of(file), self.state());
+        // Reads from other nodes share a few connections, which must not wait for a guess.
+        if file.path.is_none() && file.member.is_none() {
+            state.read_ahead.entry(table.clone()).or_default().add(position.clone(), file.bytes);
+        }
+        let (meta, path) = (found.object_meta.clone(), file.path.as_ref().map(PathBuf::from));
+        state.files.insert(meta.location.clone(), Known { meta, path, table, position });
         found
     }
 
-    fn known(&self, location: &Path) -> Result<Known> {
-        let files = self.files.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    /// Looks up a file that is about to be read, and has the node fetch the next ones.
+    fn begin_read(&self, location: &Path) -> Result<Known> {
+        let State { files, read_ahead, requests } = &mut *self.state();
         let not_found =
             || Error::NotFound { path: location.to_string(), source: "no table has it".into() };
-        files.get(location).cloned().ok_or_else(not_found)
+        let known = files.get(location).ok_or_else(not_found)?;
+        while requests.try_join_next().is_some() {}
+        let next = read_ahead.get_mut(&known.table).map(|ahead| ahead.read(&known.position));
+        for name in next.unwrap_or_default() {
+            let (node, number) = (self.node.clone(), self.number);
+            // The node fetches the whole file for any part of it. A failure only matters if the
+            // scan gets there, and is reported then.
+            requests.spawn(async move { drop(node.read(number, &name, 0..0).await) });
+        }
+        Ok(known.clone())
     }
 
     async fn ask(&self, location: &Path, range: Range<u64>) -> Result<Bytes> {
@@ -103,7 +133,7 @@ fn read_here(path: &std::path::Path, ranges: &[Range<u64>]) -> std::io::Result<V
 #[async_trait]
 impl ObjectStore for Store {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let Known { meta, path } = self.known(location)?;
+        let Known { meta, path, .. } = self.begin_read(location)?;
         let whole = 0..meta.size;
         let range = match &options.range {
             Some(range) => range
@@ -134,7 +164,7 @@ impl ObjectStore for Store {
 
     /// Reads the requested parts only, and not the columns between them.
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        match self.known(location)?.path {
+        match self.begin_read(location)?.path {
             Some(path) => {
                 // Reading does not wait, so yield explicitly. Otherwise other queries and fragments
                 // would not get the thread.

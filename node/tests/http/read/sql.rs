@@ -17,7 +17,7 @@ use crate::http::lake::{crowded, send};
 use crate::http::openapi::contract::Contract;
 
 /// The SQL program, or `None` if it was not built.
-fn program() -> Option<PathBuf> {
+pub fn program() -> Option<PathBuf> {
     if let Some(program) = std::env::var_os("TALLYMESH_SQL").map(PathBuf::from) {
         assert!(
             program.is_file(),

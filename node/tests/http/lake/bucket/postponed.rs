@@ -7,10 +7,10 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::IntoResponse;
 use tokio::sync::mpsc;
 
-use super::archived::{listing, serve};
-use super::small_files::add_file;
-use super::{NEW_YEAR_MS, roomy};
+use super::{listing, serve};
 use crate::http::harness::{TestNode, answer, client, in_time};
+use crate::http::lake::small_files::add_file;
+use crate::http::lake::{NEW_YEAR_MS, roomy};
 use crate::http::process::Running;
 
 const CLASSES: &str = r#"lake.storage_class={ 1d = "GLACIER_IR" }"#;

@@ -16,12 +16,12 @@ use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::archived::{audit, serve};
 use super::postponed::{Fault, bucket};
-use super::small_files::add_file;
-use super::{NEW_YEAR_MS, files, roomy};
+use super::{audit, serve};
 use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time};
+use crate::http::lake::small_files::add_file;
+use crate::http::lake::{NEW_YEAR_MS, files, roomy};
 use crate::http::process::program;
 
 const DECEMBER: &str = "/v1/events?metric=buy&from=2025-12-01&to=2025-12-31";

@@ -1,17 +1,15 @@
 //! A file that somebody archived is a gap in the answer, and an error for whoever needs all data.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::http::{Method, StatusCode, Uri};
-use axum::response::IntoResponse;
 use serde_json::Value;
 use tallymesh_node::config::units::ByteSize;
 
-use super::{AUDITED, crowded, files, send};
+use super::{audit, read_only, serve};
 use crate::http::harness::{TestNode, answer, client, in_time};
-use crate::http::process::{Running, program};
+use crate::http::lake::{crowded, files, send};
 
 const MINUTES: &str =
     "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=1m&fill=zero&limit=1440";
@@ -22,77 +20,13 @@ const FROM_EVENTS: &str =
 /// The folders whose files get archived.
 const ARCHIVED: [&str; 2] = ["/rollups_1m/", "/events/"];
 
-/// Lists all files of a directory, as S3 lists a bucket.
-pub(super) fn listing(dir: &Path) -> String {
-    let objects = files(dir).into_iter().map(|path| {
-        format!(
-            "<Contents><Key>{}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z\
-             </LastModified></Contents>",
-            path.strip_prefix(dir).expect("is in it").display()
-        )
-    });
-    format!("<ListBucketResult>{}</ListBucketResult>", objects.collect::<Vec<_>>().concat())
-}
-
-/// Runs an audit, and waits for the result.
-pub(super) async fn audit(running: &Running) -> Value {
-    let (client, url) = (client(), format!("{}/v1/audit", running.url));
-    let begun = answer(client.post(format!("{url}?{AUDITED}"))).await;
-    assert!(begun.is_ok(), "{begun:?}");
-    in_time("an audit", async {
-        loop {
-            let audit = answer(client.get(&url)).await.body;
-            if audit["running"].is_null() {
-                return audit;
-            }
-        }
-    })
-    .await
-}
-
-/// Serves a directory as a bucket that can only be read. Returns its URL.
 async fn bucket(dir: PathBuf, is_restored: Arc<AtomicBool>) -> String {
-    let respond = move |method: Method, uri: Uri| {
-        let key = uri.path().trim_start_matches("/bucket/").replace("%3D", "=");
+    let refuse = move |key: String| {
         let is_archived = !is_restored.load(Ordering::SeqCst)
             && ARCHIVED.iter().any(|folder| key.contains(folder));
-        let refusal = |code: &str| {
-            (StatusCode::FORBIDDEN, format!("<Error><Code>{code}</Code></Error>")).into_response()
-        };
-        let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
-        std::future::ready(match std::fs::read(dir.join(&key)) {
-            _ if method != Method::GET => refusal("AccessDenied"),
-            _ if uri.path() == "/bucket" => listing(&dir).into_response(),
-            Ok(_) if is_archived => refusal("InvalidObjectState"),
-            Ok(content) => (headers, content).into_response(),
-            Err(_) => StatusCode::NOT_FOUND.into_response(),
-        })
+        std::future::ready(is_archived.then_some("InvalidObjectState"))
     };
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
-    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(respond)).await });
-    format!("s3://bucket?endpoint=http://{address}&region=none")
-}
-
-/// Continues a stopped node with a bucket. Credentials come from the environment, so it has to be
-/// a process of its own.
-pub(super) fn serve(node: &TestNode, url: &str, settings: &[&str]) -> Running {
-    let mut command = program();
-    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
-    command.args(["serve", "--http", "127.0.0.1:0", "--data-dir", &node.config.node.data_dir]);
-    command.args(["--set", &format!("lake.url={url}")]);
-    let usual = [
-        "cluster.shards=1",
-        "dedup.memory=16MiB",
-        "disk.readonly_below=1MiB",
-        "retention.minute=forever",
-        "retention.hour=forever",
-        "retention.day=forever",
-    ];
-    for setting in usual.iter().chain(settings) {
-        command.args(["--set", setting]);
-    }
-    Running::start(command)
+    read_only(dir, refuse).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
