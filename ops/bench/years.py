@@ -4,7 +4,8 @@
     ops/setup.sh --s3
     ops/bench/years.py target/release/tallymesh [another build ...]
 
-The builds take turns on the same files. S3=http://127.0.0.1:8333 names a server; without it moto is
+The builds take turns on the same files; each needs its `tallymesh-sql` beside it.
+S3=http://127.0.0.1:8333 names a server; without it moto is
 started, whose own slowness then shows in the figures.
 """
 import asyncio
@@ -21,11 +22,12 @@ import threading
 import time
 import urllib.error
 import urllib.parse
+import urllib.request
 
 from history import SMALL, Lake, Node, flights, leave, until, zipf_events
 
 DAYS, EVENTS_A_DAY = 2_500, 400
-SETTINGS = ("retention.minute=7y", "retention.raw=0s", "retention.journeys=0s")
+SETTINGS = ("retention.minute=7y", "retention.raw=forever", "retention.journeys=0s")
 # What S3 takes until the first byte, from within its region.
 LATENCY_S = 0.03
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
@@ -96,18 +98,48 @@ def fill(node):
         leave(node)
 
 
+def day(ago):
+    return time.strftime("%Y-%m-%d", time.gmtime(time.time() - ago * 86_400))
+
+
+def timed(question):
+    """Makes a question return the milliseconds that it took, and its result or error."""
+
+    def run(*arguments, **named):
+        began = time.monotonic()
+        try:
+            result = question(*arguments, **named)
+        except urllib.error.HTTPError as error:
+            result = error.read().decode()
+        return (time.monotonic() - began) * 1e3, result
+
+    return run
+
+
+@timed
 def ask(node, days=DAYS, skipped=40, **question):
-    """Returns the milliseconds that a query took, and the sum of its values or its error."""
-    day = lambda ago: time.strftime("%Y-%m-%d", time.gmtime(time.time() - ago * 86_400))
     question = {"metric": "event_name_1", "from": day(days), "to": day(skipped), "step": "1d", "cache": "off", **question}
-    began = time.monotonic()
-    try:
-        answer = node.get("/v1/query", **question)
-        assert answer["receipt"]["complete"], answer["receipt"]
-        result = sum(value or 0 for row in answer["data"] for value in row["values"].values())
-    except urllib.error.HTTPError as error:
-        result = error.read().decode()
-    return (time.monotonic() - began) * 1e3, result
+    answer = node.get("/v1/query", **question)
+    assert answer["receipt"]["complete"], answer["receipt"]
+    return sum(value or 0 for row in answer["data"] for value in row["values"].values())
+
+
+@timed
+def events(node, **question):
+    answer = node.get("/v1/events", **{"from": day(DAYS), "to": day(40), **question})
+    return len(answer["data"]), answer["data"][-1]["timestamp"]
+
+
+@timed
+def sql(node, query):
+    body = json.dumps({"query": query, "settings": {"metric_engine": False}}).encode()
+    with urllib.request.urlopen(urllib.request.Request(f"{node.url}/v1/sql", body, {"content-type": "application/json"})) as answer:
+        return json.load(answer)["rows"]
+
+
+@timed
+def command(node, *words):
+    return " ".join(node.tell(*words).split())[:200]
 
 
 def again(node, **question):
@@ -141,6 +173,18 @@ CASES = {
     "a year, one request unanswered": (a_year, {"unanswered": 20}),
     "a year, one answer stops halfway": (a_year, {"cut_short": 20}),
     "seven years, 150 requests a second allowed": (ask, {"a_second": 150}),
+    "exact users of seven years": (lambda node: ask(node, agg="users", exact=1, step="1w"), {}),
+    "the latest events": (events, {}),
+    "the events of one person": (lambda node: events(node, user="u7"), {}),
+    "SQL, days of seven years": (lambda node: sql(node, "select sum(count) from rollups_1d"), {}),
+    "SQL, events of seven years": (lambda node: sql(node, "select count(value), max(user_id) from events"), {}),
+    "SQL, one month": (lambda node: sql(node, f"select count(value) from events where time between '{day(130)}' and '{day(100)}'"), {}),
+    "SQL, any ten events": (lambda node: sql(node, "select count(value) <= 10 from (select * from events limit 10)"), {}),
+    "SQL, the ten latest events": (lambda node: sql(node, "select min(time) from (select * from events order by time desc limit 10)"), {}),
+    "SQL, the first and last time": (lambda node: sql(node, "select min(time), max(time) from events"), {}),
+    "a funnel of a year": (lambda node: command(node, "funnel", "event_name_1", "event_name_2", "--from", day(400), "-o", "csv"), {}),
+    "an audit of seven years": (lambda node: command(node, "audit", "--from", day(DAYS)), {}),
+    "deleting a person who has no events": (lambda node: command(node, "events", "delete", "--user", "nobody", "--yes"), {}),
 }
 
 
