@@ -1,6 +1,6 @@
 //! The life of raw events: arrival, snapshot files, Parquet files, expiry.
 
-use std::sync::Arc;
+mod search;
 
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
@@ -9,8 +9,7 @@ use tallymesh_protocol::time::HOUR_MS;
 use super::*;
 use crate::disk::Disk;
 use crate::journeys::KnownRows;
-use crate::raw::{FindStopped, Looked, OpenRaw, RawEvent, SearchProgress};
-use crate::windows::{KeptFile, ScanStopped};
+use crate::raw::{FindStopped, RawEvent};
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::key::KeyView;
@@ -225,47 +224,6 @@ fn events_in_every_place(files: &ShardFiles) -> ShardState {
     save(&mut state, files);
     state.apply(5, &batch(BASE_MS + 2 * HOUR_MS, 55..60)).expect("applies");
     state
-}
-
-struct NoMatches;
-
-impl OpenRaw for NoMatches {
-    fn read_looked(
-        &self,
-        _: &Looked<'_>,
-        _: std::ops::Range<i64>,
-        _: &dyn Fn(&str) -> bool,
-        _: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
-    ) -> Result<(), ScanStopped> {
-        Ok(())
-    }
-}
-
-#[test]
-fn a_search_asks_for_more_and_more_files_and_needs_each_once() {
-    let mut state = configured(Some(DAY_MS as u64));
-    state.apply(2, &batch(BASE_MS, 0..30)).expect("applies");
-    save(&mut state, &simulated().1);
-    let files = (0..30).map(|nth| parquet(&format!("f{nth}"), 1)).collect();
-    let entry = state.leaving_raw(0).expect("some are there").entry(files);
-    state.apply(3, &encode_history(BASE_MS, &entry, &[b"x"; 30])).expect("applies");
-    state.apply(4, &batch(BASE_MS + HOUR_MS, 30..32)).expect("applies");
-
-    let (pinned, mut progress) = (state.pin_raw(&every_raw()), SearchProgress::default());
-    let mut search = |fetched: &[Arc<KeptFile>]| {
-        let open = |kept: &KeptFile| {
-            let is_fetched = fetched.iter().any(|one| one.file == kept.file);
-            is_fetched.then(|| Arc::new(NoMatches) as Arc<dyn OpenRaw>)
-        };
-        pinned.find(&every_raw(), 0, &mut progress, &open, &|| false)
-    };
-    let mut outcome = search(&[]);
-    for files in [1, 1, 2, 4, 8, 8, 6] {
-        let Err(FindStopped::Missing(missing)) = outcome else { panic!("{files} are missing") };
-        assert_eq!(missing.len(), files);
-        outcome = search(&missing);
-    }
-    assert!(outcome.is_ok_and(|found| found.events.len() == 2 && found.rest.is_none()));
 }
 
 #[test]
