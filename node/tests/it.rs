@@ -22,7 +22,7 @@ mod http {
         mod dashboards;
         mod definitions;
         mod deletions;
-        mod fleet;
+        pub mod fleet;
         mod health;
         mod ops;
         mod replays;

@@ -32,6 +32,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::sql::{EXIT_OVERRUN, Setup, SqlStatement, Table};
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
@@ -198,6 +199,7 @@ impl Engine {
                 bytes_max: asked.scan_bytes_max,
                 windows: table.windows,
                 fragment: fragment.clone(),
+                listing: OnceCell::new(),
             };
             tables.register_table(table.name.clone(), Arc::new(files))?;
         }

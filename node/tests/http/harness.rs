@@ -177,10 +177,10 @@ impl TestNode {
         .await
     }
 
-    /// Has every shard write a snapshot.
+    /// Has every shard on this node write a snapshot.
     pub async fn save(&self) {
         let router = &self.node().app().router;
-        for shard in (0..router.shards()).map(ShardId) {
+        for shard in (0..router.shards()).map(ShardId).filter(|at| router.who_has(*at).is_none()) {
             router.capture_shard(shard, PATIENCE).await.expect("saves");
         }
     }

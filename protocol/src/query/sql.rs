@@ -5,12 +5,15 @@
 //! [`SqlStatement`] with a [`Fragment`], by which another node asks this one to run part of a plan.
 //! That node may run another build, so the statement is refused unless both make the same plan.
 
+pub mod deleted;
 pub mod text;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use deleted::DeletedIn;
 
 /// Path at which the SQL process accepts a [`SqlStatement`] to run. The next constant is the path
 /// at which it only describes the statement (`Described`).
@@ -220,6 +223,8 @@ pub struct Find {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     pub files: Vec<File>,
+    /// The rows of `files` that must be skipped.
+    pub deleted: Vec<DeletedIn>,
     /// Only for tables of events, whose files may still contain expired events.
     pub kept: Option<RetainedSince>,
 }
@@ -248,6 +253,8 @@ pub struct File {
     pub path: Option<String>,
     /// The cluster member that has the file. `None` if this node has it.
     pub member: Option<u64>,
+    /// Whether this node may have to download it from a bucket.
+    pub is_in_bucket: bool,
 }
 
 /// Requests a part of a file. The answer is its plain content.

@@ -4,6 +4,7 @@
 //!
 //! Copies of immutable data are reused by later queries and deleted when no longer needed.
 
+mod deleted;
 mod remote;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -26,6 +27,7 @@ use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::held::HeldShard;
 use tallymesh_storage::windows::KeptFile;
 use tokio::sync::Semaphore;
@@ -36,6 +38,7 @@ use super::tables::part::written;
 use super::{History, name_dimensions};
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
+pub use deleted::DeletedByFile;
 use remote::{Loan, REMOTE_READS_MAX};
 
 /// Folder in the data directory.
@@ -98,6 +101,7 @@ pub enum FileSource {
 #[derive(Default)]
 pub struct TableSnapshot {
     pub files: Vec<(HistoryFile, FileSource)>,
+    pub deleted: DeletedByFile,
     pub shards: u32,
     /// The lowest watermark of all shards. `None` if nothing was ever written.
     pub watermark_ms: Option<i64>,
@@ -106,8 +110,12 @@ pub struct TableSnapshot {
 }
 
 impl TableSnapshot {
-    fn of_shard(files: Vec<(HistoryFile, FileSource)>, watermark_ms: Option<i64>) -> Self {
-        Self { files, shards: 1, watermark_ms, _parts: Vec::new() }
+    fn of_shard(
+        files: Vec<(HistoryFile, FileSource)>,
+        deleted: DeletedByFile,
+        watermark_ms: Option<i64>,
+    ) -> Self {
+        Self { files, deleted, shards: 1, watermark_ms, _parts: Vec::new() }
     }
 }
 
@@ -135,6 +143,14 @@ pub struct Current {
 
 fn unavailable(why: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000)
+}
+
+/// The error for a query that cannot skip the deleted rows of a table.
+fn being_rewritten(name: &TableName) -> String {
+    format!(
+        "data in {name} was deleted or recounted, and its files are being rewritten: ask again in \
+         a moment"
+    )
 }
 
 /// Writes a copy to disk in small, synced steps. The copy need not be durable, but otherwise the
@@ -204,6 +220,7 @@ impl Current {
         let mut all = TableSnapshot::default();
         for part in &parts {
             all.files.extend_from_slice(&part.files);
+            all.deleted.extend(&part.deleted);
             all.shards += part.shards;
             all.watermark_ms = match (all.watermark_ms, part.watermark_ms) {
                 (Some(one), Some(other)) => Some(one.min(other)),
@@ -291,15 +308,12 @@ impl Current {
         copied.last = Weak::new();
         (copied.asked, copied.asked_ms) = (Instant::now(), self.router.clock().wall_ms());
         let of = name.of;
-        let mut held = self.router.look_here(shard, until, move |state| state.held(of)).await?;
+        let look = move |state: &ShardState| (state.held(of), state.taken().clone());
+        let (mut held, taken) = self.router.look_here(shard, until, look).await?;
         name_dimensions(&self.router, &mut held.dimensions);
         let kept = held.files(name.tenant.as_str());
-        if kept.iter().any(|kept| !kept.is_whole()) {
-            return Err(unavailable(format!(
-                "data in {name} was deleted or recounted, and its files are being rewritten: ask \
-                 again in a moment"
-            )));
-        }
+        let deleted = DeletedByFile::of_shard(&kept, &taken, self.router.shards())
+            .ok_or_else(|| unavailable(being_rewritten(name)))?;
         let held = Arc::new(held);
         let copying = self.copy(&mut copied, &held, name, shard);
         tokio::time::timeout_at(until, copying).await.map_err(late)?.map_err(unavailable)?;
@@ -312,7 +326,7 @@ impl Current {
             Some((file.clone(), FileSource::Copy(written.get(&file.name)?.clone())))
         }));
         let watermark_ms = Some(held.watermark_ms).filter(|at_ms| *at_ms > i64::MIN);
-        let found = Arc::new(TableSnapshot::of_shard(files, watermark_ms));
+        let found = Arc::new(TableSnapshot::of_shard(files, deleted, watermark_ms));
         copied.last = Arc::downgrade(&found);
         Ok(found)
     }
@@ -373,6 +387,12 @@ impl Current {
             files.push(file);
         }
         Ok(files)
+    }
+
+    /// Whether reading a file may need a download by this node.
+    pub fn is_in_bucket(&self, source: &FileSource) -> bool {
+        matches!(source, FileSource::History(kept) if kept.is_stored())
+            && self.history.store.as_ref().is_some_and(|store| store.is_bucket())
     }
 
     /// Reads part of a file.

@@ -16,14 +16,12 @@ use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{Aggregate, BinaryExpr, Expr, LogicalPlan, Operator};
 
 use super::table_of;
-use crate::table::columns::{Columns, EVENTS, Source};
+use crate::table::columns::{Columns, DEFINED, EVENTS, METRIC, Source, TIME};
 use crate::table::files::Files;
 
-pub const TIME: &str = "time";
-pub const DEFINED: &str = "defined";
 /// Columns that identify a window, in addition to the dimensions of defined metrics. The first one
 /// is the name of the metric.
-const KEYS: [&str; 5] = ["metric", "source", "device_type", "country_code", DEFINED];
+const KEYS: [&str; 5] = [METRIC, "source", "device_type", "country_code", DEFINED];
 /// The key columns of the table of events.
 const KEYS_OF_EVENTS: [&str; 4] = ["event", "source", "device_type", "country_code"];
 /// Additive columns: the value for several windows is the sum of their values.

@@ -19,9 +19,9 @@ use tallymesh_protocol::query::sql::{Count, Parts};
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::need::{DEFINED, Need, TIME};
+use super::need::Need;
 use super::times::stretches;
-use crate::table::columns::EVENTS;
+use crate::table::columns::{DEFINED, EVENTS, TIME};
 use crate::table::files::Files;
 
 /// Asks the shards. Returns the rows and their description, or `None` if files must be read.

@@ -22,7 +22,8 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use tallymesh_protocol::sql::Windows;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::need::{Need, TIME};
+use super::need::Need;
+use crate::table::columns::TIME;
 
 /// Maximum number of windows for which expressions are evaluated: almost two years of minutes.
 const WINDOWS_MAX: i64 = 1_000_000;

@@ -17,6 +17,11 @@ use crate::types::{IDENTITIES, JSON, VALUES};
 pub const EVENTS: &str = "events";
 /// The column with all properties of an event, in tables and in files.
 pub const PROPERTIES: &str = "properties";
+/// The column whose bounds are known for each file.
+pub const TIME: &str = "time";
+/// The columns that tell which metric a window belongs to.
+pub const METRIC: &str = "metric";
+pub const DEFINED: &str = "defined";
 
 /// What a column is derived from.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -34,7 +39,7 @@ pub enum Source {
 }
 
 /// The columns of a table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Columns {
     pub schema: SchemaRef,
     sources: HashMap<String, Source>,
@@ -202,6 +207,13 @@ impl Columns {
             sources: all.into_iter().map(|(name, source, _)| (name, source)).collect(),
             common: files.fields().len(),
         })
+    }
+
+    /// Appends a column that statements cannot name. Without a source, the scan has to supply it.
+    pub fn append(&mut self, field: Field, source: Option<Source>) {
+        self.sources.extend(source.map(|source| (field.name().clone(), source)));
+        let fields = self.schema.fields().iter().cloned().chain([Arc::new(field)]);
+        self.schema = Arc::new(Schema::new(Fields::from_iter(fields)));
     }
 
     pub fn source(&self, column: &str) -> Option<&Source> {

@@ -1,32 +1,32 @@
 //! A table backed by files. The files are looked up again for each query, and those that cannot
-//! contain matching rows are skipped. Expired events may still be in files, but never appear in an
-//! answer.
+//! contain matching rows are skipped. Expired events and deleted rows may still be in files, but
+//! never appear in an answer.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use datafusion::arrow::array::{ArrayRef, BooleanArray, TimestampMicrosecondArray};
-use datafusion::arrow::datatypes::{FieldRef, SchemaRef};
+use datafusion::arrow::datatypes::{FieldRef, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::stats::Precision;
-use datafusion::common::{Column, DFSchema, Result, ScalarValue, Statistics, plan_err};
+use datafusion::common::{DFSchema, Result, ScalarValue, Statistics, plan_err};
 use datafusion::datasource::TableType;
 use datafusion::datasource::physical_plan::parquet::CachedParquetFileReaderFactory;
 use datafusion::datasource::physical_plan::{FileGroup, FileScanConfigBuilder, ParquetSource};
 use datafusion::datasource::source::DataSourceExec;
+use datafusion::datasource::table_schema::TableSchema;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, case, col, lit};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::utils::{Guarantee, LiteralGuarantee};
-use datafusion::physical_optimizer::pruning::{PruningPredicateBuilder, PruningStatistics};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::filter::FilterExecBuilder;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{File, Found, Fragment, RetainedSince, Windows};
+use tallymesh_protocol::sql::{File, Fragment, RetainedSince, Windows};
+use tokio::sync::OnceCell;
 
 use crate::fragments::Scattered;
 use crate::functions::value::outer;
@@ -35,16 +35,16 @@ use crate::plan::leaf::leaf;
 use crate::plan::scans::Scans;
 use crate::plan::settings::Settings;
 use crate::table::adapt::Adapters;
+use crate::table::bounds::Bounds;
 use crate::table::cache::{self, About, ColumnCache, Names};
-use crate::table::columns::{Columns, EVENTS, Source};
+use crate::table::columns::{Columns, EVENTS, Source, TIME};
+use crate::table::deleted::Deleted;
 use crate::table::read_ahead::Position;
 use crate::table::store::{Store, URL};
 
 /// The columns that decide whether an event has expired.
 const EVENT: &str = "event";
 const RECEIVED: &str = "received";
-/// The column whose bounds are known for each file.
-const TIME: &str = "time";
 
 type Filter = Arc<dyn PhysicalExpr>;
 
@@ -57,6 +57,20 @@ struct Wanted<'s> {
     names: Names,
     /// Rows beyond this limit may be left out.
     limit: Option<usize>,
+    /// Set if some of the files have deleted rows.
+    deleted: Option<&'s Deleted>,
+}
+
+/// What the node has told a query about a table.
+#[derive(Default)]
+pub struct Listing {
+    files: Vec<File>,
+    deleted: Option<Deleted>,
+    kept: Option<RetainedSince>,
+}
+
+fn compile(state: &dyn Session, filter: Expr, schema: &SchemaRef) -> Result<Filter> {
+    state.create_physical_expr(filter, &DFSchema::try_from(schema.clone())?)
 }
 
 /// Returns the event names to which a filter restricts the scan, if it does.
@@ -83,6 +97,8 @@ pub struct Files {
     pub windows: Option<Windows>,
     /// Set if only the files of this fragment are read.
     pub fragment: Option<Arc<Fragment>>,
+    /// Shared by all scans of the table.
+    pub listing: OnceCell<Listing>,
 }
 
 impl fmt::Debug for Files {
@@ -102,46 +118,26 @@ fn size(bytes: u64) -> String {
 
 impl Files {
     /// The files of the table; in a fragment, only those that it names.
-    async fn find(&self) -> Result<Found> {
+    async fn list(&self) -> Result<Listing> {
         let fragment = self.fragment.as_deref();
         if fragment.is_some_and(|fragment| fragment.table != self.name) {
-            return Ok(Found::default());
+            return Ok(Listing::default());
         }
         let mut found = self.node.find(self.number, &self.name).await.map_err(outer)?;
-        let Some(fragment) = fragment else { return Ok(found) };
-        let names: HashSet<&String> = fragment.files.iter().collect();
-        found.files.retain(|file| names.contains(&file.name));
-        if found.files.len() != fragment.files.len() {
-            return plan_err!("this node lacks files of the fragment");
+        let deleted = Deleted::new(&self.name, &self.columns, &found);
+        if let Some(fragment) = fragment {
+            let names: HashSet<&String> = fragment.files.iter().collect();
+            found.files.retain(|file| names.contains(&file.name));
+            if found.files.len() != fragment.files.len() {
+                return plan_err!("this node lacks files of the fragment");
+            }
         }
-        Ok(found)
+        Ok(Listing { files: found.files, deleted, kept: found.kept })
     }
 
-    /// Compiles a filter expression against the table's full schema.
-    fn filter(&self, state: &dyn Session, filter: Expr) -> Result<Filter> {
-        state.create_physical_expr(filter, &DFSchema::try_from(self.columns.schema.clone())?)
-    }
-
-    /// Skips files whose bounds exclude all matching rows. If that cannot be decided, all files are
-    /// kept.
-    fn kept(&self, filter: Option<&Filter>, files: Vec<File>) -> Vec<File> {
-        let judge = || {
-            let filter = filter?.clone();
-            PruningPredicateBuilder::new()
-                .with_file_schema(self.columns.schema.clone())
-                .build(filter)?
-                .prune(&Bounds(&files))
-                .ok()
-        };
-        match judge() {
-            Some(kept) => files
-                .into_iter()
-                .zip(kept)
-                .filter(|(_, is_kept)| *is_kept)
-                .map(|(file, _)| file)
-                .collect(),
-            None => files,
-        }
+    /// The columns that a scan can read.
+    fn columns_of<'s>(&'s self, wanted: &Wanted<'s>) -> &'s Arc<Columns> {
+        wanted.deleted.map_or(&self.columns, |deleted| &deleted.columns)
     }
 
     /// Refuses the query before anything is read, if it would read too much.
@@ -186,11 +182,12 @@ impl TableProvider for Files {
         filters: &[Expr],
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let Found { files, kept } = self.find().await?;
-        let of = files.len();
+        let Listing { files, deleted, kept } = self.listing.get_or_try_init(|| self.list()).await?;
+        let (of, schema) = (files.len(), &self.columns.schema);
         let filter =
-            conjunction(filters.iter().cloned()).and_then(|all| self.filter(state, all).ok());
-        let mut files = self.kept(filter.as_ref(), files);
+            conjunction(filters.iter().cloned()).and_then(|all| compile(state, all, schema).ok());
+        let bounds = Bounds::of_times(files.iter().map(|file| [file.from_ms, file.to_ms]));
+        let mut files = bounds.matching(files.iter().cloned(), schema, filter.as_ref());
         files.sort_by_cached_key(Position::of);
         if self.scans.is_read_at_ends(&self.name) && !files.is_empty() {
             // After the oldest and the newest file, `min(time)` and `max(time)` skip the others.
@@ -208,6 +205,7 @@ impl TableProvider for Files {
             projection: projection.map_or_else(all, <[usize]>::to_vec),
             names: filter.as_ref().and_then(names_in),
             limit: limit.filter(|_| filters.is_empty()),
+            deleted: deleted.as_ref().filter(|deleted| deleted.is_in_any(&files)),
         };
         let read = |files: &[File]| self.unexpired(&wanted, files, kept.as_ref());
         let (whole, mut remote) = (read(&files)?, BTreeMap::<u64, Vec<String>>::new());
@@ -271,14 +269,14 @@ impl Files {
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let (state, mut projection) = (wanted.state, wanted.projection.clone());
         for column in columns {
-            let at = self.columns.schema.index_of(column)?;
+            let at = self.columns_of(wanted).schema.index_of(column)?;
             if !projection.contains(&at) {
                 projection.push(at);
             }
         }
-        let input = read(&Wanted { state, projection, names: wanted.names.clone(), limit: None })?;
-        let condition =
-            state.create_physical_expr(condition, &DFSchema::try_from(input.schema())?)?;
+        let input =
+            read(&Wanted { projection, names: wanted.names.clone(), limit: None, ..*wanted })?;
+        let condition = compile(state, condition, &input.schema())?;
         let filter = FilterExecBuilder::new(condition, input)
             .apply_projection(Some((0..wanted.projection.len()).collect()))?;
         Ok(Arc::new(filter.build()?))
@@ -310,6 +308,13 @@ fn is_kept(kept: &RetainedSince) -> Result<Expr> {
 impl Files {
     /// Reads files, through the cache if that is worthwhile.
     fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
+        if let Some(Deleted { columns, reads, condition, .. }) = wanted.deleted {
+            // Given to the reader, it runs before the statement's filters, which could fail on a
+            // deleted event and quote its values.
+            let first = compile(wanted.state, condition.clone(), &columns.schema)?;
+            let read = |wider: &Wanted<'_>| self.decode(wider, files, Some(first));
+            return self.filtered(wanted, reads, condition.clone(), read);
+        }
         let schema = Arc::new(self.columns.schema.project(&wanted.projection)?);
         // The column with all properties is not cached: without the cache, single properties are
         // read without building all of them.
@@ -339,7 +344,7 @@ impl Files {
         let one = |file: &File| {
             let file = std::slice::from_ref(file);
             let Some(named) = &named else { return self.decode(wanted, file, None) };
-            let skip = self.filter(wanted.state, named.clone())?;
+            let skip = compile(wanted.state, named.clone(), &self.columns.schema)?;
             let read = |wider: &Wanted<'_>| self.decode(wider, file, Some(skip));
             self.filtered(wanted, &[EVENT], named.clone(), read)
         };
@@ -351,25 +356,34 @@ impl Files {
     /// Reads Parquet. Rows that do not pass `filter` may be skipped.
     fn decode(
         &self,
-        &Wanted { state, ref projection, limit, .. }: &Wanted<'_>,
+        wanted @ &Wanted { state, ref projection, limit, deleted, .. }: &Wanted<'_>,
         files: &[File],
         filter: Option<Filter>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let schema = &self.columns.schema;
+        let columns = self.columns_of(wanted);
+        // DataFusion calls a column with one value for each file a partition column.
+        let all = columns.schema.fields();
+        let (stored, by_file) = all.split_at(all.len() - usize::from(deleted.is_some()));
+        let schema = &Arc::new(Schema::new(stored));
+        let table = TableSchema::builder(schema.clone()).with_table_partition_cols(by_file).build();
         let rows: u64 = files.iter().map(|file| file.rows).sum();
         let statistics = Statistics {
             num_rows: Precision::Exact(rows as usize),
-            ..Statistics::new_unknown(schema)
+            ..Statistics::new_unknown(&columns.schema)
         };
         let time = schema.index_of(TIME)?;
         let file = |file: &File| {
-            self.store.file(&self.name, file).with_statistics(time_bounds(schema, time, file))
+            let by_file = deleted.iter().map(|deleted| deleted.value_for(file)).collect();
+            self.store
+                .file(&self.name, file)
+                .with_partition_values(by_file)
+                .with_statistics(time_bounds(schema, time, file))
         };
         let groups = files.chunks(files.len().div_ceil(state.config().target_partitions()).max(1));
         let groups = groups.map(|files| FileGroup::new(files.iter().map(file).collect())).collect();
         let metadata = state.runtime_env().cache_manager.get_file_metadata_cache();
         let readers = CachedParquetFileReaderFactory::new(self.store.clone(), metadata);
-        let source = ParquetSource::new(schema.clone())
+        let source = ParquetSource::new(table)
             .with_table_parquet_options(state.default_table_options().parquet)
             // Events are sorted by name, so filtering early avoids reading most values of other
             // columns. Columns of windows may be built from lists, which does not support this.
@@ -381,7 +395,7 @@ impl Files {
             .with_statistics(statistics)
             .with_projection_indices(Some(projection.clone()))?
             .with_limit(limit)
-            .with_expr_adapter(Some(Arc::new(Adapters(self.columns.clone()))))
+            .with_expr_adapter(Some(Arc::new(Adapters(columns.clone()))))
             .build();
         Ok(DataSourceExec::from_data_source(config))
     }
@@ -397,43 +411,4 @@ fn time_bounds(schema: &SchemaRef, time: usize, file: &File) -> Arc<Statistics> 
     column.min_value = Precision::Exact(timestamp(file.from_ms));
     column.max_value = Precision::Exact(timestamp(file.to_ms));
     Arc::new(statistics)
-}
-
-/// The time bounds of files.
-struct Bounds<'a>(&'a [File]);
-
-impl Bounds<'_> {
-    fn times(&self, column: &Column, of: impl Fn(&File) -> i64) -> Option<ArrayRef> {
-        let times = self.0.iter().map(|file| of(file).saturating_mul(1_000));
-        (column.name == TIME).then(|| {
-            Arc::new(TimestampMicrosecondArray::from_iter_values(times).with_timezone("UTC"))
-                as ArrayRef
-        })
-    }
-}
-
-impl PruningStatistics for Bounds<'_> {
-    fn min_values(&self, column: &Column) -> Option<ArrayRef> {
-        self.times(column, |file| file.from_ms)
-    }
-
-    fn max_values(&self, column: &Column) -> Option<ArrayRef> {
-        self.times(column, |file| file.to_ms)
-    }
-
-    fn num_containers(&self) -> usize {
-        self.0.len()
-    }
-
-    fn null_counts(&self, _: &Column) -> Option<ArrayRef> {
-        None
-    }
-
-    fn row_counts(&self) -> Option<ArrayRef> {
-        None
-    }
-
-    fn contained(&self, _: &Column, _: &HashSet<ScalarValue>) -> Option<BooleanArray> {
-        None
-    }
 }

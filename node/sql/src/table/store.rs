@@ -83,8 +83,8 @@ impl Store {
     pub fn file(&self, table: &str, file: &File) -> PartitionedFile {
         let found = PartitionedFile::new(file.name.clone(), file.bytes);
         let (table, position, mut state) = (table.to_owned(), Position::of(file), self.state());
-        // Reads from other nodes share a few connections, which must not wait for a guess.
-        if file.path.is_none() && file.member.is_none() {
+        // Not through other nodes: those reads share a few connections, and would wait for a guess.
+        if file.is_in_bucket {
             state.read_ahead.entry(table.clone()).or_default().add(position.clone(), file.bytes);
         }
         let (meta, path) = (found.object_meta.clone(), file.path.as_ref().map(PathBuf::from));

@@ -50,7 +50,7 @@ fn as_member(config: &mut Config, name: &str, peer: &str, initial_members: &[Str
     config.peer.cookie.0 = "of the fleet in this test".to_owned();
 }
 
-async fn fleet_with(
+pub async fn fleet_with(
     machine: impl Fn(usize) -> Machine,
     change: impl Fn(usize, &mut Config),
 ) -> Vec<TestNode> {
@@ -78,7 +78,7 @@ async fn whole(nodes: &[TestNode]) {
     }
 }
 
-async fn stop(nodes: &mut [TestNode]) {
+pub async fn stop(nodes: &mut [TestNode]) {
     join_all(nodes.iter_mut().map(TestNode::stop)).await;
 }
 

@@ -1,6 +1,7 @@
 //! SQL over events and counts: correct answers, clear errors and effective limits.
 
 mod cache;
+mod deleted;
 mod journeys;
 mod limits;
 mod metric_engine;

@@ -63,6 +63,23 @@ impl Numbers {
         &self.0
     }
 
+    /// For each range, the gap before it and its length.
+    pub fn steps(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.iter().scan(0, |before, &(first, end)| {
+            Some((first - std::mem::replace(before, end), end - first))
+        })
+    }
+
+    /// The reverse of [`Self::steps`].
+    pub fn from_steps(steps: &[(u64, u64)]) -> Self {
+        let mut all = Self::default();
+        for &(gap, length) in steps {
+            let first = all.end().saturating_add(gap);
+            all.put((first, first.saturating_add(length)));
+        }
+        all
+    }
+
     /// The highest number plus one.
     pub fn end(&self) -> u64 {
         self.0.last().map_or(0, |(_, end)| *end)

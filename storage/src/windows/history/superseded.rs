@@ -55,6 +55,11 @@ impl KeptFile {
         self.superseded.is_empty()
     }
 
+    /// What replays have superseded in the file.
+    pub fn superseded(&self) -> &[Arc<Superseded>] {
+        &self.superseded
+    }
+
     /// Whether the file belongs to the tenant, and its time range overlaps one of the days.
     pub fn is_of_days(&self, tenant: &str, days: &[Days]) -> bool {
         let file = &self.file;

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_protocol::sql::deleted::DeletedIn;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::time::Instant;
 
-use super::{Current, FileSource, TableSnapshot};
+use super::{Current, DeletedByFile, FileSource, TableSnapshot, being_rewritten};
 use crate::config::tables::TableName;
 
 /// Timeout for one chunk of a file.
@@ -39,6 +40,9 @@ enum PartRequest {
         /// Whether the sender asks for further files. Older builds expect all in the first answer.
         #[serde(default)]
         in_pages: bool,
+        /// Whether the sender knows [`Part::deleted`]. Older builds would return those rows.
+        #[serde(default)]
+        skips_deleted: bool,
     },
     /// Answered with a [`Part`] that lists the files from this position on.
     More { loan: u64, from: usize },
@@ -50,6 +54,9 @@ enum PartRequest {
 struct Part {
     loan: u64,
     files: Vec<HistoryFile>,
+    /// Older builds lend no files with deleted rows.
+    #[serde(default)]
+    deleted: Vec<DeletedIn>,
     watermark_ms: Option<i64>,
     /// Whether the loan has more files after these.
     #[serde(default)]
@@ -65,9 +72,9 @@ impl Part {
         files_max: usize,
     ) -> Result<Bytes, String> {
         let mut rest = found.files.iter().skip(from);
-        let files = rest.by_ref().take(files_max).map(|(file, _)| file.clone()).collect();
-        let has_more = rest.next().is_some();
-        let part = Self { loan, files, watermark_ms: found.watermark_ms, has_more };
+        let files: Vec<_> = rest.by_ref().take(files_max).map(|(file, _)| file.clone()).collect();
+        let (deleted, has_more) = (found.deleted.pack(&files), rest.next().is_some());
+        let part = Self { loan, files, deleted, watermark_ms: found.watermark_ms, has_more };
         serde_json::to_vec(&part).map(Bytes::from).map_err(|error| error.to_string())
     }
 }
@@ -93,12 +100,16 @@ impl Current {
             shard: shard.0,
             time_ms: left.as_millis() as u64,
             in_pages: true,
+            skips_deleted: true,
         };
-        let Part { loan, mut files, watermark_ms, mut has_more } =
+        let Part { loan, mut files, deleted: first, watermark_ms, mut has_more } =
             self.ask_for_part(member, shard, &asked, until).await?;
+        let mut deleted = DeletedByFile::default();
+        deleted.unpack(&files, &first);
         while has_more {
             let asked = PartRequest::More { loan, from: files.len() };
             let more = self.ask_for_part(member, shard, &asked, until).await?;
+            deleted.unpack(&more.files, &more.deleted);
             files.extend(more.files);
             has_more = more.has_more;
         }
@@ -106,7 +117,7 @@ impl Current {
             let source = FileSource::Remote { member, loan, name: file.name.clone() };
             (file, source)
         };
-        Ok(TableSnapshot::of_shard(files.into_iter().map(there).collect(), watermark_ms))
+        Ok(TableSnapshot::of_shard(files.into_iter().map(there).collect(), deleted, watermark_ms))
     }
 
     async fn ask_for_part(
@@ -158,6 +169,7 @@ impl Current {
         shard: ShardId,
         time: Duration,
         files_max: usize,
+        skips_deleted: bool,
     ) -> Result<Bytes, String> {
         let name = TableName::new(&Tenant::new(tenant), table)
             .ok_or_else(|| format!("there is no table {table}"))?;
@@ -165,6 +177,9 @@ impl Current {
         let until = since + time.min(LENT_TIME_MAX);
         let found =
             self.local_shard(&name, shard, since, until).await.map_err(|problem| problem.detail)?;
+        if !skips_deleted && !found.deleted.is_empty() {
+            return Err(being_rewritten(&name));
+        }
         let loan = self.next();
         let part = Part::page(loan, &found, 0, files_max);
         self.loans.lock().insert(loan, Loan { until, found });
@@ -178,7 +193,9 @@ impl Current {
     pub fn lent(&self, loans: &[u64]) -> Result<TableSnapshot, String> {
         let mut all = TableSnapshot::default();
         for loan in loans {
-            all.files.extend_from_slice(&self.loan(*loan)?.files);
+            let lent = self.loan(*loan)?;
+            all.files.extend_from_slice(&lent.files);
+            all.deleted.extend(&lent.deleted);
         }
         Ok(all)
     }
@@ -194,10 +211,10 @@ impl Current {
     /// Why the files cannot be leased or read.
     pub async fn answer(&self, asked: &str) -> Result<Bytes, String> {
         match serde_json::from_str(asked).map_err(|error| error.to_string())? {
-            PartRequest::Part { tenant, table, shard, time_ms, in_pages } => {
+            PartRequest::Part { tenant, table, shard, time_ms, in_pages, skips_deleted } => {
                 let files_max = if in_pages { LISTED_FILES_MAX } else { usize::MAX };
                 let time = Duration::from_millis(time_ms);
-                self.lend(&tenant, &table, ShardId(shard), time, files_max).await
+                self.lend(&tenant, &table, ShardId(shard), time, files_max, skips_deleted).await
             }
             PartRequest::More { loan, from } => {
                 let found = self.loan(loan)?;
@@ -215,6 +232,7 @@ impl Current {
 
 #[cfg(test)]
 mod tests {
+    use tallymesh_protocol::sql::deleted::DeletedRows;
     use tallymesh_protocol::time::Grain;
 
     use super::*;
@@ -237,13 +255,16 @@ mod tests {
             };
             (file, FileSource::Remote { member: 1, loan: 1, name: events.to_string() })
         };
-        let found = TableSnapshot::of_shard((0..4).map(file).collect(), None);
+        let (mut deleted, rows) = (DeletedByFile::default(), DeletedRows::Windows(Vec::new()));
+        deleted.unpack(&[file(3).0], &[DeletedIn { files: vec![0], rows: rows.into() }]);
+        let found = TableSnapshot::of_shard((0..4).map(file).collect(), deleted, None);
         let page = |from: usize| {
             let bytes = Part::page(7, &found, from, 2).expect("encodes");
             let part: Part = serde_json::from_slice(&bytes).expect("decodes");
-            (part.files.iter().map(|file| file.events).collect::<Vec<_>>(), part.has_more)
+            let deleted = Vec::from_iter(part.deleted.into_iter().flat_map(|of| of.files));
+            (Vec::from_iter(part.files.iter().map(|file| file.events)), deleted, part.has_more)
         };
-        assert_eq!([page(0), page(2)], [(vec![0, 1], true), (vec![2, 3], false)]);
+        assert_eq!([page(0), page(2)], [(vec![0, 1], vec![], true), (vec![2, 3], vec![1], false)]);
 
         let asked = r#"{"part":{"tenant":"default","table":"events","shard":0,"time_ms":1}}"#;
         let asked: PartRequest = serde_json::from_str(asked).expect("decodes");

@@ -92,9 +92,11 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
                     FileSource::Remote { member, .. } => Some(*member),
                     FileSource::Copy(_) | FileSource::History(_) => None,
                 },
+                is_in_bucket: sql.current.is_in_bucket(source),
             };
             let kept = (asked.table == EVENTS).then(|| sql.kept(&lease.tenant));
-            let found = Found { files: found.files.iter().map(file).collect(), kept };
+            let deleted = found.deleted.pack(found.files.iter().map(|(file, _)| file));
+            let found = Found { files: found.files.iter().map(file).collect(), deleted, kept };
             Ok(serde_json::to_vec(&found).unwrap_or_default().into())
         }
         READ => {
