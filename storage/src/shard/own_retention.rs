@@ -90,10 +90,13 @@ impl ShardState {
 
     /// Returns the number for the next history entry, a history file that must be rewritten without
     /// expired metrics, and the record of what has expired.
-    pub fn file_with_expired(&self) -> Option<(u64, Arc<KeptFile>, Arc<OwnGone>)> {
+    pub fn file_with_expired(
+        &self,
+        can_read: impl Fn(&str) -> bool,
+    ) -> Option<(u64, Arc<KeptFile>, Arc<OwnGone>)> {
         Some((
             self.windows.moves(),
-            self.windows.file_with_expired()?.clone(),
+            self.windows.file_with_expired(can_read)?.clone(),
             self.own_gone().clone(),
         ))
     }

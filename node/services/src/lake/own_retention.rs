@@ -10,6 +10,7 @@ use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::windows::{KeptFile, OwnGone};
 
 use super::{FILES, History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
@@ -58,25 +59,44 @@ impl History {
                 .await;
         let may_write =
             (is_due || is_superseded == Some(true)) && !self.is_paused(shard, REWRITE, now_ms);
-        let did = may_write && self.write_without(router, shard, now_ms).await;
-        if is_due && !did && !keeps_alike {
+        let did =
+            if may_write { self.write_without(router, shard, now_ms).await } else { Ok(false) };
+        // After an archived file, the next one has its turn at once.
+        if is_due && did == Ok(false) && !keeps_alike {
             self.recheck_at(shard, OWN_RETENTION, now_ms.saturating_add(RECHECK_MS));
         }
-        did
+        did == Ok(true)
     }
 
     /// Rewrites one file to remove windows that were replaced or have expired. Returns whether
-    /// there was such a file. An unreadable file is not retried immediately.
-    async fn write_without(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        let found = look(router, shard, |state| {
-            let (number, kept, gone) = state.file_with_expired()?;
+    /// there was such a file, or why it cannot be rewritten. It is then not retried immediately.
+    async fn write_without(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> Result<bool, Unread> {
+        let postponed = self.postponed(now_ms);
+        let found = look(router, shard, move |state| {
+            let (number, kept, gone) = state.file_with_expired(|name| !postponed.contains(name))?;
             let applied_index = state.applied_index();
             Some(Rewriting { applied_index, number, kept, gone, from_ms: i64::MIN })
         });
-        let Some(found) = found.await.flatten() else { return false };
-        self.rewrite_windows(router, shard, found).await.unwrap_or_else(|_| {
-            self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
-            false
+        let Some(found) = found.await.flatten() else { return Ok(false) };
+        let kept = found.kept.clone();
+        self.rewrite_windows(router, shard, found).await.inspect_err(|why| {
+            // The open tables wait for a file with replaced windows, so it is not put off for hours.
+            if kept.is_whole() {
+                self.postpone(
+                    &kept,
+                    format!("its expired windows cannot be removed: {why}"),
+                    now_ms,
+                );
+            }
+            // Unless the file is archived, the store may be away, and the next would fail as well.
+            if !kept.is_whole() || why.restore.is_none() {
+                self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
+            }
         })
     }
 
@@ -116,7 +136,7 @@ impl History {
         router: &ShardRouter,
         shard: ShardId,
         Rewriting { applied_index, number, kept, gone, from_ms }: Rewriting,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Unread> {
         let open = match self.read(router, &kept).await {
             Ok(open) => open,
             Err(error) => {
@@ -126,7 +146,7 @@ impl History {
                     "cannot read a history file to remove replaced or expired windows; retrying \
                      later"
                 );
-                return Err(error.into());
+                return Err(error);
             }
         };
         let name = kept.file.name.clone();
@@ -143,7 +163,7 @@ impl History {
                     "cannot rewrite a history file without replaced or expired windows; retrying \
                      later"
                 );
-                return Err(error.to_string());
+                return Err(error.to_string().into());
             }
             // The task panicked, and the panic has been logged.
             Err(_) => return Ok(false),

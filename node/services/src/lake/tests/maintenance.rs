@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::Move;
+use tallymesh_protocol::history::{Move, OfMetric};
 use tallymesh_protocol::retention::{FOREVER, OwnRetention, OwnTimes};
-use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::disk::RealDisk;
 
-use super::{Node, PATIENCE};
+use super::{NEW_YEAR_MS, Node, PATIENCE, file};
 use crate::config::Config;
 use crate::config::units::Share;
 use crate::lake::disk_budget::DiskBudget;
@@ -93,5 +93,25 @@ async fn a_file_is_examined_again_after_a_change_of_retention_but_not_after_a_re
     assert_eq!([reads_after_a_start().await, reads_after_a_start().await], [1, 0]);
     expire(&node, "e0").await;
     assert_eq!(reads_after_a_start().await, 2, "it is examined, and then rewritten");
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_file_with_an_expired_metric_is_passed_over_after_a_pause() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    // These are not Parquet.
+    let names = ["default/rollups_1d/data/0-1.parquet", "default/rollups_1d/data/0-2.parquet"];
+    for name in names {
+        node.apply(SHARD, Move::Merge { names: Vec::new(), file: file(name) }).await;
+    }
+    let metrics =
+        vec![OfMetric { tenant: "default".into(), metric: "e0".into(), is_defined: false }];
+    let (before_ms, now_ms) = (NEW_YEAR_MS + 100 * DAY_MS, node.now_ms());
+    node.apply(SHARD, Move::Expire { grain: Grain::Day, before_ms, metrics }).await;
+    for (now_ms, tried) in [(now_ms, 1), (now_ms + 1_000, 1), (now_ms + RECHECK_MS, 2)] {
+        assert!(!node.history.apply_own_retention(&node.router, SHARD, now_ms).await);
+        assert_eq!(Vec::from_iter(node.history.postponed(now_ms)), names[..tried]);
+    }
     node.router.shutdown().await;
 }
