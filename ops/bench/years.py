@@ -163,6 +163,21 @@ def a_year(node):
     return ask(node, 400)
 
 
+# Each build deletes another of the rare event names.
+DELETED_NAMES = (f"event_name_{n}" for n in itertools.count(15))
+
+
+def after_a_deletion(node):
+    """How long it takes until SQL answers again. Leaves no files for the next build to rewrite."""
+    name = next(DELETED_NAMES)
+    node.tell("events", "delete", "--event", name, "--from", day(DAYS + 1), "--yes")
+    began, left = time.monotonic(), f"select count(*) from events where event = '{name}' and time > '{day(90)}'"
+    until("SQL answers", lambda: sql(node, left)[1] == [[0]])
+    ms = (time.monotonic() - began) * 1e3
+    until("files are rewritten", lambda: "deleted" not in str(sql(node, "explain select event from events")[1]))
+    return ms, f"files were rewritten after {time.monotonic() - began:.0f} s"
+
+
 CASES = {
     "seven years by day": (ask, {}),
     "the same again": (again, {}),
@@ -185,6 +200,7 @@ CASES = {
     "a funnel of a year": (lambda node: command(node, "funnel", "event_name_1", "event_name_2", "--from", day(400), "-o", "csv"), {}),
     "an audit of seven years": (lambda node: command(node, "audit", "--from", day(DAYS)), {}),
     "deleting a person who has no events": (lambda node: command(node, "events", "delete", "--user", "nobody", "--yes"), {}),
+    "SQL, three months, right after deleting an event name": (after_a_deletion, {}),
 }
 
 

@@ -95,13 +95,10 @@ async fn from_files(node: &TestNode, sql: &str, remote_aggregation: bool) -> Val
 /// For how many shards some file is like this.
 fn shards_with(nodes: &[TestNode], is_like: fn(&KeptFile) -> bool) -> usize {
     let has = |state: &ShardState| state.kept_files().any(|kept| is_like(kept));
-    let of_shard = |shard: u16| loop {
-        let glance = |node: &TestNode| node.node().app().router.local().glance(ShardId(shard), has);
-        if let Some(has) = nodes.iter().find_map(glance) {
-            break has;
-        }
-    };
-    (0..SHARDS).filter(|shard| of_shard(*shard)).count()
+    let replicas = nodes.iter().map(|node| node.node().app().router.local());
+    let of_shard =
+        |shard: u16| replicas.clone().find_map(|local| local.glance(ShardId(shard), has));
+    (0..SHARDS).filter(|shard| of_shard(*shard) == Some(true)).count()
 }
 
 async fn until_shards_with(nodes: &[TestNode], shards: u16, is_like: fn(&KeptFile) -> bool) {
