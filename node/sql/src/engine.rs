@@ -109,6 +109,8 @@ fn config() -> SessionConfig {
     options.sql_parser.dialect = Dialect::PostgreSQL;
     options.sql_parser.collect_spans = true;
     options.execution.time_zone = "UTC".parse().ok();
+    // With a single partition, `min(time)` and `max(time)` would skip no files.
+    options.execution.target_partitions = options.execution.target_partitions.max(2);
     options.extensions.insert(Settings::default());
     config
 }

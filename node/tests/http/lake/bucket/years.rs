@@ -116,12 +116,15 @@ async fn sql_reads_ahead_and_fetches_a_file_once_without_a_cache() {
     reader.assert_few_repeated();
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn sql_for_the_first_or_last_events_needs_few_files_also_when_repeated() {
     let Some(_) = sql::program() else { return };
     let years = Years::new().await;
-    // Each core opens a file before the first row is known, and reads ahead.
-    let files_max = 56 + 4 * std::thread::available_parallelism().map_or(1, usize::from);
+    // Each core opens files before the first row is known. The nodes inherit a limit of one.
+    let mut cores = rustix::thread::CpuSet::new();
+    cores.set(rustix::thread::sched_getcpu());
+    rustix::thread::sched_setaffinity(None, &cores).expect("is allowed");
     let ordered = |order: &str| {
         format!("select e.time as t from events e order by t {order} limit 2 offset 1")
     };
@@ -134,7 +137,7 @@ async fn sql_for_the_first_or_last_events_needs_few_files_also_when_repeated() {
         for _ in 0..2 {
             assert_eq!(reader.sql(&query).await, rows);
         }
-        assert!(reader.files() <= files_max, "{query}: {} files", reader.files());
+        assert!(reader.files() <= MONTHS * 3 / 4, "{query}: {} files", reader.files());
     }
 }
 
