@@ -100,6 +100,18 @@ test("a question waits for SQL, is drawn, and is in the link; an error has its p
   expect(wrong).toEqual([]);
 });
 
+test("an answer warns of uncounted time, even if it has no rows", async ({ page, node }) => {
+  (await withSql(page)).isThere = true;
+  const backfill = "tallymesh replay --metric sales";
+  const receipt = { uncounted: [{ metric: "sales", to: "2026-12-20T00:00:00Z", backfill }] };
+  const json = { columns: [], rows: [], is_truncated: false, took_ms: 5, receipt };
+  await page.route("**/v1/sql", (route) => route.fulfill({ json }));
+  await page.goto(`${node.url}/sql`);
+  await page.getByRole("button", { name: "Run", exact: true }).click();
+  await expect(page.getByText("No rows.")).toBeVisible();
+  await expect(page.getByRole("note").filter({ hasText: backfill })).toBeVisible();
+});
+
 test("a query that is saved has an address", async ({ page, node }) => {
   await withSql(page);
   await page.goto(`${node.url}/sql`);

@@ -7,11 +7,14 @@ import { authorization } from "./client/session";
 /** How many rows the page requests; a download has them all. */
 const ROWS_MAX = 5_000;
 
+const uncountedSchema = z.object({ metric: z.string(), to: z.string(), backfill: z.string() });
+
 export const rowsSchema = z.object({
   columns: z.array(z.object({ name: z.string(), type: z.string() })),
   rows: z.array(z.array(z.unknown())),
   is_truncated: z.boolean(),
   took_ms: z.number(),
+  receipt: z.object({ uncounted: z.array(uncountedSchema).optional() }).optional(),
 });
 export type Rows = z.infer<typeof rowsSchema>;
 

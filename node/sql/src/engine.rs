@@ -31,7 +31,9 @@ use datafusion::prelude::{SQLOptions, SessionConfig};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{EXIT_OVERRUN, Setup, SqlStatement, Table};
+use tallymesh_protocol::sql::{
+    EXIT_OVERRUN, NoteUncounted, Setup, SqlStatement, Table, UncountedTime,
+};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -52,6 +54,7 @@ use crate::output::answer::{ANSWER_BYTES_MAX, Answer};
 use crate::output::{describe, explain};
 use crate::plan::scans::Scans;
 use crate::plan::settings::Settings;
+use crate::plan::uncounted;
 use crate::postgres;
 use crate::problem::{Names, problem};
 use crate::table::cache::ColumnCache;
@@ -98,6 +101,7 @@ struct Planned {
     scans: Arc<Scans>,
     names: Arc<Names>,
     shape: postgres::Shape,
+    uncounted: Vec<UncountedTime>,
 }
 
 fn config() -> SessionConfig {
@@ -282,10 +286,10 @@ impl Engine {
             };
             let plan = state.optimize(&plan)?;
             scans.note_plan(&plan)?;
-            Ok::<_, DataFusionError>((plan, output, state, shape))
+            let uncounted = uncounted::read_by(&plan, asked, &state)?;
+            Ok(Planned { plan, output, state, scans, names: names.clone(), shape, uncounted })
         };
-        let (plan, output, state, shape) = make().map_err(|error| problem(&error, &names))?;
-        Ok(Planned { plan, output, state, scans, names, shape })
+        make().map_err(|error: DataFusionError| problem(&error, &names))
     }
 
     /// Plans a statement within [`PLAN_TIME_MAX`]. Planning cannot be interrupted, so on a timeout
@@ -340,7 +344,11 @@ impl Engine {
     pub async fn answer(self: Arc<Self>, asked: SqlStatement) -> Result<Vec<u8>, Problem> {
         let until = Instant::now() + Duration::from_millis(asked.time_ms);
         let asked = Arc::new(asked);
-        let mut planned = self.plan_in_time(asked.clone()).await?;
+        let mut planned = self.clone().plan_in_time(asked.clone()).await?;
+        if planned.output == Output::Rows && !planned.uncounted.is_empty() {
+            let times = std::mem::take(&mut planned.uncounted);
+            self.node.note_uncounted(&NoteUncounted { number: asked.number, times }).await?;
+        }
         let names = planned.names.clone();
         let answered = async {
             let answered = planned.run(&asked).await;

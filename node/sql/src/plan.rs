@@ -4,3 +4,4 @@
 pub mod leaf;
 pub mod scans;
 pub mod settings;
+pub mod uncounted;

@@ -3,7 +3,7 @@
 //! that were [`deleted`] since a file was written.
 
 mod adapt;
-mod bounds;
+pub mod bounds;
 pub mod cache;
 pub mod columns;
 mod deleted;

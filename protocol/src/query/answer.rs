@@ -327,6 +327,15 @@ impl Uncounted {
             backfill: format!("tallymesh replay --metric {word}"),
         }
     }
+
+    /// A sentence for those who do not see the receipt.
+    pub fn warning(&self) -> String {
+        let Self { metric, to, backfill, .. } = self;
+        format!(
+            "`{metric}` may be too low before {to}, because events arrived before it was defined; \
+             to count those that are kept: {backfill}"
+        )
+    }
 }
 
 impl Receipt {

@@ -19,12 +19,14 @@ use deleted::DeletedIn;
 /// at which it only describes the statement (`Described`).
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
-/// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`] and [`Fetch`].
+/// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`], [`Fetch`] and
+/// [`NoteUncounted`].
 pub const FIND: &str = "/find";
 pub const READ: &str = "/read";
 pub const COUNT: &str = "/count";
 pub const DELEGATE: &str = "/delegate";
 pub const FETCH: &str = "/fetch";
+pub const NOTE_UNCOUNTED: &str = "/note_uncounted";
 
 /// Beginning of the error message if a statement names a column that the table lacks.
 pub const NO_COLUMN: &str = "there is no column";
@@ -134,12 +136,32 @@ pub struct SqlStatement {
     /// Disk space for data that does not fit into memory.
     pub spill_bytes_max: u64,
     pub tables: Vec<Table>,
+    /// What the tenant's metrics have not counted, ordered by metric and time.
+    #[serde(default)]
+    pub uncounted: Vec<UncountedTime>,
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,
     /// If set, only this part of the statement is run, on behalf of another node. The answer is an
     /// Arrow stream of the aggregates' states.
     pub fragment: Option<Fragment>,
+}
+
+/// A time in which a metric may lack events from before its definition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UncountedTime {
+    pub metric: String,
+    /// UTC milliseconds. The end is exclusive.
+    pub from_ms: i64,
+    pub to_ms: i64,
+}
+
+/// Tells the node which of [`SqlStatement::uncounted`] belong in the receipt, in the same order.
+/// The answer is empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoteUncounted {
+    pub number: u64,
+    pub times: Vec<UncountedTime>,
 }
 
 /// The part of a plan that runs on a node with the data: a partial aggregate, with the filters and

@@ -6014,13 +6014,15 @@ export interface components {
             is_truncated: boolean;
             /** @description What the result covers. */
             receipt: {
-                /** @description Whether the result includes every write acknowledged before the request. */
+                /** @description Whether the result includes every write acknowledged before the request, and nothing is `uncounted`. */
                 complete: boolean;
                 /** @description Tables for which the metric engine computed the result, so that no file had to be read. */
                 counted: string[];
                 shards: components["schemas"]["ShardsAnswered"];
                 /** @description Tables that were read. */
                 sources: string[];
+                /** @description Times that metrics have not counted, unless the statement's filters exclude them. They are not cut to its range. Absent if there are none. */
+                uncounted?: components["schemas"]["Uncounted"][];
                 /**
                  * Format: date-time
                  * @description Event time up to which all on-time events are included. Null if no table was read.

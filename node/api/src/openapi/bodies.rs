@@ -497,7 +497,7 @@ fn sql_answer() -> Value {
                         "type": "boolean",
                         "description":
                             "Whether the result includes every write acknowledged before the \
-                             request."
+                             request, and nothing is `uncounted`."
                     },
                     "shards": {"$ref": "#/components/schemas/ShardsAnswered"},
                     "watermark": {
@@ -516,6 +516,13 @@ fn sql_answer() -> Value {
                         "items": {"type": "string"},
                         "description": "Tables for which the metric engine computed the result, so \
                             that no file had to be read."
+                    },
+                    "uncounted": {
+                        "type": "array",
+                        "items": component("Uncounted"),
+                        "description": "Times that metrics have not counted, unless the \
+                            statement's filters exclude them. They are not cut to its range. \
+                            Absent if there are none."
                     },
                 },
             },

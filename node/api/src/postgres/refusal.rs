@@ -1,8 +1,8 @@
-//! Error responses: SQLSTATE for programs, message and hint for people, and the position in the
+//! Errors and warnings: SQLSTATE for programs, message and hint for people, and the position in the
 //! statement.
 
 use bytes::BytesMut;
-use pgwire::messages::response::ErrorResponse;
+use pgwire::messages::response::{ErrorResponse, NoticeResponse};
 use tallymesh_protocol::error::{ErrorCode, Position, Problem};
 
 use super::send;
@@ -87,6 +87,12 @@ impl Refusal {
         }
         send(&ErrorResponse::new(fields), out);
     }
+}
+
+/// Writes a warning, after which the statement goes on.
+pub fn warn(message: &str, out: &mut BytesMut) {
+    let fields = [(b'S', "WARNING"), (b'V', "WARNING"), (b'C', "01000"), (b'M', message)];
+    send(&NoticeResponse::new(fields.map(|(key, text)| (key, text.replace('\0', ""))).into()), out);
 }
 
 fn characters(sql: &str, place: Position) -> Option<usize> {

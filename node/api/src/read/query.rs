@@ -43,7 +43,7 @@ const TOO_MANY_ROWS_HINT: &str = "use fewer groups or more filters, or fetch the
 /// Headers with the receipt and the cursor of an answer that is not a JSON object.
 pub const RECEIPT: HeaderName = HeaderName::from_static(RECEIPT_HEADER);
 /// Maximum number of gaps in that header. Proxies often allow only 4 KiB for all headers.
-const HEADER_GAPS_MAX: usize = 4;
+pub(super) const HEADER_GAPS_MAX: usize = 4;
 const CURSOR: HeaderName = HeaderName::from_static(CURSOR_HEADER);
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -187,7 +187,7 @@ pub(super) fn put_into_headers(response: &mut Response, receipt: &Receipt, curso
 }
 
 /// Escapes the characters of JSON that clients cannot read in a header, as in names of metrics.
-fn in_ascii(json: &str) -> String {
+pub(super) fn in_ascii(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for unit in json.encode_utf16() {
         match u8::try_from(unit) {

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::query::RECEIPT;
+use super::query::{HEADER_GAPS_MAX, RECEIPT, in_ascii};
 use crate::caller::Caller;
 use crate::openapi::{QueryBodyProblems, SqlAnswer, SqlParameters, SqlTables, TableProblems};
 use crate::request::{check_names, once, query_pairs};
@@ -156,8 +156,11 @@ fn format(asked: Option<&str>, headers: &HeaderMap) -> Result<Format, Problem> {
 }
 
 pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response {
-    let Answer { rows, receipt, held } = answer;
-    let receipt = serde_json::to_string(&receipt).unwrap_or_default();
+    let Answer { rows, mut receipt, held } = answer;
+    if format != Format::Json {
+        receipt.uncounted.truncate(HEADER_GAPS_MAX);
+    }
+    let receipt = in_ascii(&serde_json::to_string(&receipt).unwrap_or_default());
     let end = if format == Format::Json {
         format!(",\"took_ms\":{took_ms},\"receipt\":{receipt}}}")
     } else {

@@ -99,7 +99,10 @@ pub async fn run(args: SqlArgs) -> Result<(), CliError> {
         let rows = options.rows(&client, &statement).await?;
         match format {
             Format::Table => print_for_people(&rows, Records::Auto)?,
-            _ => rows.table().print(format)?,
+            _ => {
+                rows.table().print(format)?;
+                print_warnings(&rows);
+            }
         }
         // Users assume that saved output is complete, so truncation is an error.
         if format != Format::Table && rows.is_truncated && args.max_rows.is_none() {
@@ -129,7 +132,14 @@ fn print_for_people(rows: &Rows, records: Records) -> Result<(), CliError> {
     };
     let more = if rows.is_truncated { "; there are more: raise --max-rows" } else { "" };
     eprintln!("{count} in {} ms{more}", rows.took_ms);
+    print_warnings(rows);
     Ok(())
+}
+
+fn print_warnings(rows: &Rows) {
+    for uncounted in &rows.receipt.uncounted {
+        eprintln!("warning: {}", uncounted.warning());
+    }
 }
 
 #[cfg(test)]

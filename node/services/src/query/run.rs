@@ -121,11 +121,7 @@ impl Run {
 
     /// A warning about [`Uncounted`] time, for the answers that have no receipt.
     pub fn uncounted_warning(&self, prepared: &Arc<PreparedQuery>) -> Option<String> {
-        let Uncounted { metric, to, backfill, .. } = self.uncounted(prepared).pop()?;
-        Some(format!(
-            "`{metric}` may be too low before {to}, because events arrived before it was defined; \
-             to count those that are kept: {backfill}"
-        ))
+        self.uncounted(prepared).last().map(Uncounted::warning)
     }
 
     async fn answer_from_best_source(

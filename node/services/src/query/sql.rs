@@ -14,9 +14,10 @@ mod count;
 mod fragments;
 mod peers;
 mod process;
+mod receipt;
 mod requests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
@@ -29,7 +30,6 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use serde::Serialize;
 use serde_json::Value;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::services::queries::{Progress, QueryInfo, QueryKind};
@@ -39,7 +39,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
     ASK, DESCRIBE, Format, Kind, NO_COLUMN, PgClient, PropertyColumn, RetainedSince, SqlStatement,
-    Table, Windows,
+    Table, UncountedTime, Windows,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -58,6 +58,7 @@ use crate::request::caller::Caller;
 use count::CountReceipt;
 use fragments::Fragments;
 use process::{Process, ProcessExited};
+pub use receipt::Receipt;
 
 /// The process stops a query at its deadline by itself. If it has not done so after this time, it
 /// is killed.
@@ -89,21 +90,6 @@ pub struct SqlQuery {
     pub client: Option<PgClient>,
 }
 
-/// Describes the data that an answer is based on.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Receipt {
-    /// Whether all shards answered and included every write that was acknowledged before the query.
-    pub complete: bool,
-    pub shards: tallymesh_protocol::query::answer::ShardsAnswered,
-    /// Event time up to which all events that arrived in time are included. `None` if no table was
-    /// read, or nothing was ever written.
-    pub watermark: Option<String>,
-    /// Tables that were read.
-    pub sources: Vec<String>,
-    /// Tables whose aggregates the metric engine computed, without reading files.
-    pub counted: Vec<String>,
-}
-
 /// Rows, streamed from the process.
 pub struct Answer {
     pub rows: Response<Incoming>,
@@ -121,6 +107,8 @@ struct Lease {
     found: tokio::sync::Mutex<BTreeMap<String, Arc<TableSnapshot>>>,
     /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
+    /// The times that the statement reads, and that their metrics have not counted.
+    uncounted: Mutex<Vec<UncountedTime>>,
     /// The statement as it was sent to the process.
     asked: Mutex<Option<SqlStatement>>,
     /// The fragments that other nodes run for this query: the member, and the fragment's number on
@@ -287,6 +275,7 @@ impl Sql {
             scan_bytes_max: self.config.scan_max.0,
             spill_bytes_max: self.spill_bytes_max(),
             tables,
+            uncounted: self.uncounted(tenant),
             client: question.client.clone(),
             fragment: None,
         };
@@ -345,6 +334,7 @@ impl Sql {
             until,
             found: tokio::sync::Mutex::default(),
             counted: Mutex::default(),
+            uncounted: Mutex::default(),
             asked: Mutex::default(),
             delegated: Mutex::default(),
         });
@@ -356,27 +346,6 @@ impl Sql {
     fn spill_bytes_max(&self) -> u64 {
         self.config.spill_max.0.min(self.current.spare_bytes())
             / self.config.concurrency.max(1) as u64
-    }
-
-    async fn receipt(&self, lease: &Lease) -> Receipt {
-        let (found, counted) = (lease.found.lock().await, lease.counted.lock());
-        let read = found.values().map(|found| (found.shards, found.watermark_ms));
-        let read =
-            read.chain(counted.values().map(|answered| (answered.shards, answered.watermark_ms)));
-        let (shards, watermarks): (Vec<u32>, Vec<Option<i64>>) = read.unzip();
-        let (shards, watermark_ms) =
-            (shards.into_iter().max().unwrap_or_default(), watermarks.into_iter().flatten().min());
-        let sources: BTreeSet<&String> = found.keys().chain(counted.keys()).collect();
-        Receipt {
-            complete: true,
-            shards: tallymesh_protocol::query::answer::ShardsAnswered {
-                asked: shards,
-                answered: shards,
-            },
-            watermark: watermark_ms.map(tallymesh_protocol::time::rfc3339),
-            sources: sources.into_iter().cloned().collect(),
-            counted: counted.keys().cloned().collect(),
-        }
     }
 
     /// Describes tables and functions, for clients that offer autocompletion.

@@ -88,6 +88,7 @@ impl Bench {
             scan_bytes_max: 1,
             spill_bytes_max: 1 << 20,
             tables: vec![events()],
+            uncounted: Vec::new(),
             client: Some(client),
             fragment: None,
         };

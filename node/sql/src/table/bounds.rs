@@ -24,6 +24,12 @@ impl Bounds {
         Self([(TIME, [column(0), column(1)])].into())
     }
 
+    /// Adds a column that has a single value in each part.
+    pub fn with_constant(mut self, column: &'static str, values: ArrayRef) -> Self {
+        self.0.insert(column, [values.clone(), values]);
+        self
+    }
+
     /// The parts that may have rows that pass a filter. If that cannot be decided, all do.
     pub fn matching<T>(
         &self,

@@ -69,7 +69,8 @@ pub struct Listing {
     kept: Option<RetainedSince>,
 }
 
-fn compile(state: &dyn Session, filter: Expr, schema: &SchemaRef) -> Result<Filter> {
+/// Compiles a filter for rows with this schema.
+pub fn compile(state: &dyn Session, filter: Expr, schema: &SchemaRef) -> Result<Filter> {
     state.create_physical_expr(filter, &DFSchema::try_from(schema.clone())?)
 }
 
@@ -309,8 +310,8 @@ impl Files {
     /// Reads files, through the cache if that is worthwhile.
     fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
         if let Some(Deleted { columns, reads, condition, .. }) = wanted.deleted {
-            // Given to the reader, it runs before the statement's filters, which could fail on a
-            // deleted event and quote its values.
+            // The reader of events applies this before the statement's filters, which could fail
+            // on a deleted event and quote its values. That of windows does not filter rows.
             let first = compile(wanted.state, condition.clone(), &columns.schema)?;
             let read = |wider: &Wanted<'_>| self.decode(wider, files, Some(first));
             return self.filtered(wanted, reads, condition.clone(), read);

@@ -5,6 +5,7 @@ mod deleted;
 mod journeys;
 mod limits;
 mod metric_engine;
+mod uncounted;
 
 use std::path::PathBuf;
 

@@ -3,7 +3,7 @@ import { useState } from "react";
 import type { Rows } from "../../../api/sql";
 import { Chart } from "../../../charts/Chart";
 import { SERIES_COLORS, type Series } from "../../../charts/model";
-import { count, number } from "../../../lib/format";
+import { count, moment, number } from "../../../lib/format";
 import { offsetMs } from "../../../lib/zone";
 import { msOf, type Picture, pictureOf } from "./picture";
 
@@ -21,13 +21,15 @@ interface ResultProps {
 /** Shows a chart if the columns suit one, or else a table; the user can switch between them. */
 export function Result({ rows, tz, isPanel = false }: ResultProps) {
   const [isTable, setTable] = useState(false);
-  const picture = pictureOf(rows);
+  const picture = rows.rows.length > 0 ? pictureOf(rows) : null;
   // A chart over time has a table of its own.
   const hasMore = picture?.kind === "bars" || (picture?.kind === "time" && picture.leavesOut);
-  if (rows.rows.length === 0) return <p className="py-10 text-center text-muted">No rows.</p>;
   return (
     <div className={isPanel ? "flex h-full min-h-0 flex-col" : "flex flex-col gap-2"}>
-      {picture && !isTable ? (
+      <Uncounted rows={rows} tz={tz} />
+      {rows.rows.length === 0 ? (
+        <p className="py-10 text-center text-muted">No rows.</p>
+      ) : picture && !isTable ? (
         <Drawn picture={picture} tz={tz} isPanel={isPanel} />
       ) : (
         <DataTable rows={rows} tz={tz} isPanel={isPanel} />
@@ -44,6 +46,23 @@ export function Result({ rows, tz, isPanel = false }: ResultProps) {
         </button>
       ) : null}
     </div>
+  );
+}
+
+/** Warns of metrics that lack events. Only the first is explained, to leave room in a panel. */
+function Uncounted({ rows, tz }: ResultProps) {
+  const [first, ...others] = rows.receipt?.uncounted ?? [];
+  if (!first) return null;
+  return (
+    <p role="note" className="mb-1 text-xs text-warn">
+      {first.metric} may be too low before {moment(Date.parse(first.to), tz)}, because events
+      arrived before it was defined. To count those that are kept: <code>{first.backfill}</code>
+      {others.length > 0 ? (
+        <span title={others.map(({ metric }) => metric).join(", ")}>
+          {` (likewise for ${count(others.length, "other metric")})`}
+        </span>
+      ) : null}
+    </p>
   );
 }
 

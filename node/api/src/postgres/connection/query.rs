@@ -13,7 +13,7 @@ use super::portal::{Portal, no_cursor};
 use super::{Connection, Failed, PIECE_BYTES};
 use crate::limits::WRITE_STALL_MAX;
 use crate::postgres::refusal::{
-    CANCELLED, FAILED_TRANSACTION, NO_SETTING, NOT_SUPPORTED, PROTOCOL, Refusal, TOO_MUCH,
+    CANCELLED, FAILED_TRANSACTION, NO_SETTING, NOT_SUPPORTED, PROTOCOL, Refusal, TOO_MUCH, warn,
 };
 use crate::postgres::rows::{End, Rows};
 use crate::postgres::send;
@@ -112,7 +112,13 @@ impl Connection {
             ..SqlQuery::default()
         };
         let began = app.monotonic();
-        let asking = async { Rows::begin(app.sql.ask(&caller, question).await?).await };
+        let asking = async {
+            let answer = app.sql.ask(&caller, question).await?;
+            for uncounted in answer.receipt.uncounted.iter().filter(|_| !is_described) {
+                warn(&uncounted.warning(), &mut self.out);
+            }
+            Rows::begin(answer).await
+        };
         let time = session.settings.timeout();
         let over = async {
             match time {

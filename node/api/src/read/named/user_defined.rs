@@ -28,6 +28,7 @@ use crate::named::library::{
 };
 use crate::named::{EncodedRows, Engine, Format, Header, Kind, Parameter, Statement};
 use crate::openapi::{FoundProblems, NAMED_PARAMETERS, PageProblems, ReplaceProblems};
+use crate::read::query::RECEIPT;
 use crate::read::sql::respond;
 use crate::sql::SqlQuery;
 use crate::{App, AppState, HttpProblem, small_body};
@@ -251,6 +252,7 @@ impl Engine for NodeSql<'_> {
                 .unwrap_or(HeaderValue::from_static("application/json"));
             Ok(EncodedRows {
                 media_type,
+                receipt: head.headers.get(RECEIPT).cloned(),
                 body: to_bytes(body, ANSWER_BYTES_MAX).await.map_err(broken)?,
             })
         })
@@ -295,7 +297,8 @@ pub async fn answer(
         // The same URL has different answers for different keys.
         (VARY, HeaderValue::from_static("authorization, x-api-key")),
     ];
-    Ok((headers, answered.body).into_response())
+    let receipt = answered.receipt.map(|receipt| [(RECEIPT, receipt)]);
+    Ok((headers, receipt, answered.body).into_response())
 }
 
 /// Parses the values of a request. Missing ones get the default in the query's text.

@@ -3,6 +3,7 @@
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tallymesh_protocol::query::answer::Uncounted;
 
 use super::statement::Statement;
 use crate::client::{CliError, Client};
@@ -23,6 +24,14 @@ pub struct Rows {
     pub is_truncated: bool,
     #[serde(default)]
     pub took_ms: u64,
+    #[serde(default)]
+    pub receipt: Receipt,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub struct Receipt {
+    #[serde(default)]
+    pub uncounted: Vec<Uncounted>,
 }
 
 /// The tables and functions that exist.

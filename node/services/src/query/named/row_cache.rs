@@ -31,6 +31,8 @@ pub struct Statement {
 #[derive(Clone, Debug)]
 pub struct EncodedRows {
     pub media_type: HeaderValue,
+    /// The receipt, if the body cannot contain it.
+    pub receipt: Option<HeaderValue>,
     pub body: Bytes,
 }
 

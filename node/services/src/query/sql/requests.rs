@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::sql::{
-    COUNT, Count, DELEGATE, DROPPED_MAX, Delegate, FETCH, FIND, Fetch, File, Find, Found, READ,
-    Read,
+    COUNT, Count, DELEGATE, DROPPED_MAX, Delegate, FETCH, FIND, Fetch, File, Find, Found,
+    NOTE_UNCOUNTED, NoteUncounted, READ, Read,
 };
 use tokio::net::UnixStream;
 
@@ -143,6 +143,11 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
         FETCH => {
             let asked: Fetch = parse(&body)?;
             sql.fetch(&*lease(sql, asked.number)?, asked.fragment).await
+        }
+        NOTE_UNCOUNTED => {
+            let asked: NoteUncounted = parse(&body)?;
+            *lease(sql, asked.number)?.uncounted.lock() = asked.times;
+            Ok(Bytes::new())
         }
         other => Err(Problem::new(ErrorCode::NotFound, format!("there is nothing at {other}"))),
     }

@@ -42,10 +42,12 @@ impl Engine for Echo {
             });
             Ok(match format {
                 Format::Json => EncodedRows {
+                    receipt: None,
                     media_type: HeaderValue::from_static("application/json"),
                     body: rows.to_string().into(),
                 },
                 Format::Csv | Format::Arrow => EncodedRows {
+                    receipt: None,
                     media_type: HeaderValue::from_static("text/csv"),
                     body: "parameters\r\n".into(),
                 },
