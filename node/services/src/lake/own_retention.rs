@@ -61,7 +61,7 @@ impl History {
             (is_due || is_superseded == Some(true)) && !self.is_paused(shard, REWRITE, now_ms);
         let did =
             if may_write { self.write_without(router, shard, now_ms).await } else { Ok(false) };
-        // After an archived file, the next one has its turn at once.
+        // After a failure, the next file has its turn.
         if is_due && did == Ok(false) && !keeps_alike {
             self.recheck_at(shard, OWN_RETENTION, now_ms.saturating_add(RECHECK_MS));
         }
@@ -93,8 +93,8 @@ impl History {
                     now_ms,
                 );
             }
-            // Unless the file is archived, the store may be away, and the next would fail as well.
-            if !kept.is_whole() || why.restore.is_none() {
+            let may_be_outage = kept.is_stored() && why.restore.is_none();
+            if !kept.is_whole() || may_be_outage {
                 self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
             }
         })

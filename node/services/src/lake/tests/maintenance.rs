@@ -96,22 +96,36 @@ async fn a_file_is_examined_again_after_a_change_of_retention_but_not_after_a_re
     node.router.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unreadable_file_with_an_expired_metric_is_passed_over_after_a_pause() {
+/// Lets a metric expire in two unreadable files. Returns how many have been tried after a round of
+/// maintenance at each of these delays.
+async fn unreadable_files_tried(are_stored: bool, delays_ms: &[i64]) -> Vec<usize> {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     // These are not Parquet.
     let names = ["default/rollups_1d/data/0-1.parquet", "default/rollups_1d/data/0-2.parquet"];
     for name in names {
         node.apply(SHARD, Move::Merge { names: Vec::new(), file: file(name) }).await;
+        if are_stored {
+            let stored = node.history.store_one_file(&node.router, SHARD, node.now_ms()).await;
+            assert_eq!(stored, Ok(true));
+        }
     }
     let metrics =
         vec![OfMetric { tenant: "default".into(), metric: "e0".into(), is_defined: false }];
     let (before_ms, now_ms) = (NEW_YEAR_MS + 100 * DAY_MS, node.now_ms());
     node.apply(SHARD, Move::Expire { grain: Grain::Day, before_ms, metrics }).await;
-    for (now_ms, tried) in [(now_ms, 1), (now_ms + 1_000, 1), (now_ms + RECHECK_MS, 2)] {
+    let mut tried = Vec::new();
+    for now_ms in delays_ms.iter().map(|delay_ms| now_ms + delay_ms) {
         assert!(!node.history.apply_own_retention(&node.router, SHARD, now_ms).await);
-        assert_eq!(Vec::from_iter(node.history.postponed(now_ms)), names[..tried]);
+        tried.push(node.history.postponed(now_ms).len());
     }
     node.router.shutdown().await;
+    tried
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_file_with_an_expired_metric_is_passed_over() {
+    assert_eq!(unreadable_files_tried(false, &[0, 1]).await, [1, 2]);
+    let tried = unreadable_files_tried(true, &[0, 1, RECHECK_MS]).await;
+    assert_eq!(tried, [1, 1, 2], "an outage of the store must not postpone all files");
 }
