@@ -54,13 +54,13 @@ use crate::output::answer::{ANSWER_BYTES_MAX, Answer};
 use crate::output::{describe, explain};
 use crate::plan::scans::Scans;
 use crate::plan::settings::Settings;
-use crate::plan::uncounted;
 use crate::postgres;
 use crate::problem::{Names, problem};
 use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
 use crate::table::files::Files;
 use crate::table::store::{Store, URL};
+use crate::table::uncounted;
 
 /// Maximum time to plan a statement. Planning that takes longer is assumed never to finish.
 const PLAN_TIME_MAX: Duration = Duration::from_secs(10);

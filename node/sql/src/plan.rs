@@ -4,4 +4,3 @@
 pub mod leaf;
 pub mod scans;
 pub mod settings;
-pub mod uncounted;

@@ -3,7 +3,7 @@
 //! that were [`deleted`] since a file was written.
 
 mod adapt;
-pub mod bounds;
+mod bounds;
 pub mod cache;
 pub mod columns;
 mod deleted;
@@ -11,3 +11,4 @@ mod derived_column;
 pub mod files;
 mod read_ahead;
 pub mod store;
+pub mod uncounted;

@@ -8,8 +8,6 @@ use datafusion::common::Result;
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::logical_expr::{Expr, LogicalPlan};
 
-use crate::table::columns::TIME;
-
 /// What a query reads from all its tables.
 #[derive(Debug, Default)]
 pub struct Scans {
@@ -28,7 +26,7 @@ fn table_of_time<'p>(expr: &Expr, plan: &'p LogicalPlan) -> Option<&'p str> {
     let Expr::Column(column) = expr.clone().unalias() else { return None };
     let at = plan.schema().maybe_index_of_column(&column)?;
     match plan {
-        LogicalPlan::TableScan(scan) => (column.name == TIME).then(|| scan.table_name.table()),
+        LogicalPlan::TableScan(scan) => (column.name == "time").then(|| scan.table_name.table()),
         LogicalPlan::Filter(filter) => table_of_time(expr, &filter.input),
         LogicalPlan::Projection(chosen) => table_of_time(&chosen.expr[at], &chosen.input),
         LogicalPlan::SubqueryAlias(alias) => {
