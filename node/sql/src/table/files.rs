@@ -309,11 +309,8 @@ fn is_kept(kept: &RetainedSince) -> Result<Expr> {
 impl Files {
     /// Reads files, through the cache if that is worthwhile.
     fn read(&self, wanted: &Wanted<'_>, files: &[File]) -> Result<Arc<dyn ExecutionPlan>> {
-        if let Some(Deleted { columns, reads, condition, .. }) = wanted.deleted {
-            // The reader of events applies this before the statement's filters, which could fail
-            // on a deleted event and quote its values. That of windows does not filter rows.
-            let first = compile(wanted.state, condition.clone(), &columns.schema)?;
-            let read = |wider: &Wanted<'_>| self.decode(wider, files, Some(first));
+        if let Some(Deleted { reads, condition, .. }) = wanted.deleted {
+            let read = |wider: &Wanted<'_>| self.decode(wider, files, None);
             return self.filtered(wanted, reads, condition.clone(), read);
         }
         let schema = Arc::new(self.columns.schema.project(&wanted.projection)?);
