@@ -100,6 +100,22 @@ test("a question waits for SQL, is drawn, and is in the link; an error has its p
   expect(wrong).toEqual([]);
 });
 
+test("a statement runs even if the page has not rendered it yet", async ({ page, node }) => {
+  const sql = await withSql(page);
+  sql.isThere = true;
+  await page.goto(`${node.url}/sql`);
+  const editor = page.getByRole("textbox", { name: "SQL" });
+  await editor.click();
+  await page.keyboard.press("Control+a");
+  await editor.evaluate((element) => {
+    const clipboardData = new DataTransfer();
+    clipboardData.setData("text/plain", "select 7");
+    element.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
+    element.dispatchEvent(new KeyboardEvent("keydown", { key: "Enter", ctrlKey: true }));
+  });
+  await expect.poll(() => sql.asked.at(-1)?.query).toBe("select 7");
+});
+
 test("an answer warns of uncounted time, even if it has no rows", async ({ page, node }) => {
   (await withSql(page)).isThere = true;
   const backfill = "tallymesh replay --metric sales";

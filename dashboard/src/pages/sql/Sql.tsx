@@ -144,7 +144,7 @@ export function Sql() {
               schema={schema.data}
               wrongAt={text === q ? place : null}
               onChange={setText}
-              onRun={() => run()}
+              onRun={run}
             />
           </Suspense>
         </div>

@@ -24,7 +24,8 @@ interface EditorProps {
   /** Where the last answer found an error in this very text. */
   wrongAt: Place | null;
   onChange: (text: string) => void;
-  onRun: () => void;
+  /** Gets the text, because the page may not have rendered the last change yet. */
+  onRun: (text: string) => void;
 }
 
 const LOOK = EditorView.theme({
@@ -168,7 +169,7 @@ export default function Editor({ opened, schema, wrongAt, onChange, onRun }: Edi
     const root = element.shadowRoot ?? element.attachShadow({ mode: "open" });
     const run = (editor: EditorView) => {
       closeCompletion(editor);
-      latest.current.onRun();
+      latest.current.onRun(editor.state.doc.toString());
       return true;
     };
     const made = new EditorView({
