@@ -21,6 +21,7 @@ fn forget_all(cluster: &Cluster) {
     let mut applied = shared.write();
     let mut empty = ShardState::new(ShardOptions { dedup_memory_bytes_max: 1 << 20 });
     empty.skip(applied.state.applied_index()).expect("as far as before");
+    assert_ne!(applied.state.marks(), empty.marks(), "the replica has nothing to forget yet");
     applied.state = empty;
 }
 
@@ -34,23 +35,32 @@ fn copies(nodes: &[(ShardRouter, Cluster, tempfile::TempDir)]) -> Vec<Option<(u6
     nodes.iter().map(|(_, cluster, _)| copy(cluster)).collect()
 }
 
-async fn wrong_replica_is_repaired(leads: bool) {
+/// Whether all replicas are equal, and have counted so many events.
+fn are_equal(nodes: &[(ShardRouter, Cluster, tempfile::TempDir)], events: u64) -> bool {
+    let copies = copies(nodes);
+    copies[0].is_some_and(|copy| copy.0 == events) && copies.iter().all(|copy| *copy == copies[0])
+}
+
+/// Starts three nodes, and waits until each has applied 100 events. Being ready is not enough: a
+/// follower knows its leader before it has applied anything.
+async fn cluster_with_events() -> Vec<(ShardRouter, Cluster, tempfile::TempDir)> {
     let nodes = cluster_of(3).await;
-    let is_led_by = |cluster: &Cluster| cluster.route(SHARD) == Route::Here;
-    let are_equal = |events: u64| {
-        let copies = copies(&nodes);
-        copies[0].is_some_and(|copy| copy.0 == events)
-            && copies.iter().all(|copy| *copy == copies[0])
-    };
-    until("the shard is led", || {
-        nodes.iter().all(|(router, _, _)| router.is_ready())
-            && nodes.iter().any(|(_, cluster, _)| is_led_by(cluster))
-    })
-    .await;
+    until("all are ready", || nodes.iter().all(|(router, _, _)| router.is_ready())).await;
     let counted = nodes[0].0.append(vec![(SHARD, batch(0..100))], TIMEOUT).await;
     assert_eq!(counted[0].as_ref().map(|outcome| outcome.counted), Ok(100));
-    until("all copies have the events", || are_equal(100)).await;
+    until("all copies have the events", || {
+        are_equal(&nodes, 100) && nodes.iter().any(|(_, cluster, _)| is_led_by(cluster))
+    })
+    .await;
+    nodes
+}
 
+fn is_led_by(cluster: &Cluster) -> bool {
+    cluster.route(SHARD) == Route::Here
+}
+
+async fn wrong_replica_is_repaired(leads: bool) {
+    let nodes = cluster_with_events().await;
     let wrong = nodes
         .iter()
         .position(|(_, cluster, _)| is_led_by(cluster) == leads)
@@ -70,7 +80,7 @@ async fn wrong_replica_is_repaired(leads: bool) {
     .await;
     let counted = nodes[other].0.append(vec![(SHARD, batch(100..150))], TIMEOUT).await;
     assert_eq!(counted[0].as_ref().map(|outcome| outcome.counted), Ok(50));
-    until("all copies are equal again", || are_equal(150)).await;
+    until("all copies are equal again", || are_equal(&nodes, 150)).await;
     until("all know", || nodes.iter().all(|(_, cluster, _)| cluster.unequal().is_empty())).await;
     let group = nodes[wrong].1.replica(SHARD).expect("a replica").group();
     assert!(
@@ -145,15 +155,8 @@ fn knows_it_is_wrong(cluster: &Cluster) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_replica_may_lead_once_too_few_others_are_left_to_contradict_it() {
-    let nodes = cluster_of(3).await;
-    let leads = |(_, cluster, _): &(ShardRouter, Cluster, tempfile::TempDir)| {
-        cluster.route(SHARD) == Route::Here
-    };
-    until("the shard is led", || {
-        nodes.iter().all(|(router, _, _)| router.is_ready()) && nodes.iter().any(leads)
-    })
-    .await;
-    let leader = nodes.iter().position(leads).expect("somebody leads");
+    let nodes = cluster_with_events().await;
+    let leader = nodes.iter().position(|(_, one, _)| is_led_by(one)).expect("somebody leads");
     let (wrong, other) = (&nodes[(leader + 1) % 3], &nodes[(leader + 2) % 3]);
     // No files can be received while this lock is held.
     let turn = wrong.1.local().lock_directory(SHARD).await;
