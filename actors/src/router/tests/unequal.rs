@@ -162,15 +162,15 @@ async fn wrong_replica_may_lead_once_too_few_others_are_left_to_contradict_it() 
     let turn = wrong.1.local().lock_directory(SHARD).await;
     forget_all(&wrong.1);
     until("it knows", || knows_it_is_wrong(&wrong.1)).await;
-    assert!(wrong.1.follow_up(SHARD).await.is_err(), "it answers nobody");
-    // From here on, the replica waits for the files.
-    until("the leader has written it", || {
-        nodes[leader]
-            .1
-            .replica(SHARD)
-            .is_some_and(|replica| replica.snapshots().manifest().is_some())
+    // From here on, the replica waits for the files. The leader may have changed meanwhile.
+    let has_snapshot = |cluster: &Cluster| {
+        cluster.replica(SHARD).is_some_and(|replica| replica.snapshots().manifest().is_some())
+    };
+    until("a snapshot is written for it", || {
+        has_snapshot(&nodes[leader].1) || has_snapshot(&other.1)
     })
     .await;
+    assert!(wrong.1.follow_up(SHARD).await.is_err(), "it answers nobody");
     other.0.shutdown().await;
     until("nobody can say who is wrong", || {
         wrong.1.unequal().get(&SHARD).is_some_and(|its| its.right.is_empty())
