@@ -9,6 +9,7 @@ mod disk_budget;
 mod events;
 mod low_priority;
 mod own_retention;
+mod retries;
 mod rewrite;
 mod small_raw;
 pub(crate) mod store;
@@ -18,7 +19,7 @@ mod tests;
 pub mod unreadable_files;
 mod windows;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -90,9 +91,7 @@ pub struct History {
     tiering: Mutex<Tiering>,
     /// Has a clone for each shard whose files are being written, since each needs room on the disk.
     writers: Arc<()>,
-    /// Files whose upload, merge or change of storage class failed for a reason of their own, by
-    /// name. They are passed over for a while, so that other files do not wait for them.
-    postponed: Mutex<BTreeMap<String, Postponed>>,
+    retries: Arc<retries::Retries>,
     /// When each kind of work on a shard is due next, UTC milliseconds. Indexed by the constants
     /// below.
     next_checks: Mutex<HashMap<ShardId, [i64; 6]>>,
@@ -105,12 +104,6 @@ pub struct History {
     backlog: Mutex<Option<String>>,
     /// Set while windows take far more than `lake.hot`.
     excess: Mutex<Option<String>>,
-}
-
-struct Postponed {
-    /// Time of the next attempt, UTC milliseconds.
-    until_ms: i64,
-    why: String,
 }
 
 const KEYS: usize = 0;
@@ -158,7 +151,7 @@ impl History {
             sweeps: Sweeps::default(),
             next_checks: Mutex::default(),
             busy_rounds: Mutex::default(),
-            postponed: Mutex::default(),
+            retries: Arc::default(),
             too_large: Mutex::default(),
             overdue,
             backlog: Mutex::default(),
@@ -194,7 +187,9 @@ impl History {
                         tick = Instant::now() + TICK;
                         self.note_backlog(router);
                         self.note_excess(router);
-                        inputs.push(Input::LedShards(led(router)));
+                        let led = led(router);
+                        self.retries.keep_only(&led);
+                        inputs.push(Input::LedShards(led));
                     }
                     Some(done) = running.next() => inputs.push(done),
                 }
@@ -272,14 +267,18 @@ impl History {
         if !has_room() {
             return false;
         }
-        // Both get a turn. Under heavy ingest there are always raw events to move, and memory would
-        // grow for as long as windows waited for them.
-        let has_moved_events = self.apply_own_retention(router, shard, now_ms).await
-            || self.offload_raw_events(router, shard, now_ms).await
-            || self.rewrite_overdue(router, shard).await;
-        let is_busy =
-            (has_room() && self.relieve_memory(router, shard, now_ms).await) || has_moved_events;
-        if is_busy && !self.is_turn_of_merges(shard) {
+        // Each gets a turn. Under heavy ingest there are always raw events to move, and after a
+        // deletion there may be thousands of files to rewrite.
+        let mut is_busy = self.apply_own_retention(router, shard, now_ms).await;
+        let has_moved_events = has_room() && self.offload_raw_events(router, shard, now_ms).await;
+        is_busy |= has_moved_events;
+        is_busy |= has_room() && self.relieve_memory(router, shard, now_ms).await;
+        is_busy |= has_room() && self.rewrite_erased(router, shard, now_ms).await;
+        let may_tidy = !is_busy || self.is_turn_of_merges(shard);
+        if may_tidy || !has_moved_events {
+            is_busy |= has_room() && self.rewrite_expired(router, shard, now_ms).await;
+        }
+        if !may_tidy {
             return true;
         }
         let may_merge = || self.may_merge() && has_room();
@@ -321,19 +320,6 @@ impl History {
         self.next_checks.lock().entry(shard).or_default()[what] = at_ms;
     }
 
-    /// Names of the files that are not to be read now.
-    fn postponed(&self, now_ms: i64) -> BTreeSet<String> {
-        let mut postponed = self.postponed.lock();
-        postponed.retain(|_, file| pause::lasts(file.until_ms, RECHECK_STORED_MS, now_ms));
-        postponed.keys().cloned().collect()
-    }
-
-    fn postpone(&self, kept: &KeptFile, why: String, now_ms: i64) {
-        let pause_ms = if kept.is_stored() { RECHECK_STORED_MS } else { RECHECK_MS };
-        let until_ms = now_ms.saturating_add(pause_ms);
-        self.postponed.lock().insert(kept.file.name.clone(), Postponed { until_ms, why });
-    }
-
     /// Problems with history that do not keep files from being uploaded.
     fn warnings(&self, place: &str) -> Vec<String> {
         let duplicate = self.users.have_duplicate().then(|| {
@@ -342,29 +328,21 @@ impl History {
                  another lake.url; until then nothing is deleted there"
             )
         });
-        let postponed = self.postponed.lock();
-        let postponed = postponed.values().next().map(|first| {
-            format!(
-                "{} history files cannot be uploaded, merged or moved to their storage class, and \
-                 are tried again later; the first of them: {}",
-                postponed.len(),
-                first.why
-            )
-        });
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
         let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
         let backlog = self.backlog.lock().clone().into_iter().chain(self.excess.lock().clone());
-        duplicate.into_iter().chain(postponed).chain(backlog).chain(of_disk).collect()
+        duplicate.into_iter().chain(self.retries.warnings()).chain(backlog).chain(of_disk).collect()
     }
 
     /// Merges small files, or the parts of an hour or day, into one. Returns whether there were
     /// any.
     async fn merge_small_files(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        let postponed = self.postponed(now_ms);
+        let retries = self.retries.clone();
         // Parts may turn out to be too large, and older versions cannot apply the entry for that.
         let with_parts = router.agreed().state().all_read(FORMAT_EARLY);
         let found = look(router, shard, move |state| {
-            let can_read = |name: &str| !postponed.contains(name);
+            let passed_over = retries.passed_over(state, now_ms);
+            let can_read = |name: &str| !passed_over.contains(name);
             let parts = || if with_parts { state.mergeable_parts(can_read) } else { None };
             let (number, files) = state.mergeable(can_read).or_else(parts)?;
             Some((state.applied_index(), number, files))
@@ -373,7 +351,7 @@ impl History {
         let Some((applied_index, number, kept)) = found.flatten() else { return false };
         let mut open = Vec::with_capacity(kept.len());
         for kept in &kept {
-            match self.read(router, kept).await {
+            match self.retries.timed(kept, now_ms, self.read(router, kept)).await {
                 Ok(file) => open.push(file),
                 Err(error) => {
                     tracing::warn!(
@@ -381,7 +359,7 @@ impl History {
                         %error,
                         "cannot read small history files to merge them; retrying later"
                     );
-                    self.postpone(kept, error.into(), now_ms);
+                    self.retries.postpone(kept, error.into(), now_ms);
                     self.recheck_at(shard, FILES, 0);
                     return false;
                 }

@@ -88,17 +88,10 @@ impl ShardState {
         });
     }
 
-    /// Returns the number for the next history entry, a history file that must be rewritten without
-    /// expired metrics, and the record of what has expired.
-    pub fn file_with_expired(
-        &self,
-        can_read: impl Fn(&str) -> bool,
-    ) -> Option<(u64, Arc<KeptFile>, Arc<OwnGone>)> {
-        Some((
-            self.windows.moves(),
-            self.windows.file_with_expired(can_read)?.clone(),
-            self.own_gone().clone(),
-        ))
+    /// A history file, among those that `can_read` accepts, that must be rewritten without expired
+    /// metrics.
+    pub fn file_with_expired(&self, can_read: impl Fn(&str) -> bool) -> Option<Arc<KeptFile>> {
+        self.windows.file_with_expired(can_read).cloned()
     }
 
     /// A history file, among those that `can_read` accepts, that should be rewritten without the

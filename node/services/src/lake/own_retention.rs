@@ -11,6 +11,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
 use tallymesh_replica::local::Unread;
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::{KeptFile, OwnGone};
 
 use super::{FILES, History, OWN_RETENTION, RECHECK_MS, REWRITE, apply, look};
@@ -24,6 +25,13 @@ struct Rewriting {
     gone: Arc<OwnGone>,
     /// The windows of all metrics before this time are left out, UTC milliseconds.
     from_ms: i64,
+}
+
+impl Rewriting {
+    fn of(state: &ShardState, kept: Arc<KeptFile>, from_ms: i64) -> Self {
+        let (applied_index, number) = (state.applied_index(), state.moves());
+        Self { applied_index, number, kept, gone: state.own_gone().clone(), from_ms }
+    }
 }
 
 impl History {
@@ -52,13 +60,10 @@ impl History {
         if let Some(entry) = entry.await.flatten() {
             return apply(router, shard, &entry, &[]).await;
         }
-        // A file with replaced windows is urgent: open-format tables cannot include it until it is
-        // rewritten.
-        let is_superseded =
-            look(router, shard, |state| state.history_files().iter().any(|kept| !kept.is_whole()))
-                .await;
-        let may_write =
-            (is_due || is_superseded == Some(true)) && !self.is_paused(shard, REWRITE, now_ms);
+        if self.rewrite_replaced(router, shard, now_ms).await {
+            return true;
+        }
+        let may_write = is_due && !self.is_paused(shard, REWRITE, now_ms);
         let did =
             if may_write { self.write_without(router, shard, now_ms).await } else { Ok(false) };
         // After a failure, the next file has its turn.
@@ -68,7 +73,20 @@ impl History {
         did == Ok(true)
     }
 
-    /// Rewrites one file to remove windows that were replaced or have expired. Returns whether
+    /// Rewrites one file without the windows that were replaced. Returns whether to go on at once.
+    async fn rewrite_replaced(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
+        let retries = self.retries.clone();
+        let found = look(router, shard, move |state| {
+            let kept = retries.next_urgent(shard, state, |kept| !kept.file.is_raw(), now_ms)?;
+            Some(Rewriting::of(state, kept, i64::MIN))
+        });
+        let Some(found) = found.await.flatten() else { return false };
+        let name = found.kept.file.name.clone();
+        let did = self.rewrite_windows(router, shard, found, now_ms).await;
+        did.unwrap_or_else(|why| self.retries.urgent_failed(shard, &name, &why, now_ms))
+    }
+
+    /// Rewrites one file without the windows of metrics that have expired. Returns whether
     /// there was such a file, or why it cannot be rewritten. It is then not retried immediately.
     async fn write_without(
         &self,
@@ -76,25 +94,22 @@ impl History {
         shard: ShardId,
         now_ms: i64,
     ) -> Result<bool, Unread> {
-        let postponed = self.postponed(now_ms);
+        let retries = self.retries.clone();
         let found = look(router, shard, move |state| {
-            let (number, kept, gone) = state.file_with_expired(|name| !postponed.contains(name))?;
-            let applied_index = state.applied_index();
-            Some(Rewriting { applied_index, number, kept, gone, from_ms: i64::MIN })
+            let passed_over = retries.passed_over(state, now_ms);
+            let kept = state.file_with_expired(|name| !passed_over.contains(name))?;
+            Some(Rewriting::of(state, kept, i64::MIN))
         });
         let Some(found) = found.await.flatten() else { return Ok(false) };
         let kept = found.kept.clone();
-        self.rewrite_windows(router, shard, found).await.inspect_err(|why| {
-            // The open tables wait for a file with replaced windows, so it is not put off for hours.
-            if kept.is_whole() {
-                self.postpone(
-                    &kept,
-                    format!("its expired windows cannot be removed: {why}"),
-                    now_ms,
-                );
-            }
+        self.rewrite_windows(router, shard, found, now_ms).await.inspect_err(|why| {
+            self.retries.postpone(
+                &kept,
+                format!("its expired windows cannot be removed: {why}"),
+                now_ms,
+            );
             let may_be_outage = kept.is_stored() && why.restore.is_none();
-            if !kept.is_whole() || may_be_outage {
+            if may_be_outage {
                 self.recheck_at(shard, REWRITE, now_ms.saturating_add(RECHECK_MS));
             }
         })
@@ -112,17 +127,21 @@ impl History {
         if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
             return false;
         }
-        let postponed = self.postponed(now_ms);
+        let retries = self.retries.clone();
         let found = look(router, shard, move |state| {
-            let (kept, from_ms) = state.file_to_trim(|name| !postponed.contains(name))?;
-            let (applied_index, number) = (state.applied_index(), state.moves());
-            Some(Rewriting { applied_index, number, kept, gone: state.own_gone().clone(), from_ms })
+            let passed_over = retries.passed_over(state, now_ms);
+            let (kept, from_ms) = state.file_to_trim(|name| !passed_over.contains(name))?;
+            Some(Rewriting::of(state, kept, from_ms))
         });
         let Some(found) = found.await.flatten() else { return false };
         let kept = found.kept.clone();
-        let did = self.rewrite_windows(router, shard, found).await;
+        let did = self.rewrite_windows(router, shard, found, now_ms).await;
         if let Err(why) = &did {
-            self.postpone(&kept, format!("its expired windows cannot be removed: {why}"), now_ms);
+            self.retries.postpone(
+                &kept,
+                format!("its expired windows cannot be removed: {why}"),
+                now_ms,
+            );
         }
         if did != Ok(false) {
             self.recheck_at(shard, FILES, 0);
@@ -136,8 +155,9 @@ impl History {
         router: &ShardRouter,
         shard: ShardId,
         Rewriting { applied_index, number, kept, gone, from_ms }: Rewriting,
+        now_ms: i64,
     ) -> Result<bool, Unread> {
-        let open = match self.read(router, &kept).await {
+        let open = match self.retries.timed(&kept, now_ms, self.read(router, &kept)).await {
             Ok(open) => open,
             Err(error) => {
                 tracing::warn!(
@@ -163,10 +183,9 @@ impl History {
                     "cannot rewrite a history file without replaced or expired windows; retrying \
                      later"
                 );
-                return Err(error.to_string().into());
+                return Err(format!("{name}: {error}").into());
             }
-            // The task panicked, and the panic has been logged.
-            Err(_) => return Ok(false),
+            Err(panic) => return Err(format!("{name}: {panic}").into()),
         };
         let entry = HistoryEntry { number, what: Move::Rewrite { name, file } };
         Ok(apply(router, shard, &entry, contents.as_slice()).await)

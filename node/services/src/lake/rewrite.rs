@@ -20,8 +20,10 @@ use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::log_format::FORMAT_OWN_RETENTION;
+use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::disk::{Disk, replace_file};
 use tallymesh_storage::raw::{ExpiredEarlier, RawEvent};
 use tallymesh_storage::shard::ShardState;
@@ -32,13 +34,9 @@ use super::{History, RECHECK_STORED_MS, apply, columns, look};
 /// Expired events may stay in a file, and so in the open tables, for this long. A file is rewritten
 /// at most once in this time. With less than an hour, the unit in names, it would be due for ever.
 const LATE_MS: i64 = HOUR_MS;
-/// Maximum number of failed files to remember. Beyond that, all are tried again.
-const SEEN_MAX: usize = 65_536;
 const MARK: &str = "-due";
 const END: &str = ".parquet";
 
-/// Interval between attempts to rewrite a file with deleted events.
-const AGAIN_MS: i64 = HOUR_MS;
 /// Due times are saved when no file is left to examine, or after this many.
 const UNSAVED_MAX: usize = 256;
 
@@ -47,9 +45,6 @@ pub struct RewriteSchedule {
     /// The disk and the directory in which due times are saved.
     place: Option<(Arc<dyn Disk>, PathBuf)>,
     due: Mutex<HashMap<ShardId, DueTimes>>,
-    /// For each file name, when to retry removing deleted events from the file, in UTC
-    /// milliseconds.
-    failed: Mutex<HashMap<String, i64>>,
 }
 
 /// When a shard's files are due whose name does not say so, or that could not be rewritten.
@@ -134,7 +129,7 @@ impl RewriteSchedule {
             Some((shard, serde_json::from_slice(&json).ok()?))
         };
         let due = Mutex::new((0..shards).map(ShardId).filter_map(saved).collect());
-        Self { place: Some((disk, data_dir.into())), due, failed: Mutex::default() }
+        Self { place: Some((disk, data_dir.into())), due }
     }
 
     /// Saves the due times of a shard, if at least `unsaved_min` of them are new.
@@ -199,28 +194,71 @@ impl RewriteSchedule {
         self.due.lock().entry(shard).or_default().retry_ms.insert(name.to_owned(), retry_ms);
     }
 
-    /// Returns the earliest time for the next attempt to remove deleted events from a file.
-    fn again_ms(&self, name: &str) -> i64 {
-        self.failed.lock().get(name).copied().unwrap_or(i64::MIN)
-    }
-
     /// Schedules another attempt after a failure. Failures come one at a time, so archived files
     /// that were due again within the hour would keep the files after them from ever having a turn.
-    fn postpone(&self, shard: ShardId, name: &str, is_whole: bool, log_time_ms: i64) {
-        if is_whole {
-            return self.set_retry(shard, name, log_time_ms - LATE_MS + RECHECK_STORED_MS);
-        }
-        let mut failed = self.failed.lock();
-        if failed.len() > SEEN_MAX {
-            failed.clear();
-        }
-        failed.insert(name.to_owned(), log_time_ms - LATE_MS + AGAIN_MS);
+    fn postpone(&self, shard: ShardId, name: &str, log_time_ms: i64) {
+        self.set_retry(shard, name, log_time_ms - LATE_MS + RECHECK_STORED_MS);
+    }
+}
+
+/// The state of a shard that decides what a rewrite leaves out.
+struct Rewriting {
+    /// Number of the history entry.
+    number: u64,
+    applied_index: u64,
+    log_time_ms: i64,
+    taken: Arc<Numbers>,
+    earlier: Arc<ExpiredEarlier>,
+    own: Option<Arc<OwnRetention>>,
+}
+
+impl Rewriting {
+    /// `None` until the shard knows this retention, or it could not tell what is missing.
+    fn of(state: &ShardState, own: Option<Arc<OwnRetention>>) -> Option<Self> {
+        own.as_ref().is_none_or(|own| state.keeping_raw(own).is_none()).then(|| Self {
+            number: state.moves(),
+            applied_index: state.applied_index(),
+            log_time_ms: state.log_time_ms(),
+            taken: state.taken().clone(),
+            earlier: state.expired_earlier().clone(),
+            own,
+        })
     }
 }
 
 impl History {
-    /// Examines or rewrites one overdue file. Returns whether there was such a file.
-    pub(super) async fn rewrite_overdue(&self, router: &ShardRouter, shard: ShardId) -> bool {
+    /// Rewrites one file with deleted events. Returns whether to go on at once.
+    pub(super) async fn rewrite_erased(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> bool {
+        // Nodes running older versions cannot apply this log entry, and would stop at it.
+        if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
+            return false;
+        }
+        let (own, retries) = (shorter(router), self.retries.clone());
+        let found = look(router, shard, move |state| {
+            let kept = retries.next_urgent(shard, state, |kept| kept.file.is_raw(), now_ms)?;
+            Some((kept, Rewriting::of(state, own)?))
+        });
+        let Some((kept, rewriting)) = found.await.flatten() else { return false };
+        let name = kept.file.name.clone();
+        let did = match self.open_to_rewrite(router, shard, &kept, now_ms).await {
+            Ok(open) => rewrite(router, shard, kept, open, rewriting).await,
+            Err(why) => Err(why),
+        };
+        did.unwrap_or_else(|why| self.retries.urgent_failed(shard, &name, &why, now_ms))
+    }
+
+    /// Examines or rewrites one file that may have expired events. Returns whether it did.
+    pub(super) async fn rewrite_expired(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> bool {
         // Nodes running older versions cannot apply these rewrite log entries, and would stop at
         // them.
         if !router.agreed().state().all_read(FORMAT_OWN_RETENTION) {
@@ -228,7 +266,7 @@ impl History {
         }
         let own = shorter(router);
         let times = own.as_deref().map(number_in_names);
-        let (exceptions, told) = (own.clone(), own.clone());
+        let exceptions = own.clone();
         let ahead_ms = router.agreed().intake().future_tolerance_ms;
         let may_have = move |earlier: &ExpiredEarlier, kept: &KeptFile| {
             earlier.reaches(&kept.file.tenant, kept.file.from_ms.saturating_sub_unsigned(ahead_ms))
@@ -245,66 +283,42 @@ impl History {
             };
             let files = state.kept_files().filter(|&kept| {
                 kept.file.is_raw()
-                    && (!kept.is_whole()
-                        || is_shorter(kept.file.tenant.as_str())
+                    && kept.is_whole()
+                    && (is_shorter(kept.file.tenant.as_str())
                         || may_have(state.expired_earlier(), kept))
             });
             files.cloned().collect::<Vec<Arc<KeptFile>>>()
         };
-        let of_now = move |state: &ShardState| {
-            // The shard has to know the retention first, or it could not tell what is missing.
-            told.is_none_or(|own| state.keeping_raw(&own).is_none()).then(|| {
-                (
-                    state.moves(),
-                    state.applied_index(),
-                    state.log_time_ms(),
-                    state.taken().clone(),
-                    state.expired_earlier().clone(),
-                    files(state),
-                )
-            })
-        };
-        let Some((number, applied_index, log_time_ms, taken, earlier, files)) =
-            look(router, shard, of_now).await.flatten()
-        else {
-            return false;
-        };
+        let found =
+            look(router, shard, move |state| Some((Rewriting::of(state, own)?, files(state))));
+        let Some((rewriting, files)) = found.await.flatten() else { return false };
+        let (earlier, log_time_ms) = (rewriting.earlier.clone(), rewriting.log_time_ms);
         let names = files.iter().map(|kept| kept.file.name.as_str());
         // No file has this number in its name, which says nothing of earlier settings.
         let with_earlier = number_of(&(times, &*earlier));
         self.overdue.keep_only(shard, with_earlier, names);
         let times_of = |kept: &KeptFile| may_have(&earlier, kept).then_some(with_earlier).or(times);
-        let due_ms = |kept: &KeptFile| match times_of(kept) {
-            Some(times) if kept.is_whole() => self.overdue.due_ms(shard, &kept.file.name, times),
-            _ => Some(self.overdue.again_ms(&kept.file.name)),
-        };
-        let mut due: Vec<(Option<i64>, Arc<KeptFile>)> =
-            files.into_iter().map(|kept| (due_ms(&kept), kept)).collect();
-        // Files with deleted events come first, and are due at once.
-        due.sort_by_key(|(_, kept)| kept.is_whole());
+        let due_ms = |kept: &KeptFile| self.overdue.due_ms(shard, &kept.file.name, times_of(kept)?);
         // Compare with the shard's own time, as is done for its events. With a clock that is ahead,
         // a file would be due again as soon as it is written.
         let is_due = move |due_ms: i64| due_ms.saturating_add(LATE_MS) <= log_time_ms;
-        let Some((due_ms, kept)) = due.into_iter().find(|(due_ms, _)| due_ms.is_none_or(is_due))
-        else {
+        let due = files
+            .into_iter()
+            .filter(|kept| !self.retries.waits_for_store(kept, now_ms))
+            .map(|kept| (due_ms(&kept), kept))
+            .find(|(due_ms, _)| due_ms.is_none_or(is_due));
+        let Some((due_ms, kept)) = due else {
             self.overdue.save(shard, 1).await;
             return false;
         };
-        let (name, is_whole) = (kept.file.name.clone(), kept.is_whole());
-        let open = match self.read_events(router, &kept).await {
-            Ok(open) => open,
-            Err(error) => {
-                tracing::warn!(
-                    %shard,
-                    %error,
-                    "cannot read a file to remove expired or deleted raw events; retrying later"
-                );
-                self.overdue.postpone(shard, &name, is_whole, log_time_ms);
-                return false;
-            }
+        let name = kept.file.name.clone();
+        let Ok(open) = self.open_to_rewrite(router, shard, &kept, now_ms).await else {
+            self.overdue.postpone(shard, &name, log_time_ms);
+            return false;
         };
         if due_ms.is_none() {
-            let examined = move || examine(&open, &kept.file.tenant, own.as_deref(), &earlier);
+            let examined =
+                move || examine(&open, &kept.file.tenant, rewriting.own.as_deref(), &earlier);
             let found = tokio::task::spawn_blocking(examined).await.ok().and_then(Result::ok);
             match found {
                 Some(due_ms) => self.overdue.set_due(shard, &name, due_ms),
@@ -314,49 +328,72 @@ impl History {
             self.overdue.save(shard, UNSAVED_MAX).await;
             return true;
         }
-        let mut typing = columns::typing(router, None);
-        let written = tokio::task::spawn_blocking(move || {
-            let tenant = &kept.file.tenant;
-            let is_past = |raw: &RawEvent<'_>, own: &OwnRetention| {
-                raw.received_ms
-                    < log_time_ms.saturating_sub_unsigned(own.of(tenant, &raw.event.name).raw)
-            };
-            let is_gone = |raw: &RawEvent<'_>| {
-                taken.has(raw.number)
-                    || own.as_ref().is_some_and(|own| is_past(raw, own))
-                    || earlier.is_gone(tenant, &raw.event.name, raw.received_ms)
-            };
-            let written =
-                write_without(&open, &kept.file, shard, applied_index, &mut typing, &is_gone);
-            let mut written = written.map_err(|error| error.to_string())?;
-            if let Some(own) = &own {
-                written.iter_mut().for_each(|written| mark(written, own));
-            }
-            Ok::<_, String>(written)
-        });
-        let (contents, file) = match written.await {
-            Ok(Ok(written)) => written.map(|Written { bytes, file }| (bytes, file)).unzip(),
-            Ok(Err(error)) => {
-                tracing::error!(
-                    %shard,
-                    error,
-                    name,
-                    "cannot rewrite a file without expired or deleted raw events; retrying later"
-                );
-                self.overdue.postpone(shard, &name, is_whole, log_time_ms);
-                return false;
-            }
-            // The task panicked, and the panic has been logged.
-            Err(_) => return false,
-        };
-        apply(
-            router,
-            shard,
-            &HistoryEntry { number, what: Move::Rewrite { name, file } },
-            contents.as_slice(),
-        )
-        .await
+        let did = rewrite(router, shard, kept, open, rewriting).await;
+        did.inspect_err(|_| self.overdue.postpone(shard, &name, log_time_ms)) == Ok(true)
     }
+
+    async fn open_to_rewrite(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        kept: &KeptFile,
+        now_ms: i64,
+    ) -> Result<Arc<ParquetEvents>, Unread> {
+        self.retries.timed(kept, now_ms, self.read_events(router, kept)).await.inspect_err(
+            |error| {
+                tracing::warn!(
+                    %shard,
+                    %error,
+                    "cannot read a file to remove expired or deleted raw events; retrying later"
+                );
+            },
+        )
+    }
+}
+
+/// Returns whether the file was replaced, or why it cannot be rewritten, which is logged.
+async fn rewrite(
+    router: &ShardRouter,
+    shard: ShardId,
+    kept: Arc<KeptFile>,
+    open: Arc<ParquetEvents>,
+    Rewriting { number, applied_index, log_time_ms, taken, earlier, own }: Rewriting,
+) -> Result<bool, Unread> {
+    let name = kept.file.name.clone();
+    let mut typing = columns::typing(router, None);
+    let written = tokio::task::spawn_blocking(move || {
+        let tenant = &kept.file.tenant;
+        let is_past = |raw: &RawEvent<'_>, own: &OwnRetention| {
+            raw.received_ms
+                < log_time_ms.saturating_sub_unsigned(own.of(tenant, &raw.event.name).raw)
+        };
+        let is_gone = |raw: &RawEvent<'_>| {
+            taken.has(raw.number)
+                || own.as_ref().is_some_and(|own| is_past(raw, own))
+                || earlier.is_gone(tenant, &raw.event.name, raw.received_ms)
+        };
+        let written = write_without(&open, &kept.file, shard, applied_index, &mut typing, &is_gone);
+        let mut written = written.map_err(|error| error.to_string())?;
+        if let Some(own) = &own {
+            written.iter_mut().for_each(|written| mark(written, own));
+        }
+        Ok::<_, String>(written)
+    });
+    let (contents, file) = match written.await {
+        Ok(Ok(written)) => written.map(|Written { bytes, file }| (bytes, file)).unzip(),
+        Ok(Err(error)) => {
+            tracing::error!(
+                %shard,
+                error,
+                name,
+                "cannot rewrite a file without expired or deleted raw events; retrying later"
+            );
+            return Err(format!("{name}: {error}").into());
+        }
+        Err(panic) => return Err(format!("{name}: {panic}").into()),
+    };
+    let entry = HistoryEntry { number, what: Move::Rewrite { name, file } };
+    Ok(apply(router, shard, &entry, contents.as_slice()).await)
 }
 
 #[cfg(test)]
@@ -386,7 +423,7 @@ mod tests {
         assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(31 * HOUR_MS));
         seen.set_due(ShardId(0), name, 7 * DAY_MS);
         assert_eq!(seen.due_ms(ShardId(0), name, 42), Some(7 * DAY_MS));
-        seen.postpone(ShardId(0), name, true, 8 * DAY_MS);
+        seen.postpone(ShardId(0), name, 8 * DAY_MS);
         let again_ms = seen.due_ms(ShardId(0), name, 42).map(|due_ms| due_ms + LATE_MS);
         assert_eq!(again_ms, Some(8 * DAY_MS + RECHECK_STORED_MS));
     }
@@ -394,7 +431,7 @@ mod tests {
     #[test]
     fn a_file_is_examined_once_however_many_there_are() {
         let (seen, shard) = (RewriteSchedule::default(), ShardId(0));
-        let names: Vec<String> = (0..2 * SEEN_MAX).map(|n| n.to_string()).collect();
+        let names: Vec<String> = (0..150_000).map(|n| n.to_string()).collect();
         let known = |times: u32, kept: usize| {
             seen.keep_only(shard, times, names[..kept].iter().map(String::as_str));
             names.iter().filter(|name| seen.due_ms(shard, name, times).is_some()).count()

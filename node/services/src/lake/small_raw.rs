@@ -30,9 +30,10 @@ impl History {
         {
             return false;
         }
-        let mut passed_over = self.postponed(now_ms);
-        passed_over.extend(self.too_large.lock().iter().cloned());
+        let (retries, too_large) = (self.retries.clone(), self.too_large.lock().clone());
         let found = look(router, shard, move |state| {
+            let mut passed_over = retries.passed_over(state, now_ms);
+            passed_over.extend(too_large);
             let found = state.mergeable_raw(now_ms, |name| !passed_over.contains(name))?;
             Some((state.applied_index(), found))
         });
@@ -95,7 +96,7 @@ impl History {
     ) -> Option<Vec<Arc<ParquetEvents>>> {
         let mut open = Vec::with_capacity(files.len());
         for kept in files {
-            match self.read_events(router, kept).await {
+            match self.retries.timed(kept, now_ms, self.read_events(router, kept)).await {
                 Ok(file) => open.push(file),
                 Err(error) => {
                     tracing::warn!(
@@ -103,7 +104,7 @@ impl History {
                         %error,
                         "cannot read small files of raw events to merge them; retrying later"
                     );
-                    self.postpone(kept, error.into(), now_ms);
+                    self.retries.postpone(kept, error.into(), now_ms);
                     self.recheck_at(shard, RAW_FILES, 0);
                     return None;
                 }

@@ -39,7 +39,7 @@ use crate::node::machine::{Machine, node_options};
 
 /// Time limit for every wait. Generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// 2026-01-01T00:00:00Z, the time of all events.
+/// 2026-01-01T00:00:00Z, the day of all events.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;
 
 pub(super) struct Node {
@@ -113,6 +113,10 @@ impl Node {
 
     /// Sends an event for each number. Each has a name of its own, so they spread over the shards.
     pub async fn send(&self, numbers: Range<u32>) {
+        self.send_at(numbers, NEW_YEAR_MS).await;
+    }
+
+    async fn send_at(&self, numbers: Range<u32>, time_ms: i64) {
         let (tenant, router) = (Tenant::default(), &self.router);
         let (definitions, keys) =
             (router.definitions_of(&tenant), router.agreed().identities(&tenant));
@@ -127,7 +131,7 @@ impl Node {
             .keeping_raw(true)
             .following_people(true);
         for number in numbers {
-            let (name, timestamp_ms) = (format!("e{number}").into(), Some(NEW_YEAR_MS));
+            let (name, timestamp_ms) = (format!("e{number}").into(), Some(time_ms));
             let event = Event { name, timestamp_ms, raw: "{}", ..Event::default() };
             assert!(encoder.push(number, &event).is_ok());
         }
@@ -136,6 +140,13 @@ impl Node {
         for outcome in router.append(parts, PATIENCE).await {
             outcome.expect("appended");
         }
+    }
+
+    /// Sends an event that can move to a file, which it does once a snapshot has it. A higher
+    /// number makes it later.
+    pub async fn send_saved(&self, number: u32) {
+        self.send_at(number..number + 1, NEW_YEAR_MS + i64::from(number)).await;
+        self.router.capture_shard(ShardId(0), PATIENCE).await.expect("saves");
     }
 
     pub async fn look<T: Send + 'static>(

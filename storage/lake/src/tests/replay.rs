@@ -190,8 +190,11 @@ fn recomputed_windows_replace_those_in_files_at_one_log_entry() {
 
             // The files are rewritten without the old windows, one after the other.
             let mut written = 0;
-            while let Some((number, kept, gone)) = replicas.all[0].state.file_with_expired(|_| true)
+            while let state = &replicas.all[0].state
+                && let Some(kept) =
+                    state.history_files().iter().find(|kept| !kept.is_whole()).cloned()
             {
+                let (number, gone) = (state.moves(), state.own_gone().clone());
                 let anew =
                     rewrite(&opened(&kept), &kept, SHARD, 1, &gone, i64::MIN).expect("writes");
                 let (contents, file): (Option<Vec<u8>>, Option<HistoryFile>) =

@@ -184,22 +184,16 @@ impl WindowStore {
         })
     }
 
-    /// The first history file that has to be rewritten. Files with superseded windows come before
-    /// those with expired ones, of which only the readable are considered.
+    /// The first history file with expired metrics, among those that `can_read` accepts.
     pub fn file_with_expired(
         &self,
         can_read: impl Fn(&str) -> bool,
     ) -> Option<&Arc<super::KeptFile>> {
         let gone = &self.history.own_gone;
-        let expired = || {
-            if gone.is_empty() {
-                None
-            } else {
-                let mut files = self.history.files.iter();
-                files.find(|kept| gone.is_due(&kept.file) && can_read(&kept.file.name))
-            }
-        };
-        self.history.files.iter().find(|kept| !kept.is_whole()).or_else(expired)
+        if gone.is_empty() {
+            return None;
+        }
+        self.history.files.iter().find(|kept| gone.is_due(&kept.file) && can_read(&kept.file.name))
     }
 }
 

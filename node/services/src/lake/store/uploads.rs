@@ -27,7 +27,7 @@ impl History {
             ));
         }
         let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
-        let postponed = self.postponed(now_ms);
+        let postponed = self.retries.postponed(now_ms);
         // Events that were erased must not reach the store, where they would stay for a day, or for
         // years if it locks objects. Only a disk without room to rewrite their file comes first.
         let can_rewrite = router.local().has_room_for(MOVE_BYTES_MAX);
@@ -61,7 +61,7 @@ impl History {
                     "cannot read a history file to upload it or change its storage class; retrying \
                      later"
                 );
-                self.postpone(&kept, error.to_string(), now_ms);
+                self.retries.postpone(&kept, error.to_string(), now_ms);
                 return Ok(false);
             }
         };
@@ -75,7 +75,7 @@ impl History {
                      retrying later"
                 );
                 let why = format!("it cannot be moved to {class} (lake.storage_class): {error}");
-                self.postpone(&kept, why, now_ms);
+                self.retries.postpone(&kept, why, now_ms);
                 return Ok(false);
             }
             (put, _) => put?,
