@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -105,6 +105,9 @@ pub struct TableSnapshot {
     pub shards: u32,
     /// The lowest watermark of all shards. `None` if nothing was ever written.
     pub watermark_ms: Option<i64>,
+    /// Positions in `files`, sorted by the last part of the name. A query reads each file several
+    /// times, and there may be a million.
+    by_name: OnceLock<Vec<usize>>,
     /// The snapshots of single shards, kept so that other queries can share them.
     _parts: Vec<Arc<TableSnapshot>>,
 }
@@ -115,7 +118,25 @@ impl TableSnapshot {
         deleted: DeletedByFile,
         watermark_ms: Option<i64>,
     ) -> Self {
-        Self { files, deleted, shards: 1, watermark_ms, _parts: Vec::new() }
+        Self { files, deleted, shards: 1, watermark_ms, ..Self::default() }
+    }
+
+    /// Finds a file by its name, of which the first folders may be left out.
+    pub fn source_of(&self, name: &str) -> Option<&FileSource> {
+        fn last_part(name: &str) -> &str {
+            name.rsplit_once('/').map_or(name, |(_, last)| last)
+        }
+        let key = |at: &usize| last_part(&self.files[*at].0.name);
+        let by_name = self.by_name.get_or_init(|| {
+            let mut positions = Vec::from_iter(0..self.files.len());
+            positions.sort_by_cached_key(key);
+            positions
+        });
+        let first = by_name.partition_point(|at| key(at) < last_part(name));
+        let alike = by_name[first..].iter().take_while(|at| key(at) == last_part(name));
+        let (_, source) =
+            alike.map(|at| &self.files[*at]).find(|(file, _)| file.name.ends_with(name))?;
+        Some(source)
     }
 }
 
@@ -463,5 +484,25 @@ impl Current {
         }
         checked.insert(kept.file.name.clone());
         Ok(content)
+    }
+}
+
+#[cfg(all(test, feature = "lake"))]
+mod tests {
+    use super::*;
+    use crate::lake::tests::file;
+
+    #[test]
+    fn a_file_is_found_by_the_end_of_its_path() {
+        let names = ["t/jan/2-1", "t/jan/11-1", "t/jan/1-1", "t/feb/1-1"];
+        let source = |loan| FileSource::Remote { member: 0, loan, name: String::new() };
+        let files = names.into_iter().map(file).zip((0..).map(source)).collect();
+        let table = TableSnapshot::of_shard(files, DeletedByFile::default(), None);
+        let position = |name| match table.source_of(name)? {
+            FileSource::Remote { loan, .. } => Some(*loan),
+            FileSource::Copy(_) | FileSource::History(_) => None,
+        };
+        let asked = ["t/jan/2-1", "1-1", "feb/1-1", "feb/2-1", "9", ""];
+        assert_eq!(asked.map(position), [Some(0), Some(2), Some(3), None, None, None]);
     }
 }

@@ -222,8 +222,9 @@ impl Current {
             }
             PartRequest::Read { loan, name, from, to } => {
                 let found = self.loan(loan)?;
-                let file = found.files.iter().find(|(file, _)| file.name == name);
-                let (_, source) = file.ok_or_else(|| format!("{name} is not part of the loan"))?;
+                let source = found
+                    .source_of(&name)
+                    .ok_or_else(|| format!("{name} is not part of the loan"))?;
                 self.read(source, from..to).await
             }
         }

@@ -117,11 +117,7 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
             };
             let (table, within) = asked.name.split_once('/').ok_or_else(missing)?;
             let found = lease.found.lock().await.get(table).cloned().ok_or_else(missing)?;
-            let (_, source) = found
-                .files
-                .iter()
-                .find(|(file, _)| file.name.ends_with(within))
-                .ok_or_else(missing)?;
+            let source = found.source_of(within).ok_or_else(missing)?;
             let read = sql.current.read(source, asked.from..asked.to).await;
             read.map_err(|why| {
                 Problem::new(
