@@ -72,6 +72,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full within a day if it goes on like this. tallymesh lake status"
+      - alert: TallymeshHistoryStoreFails
+        expr: tallymesh_history_up == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot upload history, which piles up on its disk. tallymesh health"
+      - alert: TallymeshDeletedRowsRemain
+        expr: max by (shard) (tallymesh_shard_files_to_rewrite) > 0
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} files of shard {{ $labels.shard }} still hold deleted or replaced rows. tallymesh health"
       - alert: TallymeshEventsTurnedAway
         expr: |
           sum(rate(tallymesh_http_requests_total{route="/v1/events", status=~"429|503|507"}[5m]))

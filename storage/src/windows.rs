@@ -144,6 +144,9 @@ pub struct WindowStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryStats {
     pub files: u64,
+    /// How many of the files still hold deleted or replaced rows.
+    #[serde(default)]
+    pub files_to_rewrite: u64,
     pub bytes: u64,
     pub windows: u64,
     #[serde(default)]

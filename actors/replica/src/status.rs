@@ -135,6 +135,14 @@ pub struct ShardHistory {
     pub raw_evicted: u64,
 }
 
+impl ShardHistory {
+    /// Number of files that still hold deleted or replaced rows.
+    pub fn files_to_rewrite(&self) -> u64 {
+        let all = [self.here, self.stored, self.raw_here, self.raw_stored];
+        all.iter().map(|stats| stats.files_to_rewrite).sum()
+    }
+}
+
 impl From<&ShardStats> for ShardHistory {
     fn from(stats: &ShardStats) -> Self {
         let WindowStats { here, stored, evicted, expired, oldest_ms, .. } = stats.windows;

@@ -47,7 +47,14 @@ export const clusterSchema = z.object({
       events: z.number().nullable(),
       watermark: z.string().nullable(),
       /** Where its windows and raw events are. */
-      tiers: z.object({ hot: tierSchema, warm: tierSchema, cold: tierSchema }).nullable(),
+      tiers: z
+        .object({
+          hot: tierSchema,
+          warm: tierSchema,
+          cold: tierSchema,
+          files_to_rewrite: z.number().optional(),
+        })
+        .nullable(),
       last_failover: z
         .object({ at: z.string(), from: z.string(), to: z.string(), gap_ms: z.number() })
         .nullable(),

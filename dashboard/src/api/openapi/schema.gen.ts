@@ -3263,6 +3263,12 @@ export interface components {
         ClusterTiers: {
             /** @description In Parquet files in the store at `lake.url`. */
             cold: components["schemas"]["ClusterTier"];
+            /**
+             * Format: int64
+             * @description Number of warm and cold files that still hold deleted or replaced rows. Queries skip these
+             *     rows until the files have been rewritten.
+             */
+            files_to_rewrite?: number;
             /** @description In memory, or in memory-mapped files. */
             hot: components["schemas"]["ClusterTier"];
             /**

@@ -64,6 +64,9 @@ pub async fn run(args: LakeArgs) -> Result<(), CliError> {
             size(bytes)
         );
     }
+    if let Some(files) = status["files_to_rewrite"].as_u64().filter(|files| *files > 0) {
+        eprintln!("files that still hold deleted or replaced rows, and will be rewritten: {files}");
+    }
     if let Some(store) = status["store"].as_object() {
         let text = |name: &str| store.get(name).and_then(Value::as_str);
         eprintln!(
@@ -209,11 +212,13 @@ fn summary(cluster: &Value) -> Value {
         [&tiers[1], &events[1]].iter().filter_map(|tier| tier["bytes"].as_u64()).sum()
     };
     let unknown = shards.iter().filter(|shard| shard["tiers"].is_null()).count();
-    let staying: u64 =
-        shards.iter().filter_map(|shard| shard["tiers"]["staying_bytes"].as_u64()).sum();
+    let of_shards = |field: &str| -> u64 {
+        shards.iter().filter_map(|shard| shard["tiers"][field].as_u64()).sum()
+    };
     json!({
         "tiers": tiers,
-        "staying_bytes": staying,
+        "staying_bytes": of_shards("staying_bytes"),
+        "files_to_rewrite": of_shards("files_to_rewrite"),
         "raw": events,
         "backlog_bytes": backlog,
         "unknown_shards": unknown,
@@ -256,6 +261,7 @@ mod tests {
                 "tiers": {
                     "hot": tier(100, from.clone()),
                     "staying_bytes": 30,
+                    "files_to_rewrite": 2,
                     "warm": tier(20, from),
                     "cold": tier(0, Value::Null)
                 }
@@ -268,6 +274,7 @@ mod tests {
         let status = summary(&cluster);
         assert_eq!((&status["backlog_bytes"], &status["unknown_shards"]), (&json!(120), &json!(1)));
         assert_eq!(status["staying_bytes"], 60);
+        assert_eq!(status["files_to_rewrite"], 4);
         let csv = as_table(&status).to_csv();
         let rows: Vec<&str> = csv.lines().skip(1).take(3).collect();
         assert_eq!(

@@ -151,11 +151,10 @@ async fn a_shard_without_a_majority_degrades_health_and_leaves_nodes_ready() {
     let names = rules
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .filter(|word| word.starts_with("tallymesh_"));
-    // Certificate metrics exist only with TLS.
+    // Certificate metrics exist only with TLS, and `history_up` only with a store.
     let unknown: Vec<&str> = names
-        .filter(|name| {
-            !name.contains("certificate") && !metrics.contains(&format!("# TYPE {name} "))
-        })
+        .filter(|name| !name.contains("certificate") && *name != "tallymesh_history_up")
+        .filter(|name| !metrics.contains(&format!("# TYPE {name} ")))
         .collect();
     assert_eq!(unknown, [""; 0], "alerts go by metrics that there are");
     stop(&mut nodes).await;

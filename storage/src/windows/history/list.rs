@@ -90,6 +90,7 @@ fn stats_of(files: &[Arc<KeptFile>]) -> (HistoryStats, HistoryStats) {
     for kept in files {
         let stats = if kept.is_stored() { &mut stored } else { &mut here };
         stats.files += 1;
+        stats.files_to_rewrite += u64::from(!kept.is_whole());
         stats.bytes += kept.file.bytes;
         stats.windows += kept.file.windows;
         stats.events += kept.file.events;

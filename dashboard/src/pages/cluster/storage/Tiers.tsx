@@ -1,6 +1,6 @@
 import type { Cluster } from "../../../api/cluster/cluster";
-import { moment, number, UNKNOWN } from "../../../lib/format";
-import { backlog, size, type TierName, tierSums } from "./tierSums";
+import { count, moment, number, UNKNOWN } from "../../../lib/format";
+import { backlog, filesToRewrite, size, type TierName, tierSums } from "./tierSums";
 
 const PLACES: Record<TierName, string> = {
   hot: "Memory and mapped files",
@@ -16,6 +16,7 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
     (tier) => tier.rows > 0 || (tier.name === "hot" && tier.of === "windows"),
   );
   const waiting = backlog(state);
+  const toRewrite = filesToRewrite(state.shards);
   return (
     <>
       <table className="tabular w-full text-xs" aria-label="Windows and events by tier">
@@ -46,6 +47,11 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
           {store.failure
             ? `${store.place} takes nothing at the moment, and files wait beside the shards: ${store.failure}`
             : `Files go to ${store.place}${store.last_stored ? `, the last one ${moment(Date.parse(store.last_stored), tz)}` : ""}${waiting > 0 ? `; ${size(waiting)} wait for it` : ""}`}
+        </p>
+      ) : null}
+      {toRewrite > 0 ? (
+        <p className="mt-2 text-xs text-warn">
+          {`${count(toRewrite, "file still holds", "files still hold")} deleted or replaced rows, and will be rewritten. Queries already skip these rows.`}
         </p>
       ) : null}
       <p className="mt-2 text-xs text-muted" data-testid="backup">

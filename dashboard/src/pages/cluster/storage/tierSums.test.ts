@@ -1,6 +1,6 @@
 import { expect, it } from "vitest";
 import type { Shard } from "../../../api/cluster/cluster";
-import { backlog, size, tierSums } from "./tierSums";
+import { backlog, filesToRewrite, size, tierSums } from "./tierSums";
 
 it("adds up what shards have in each tier, and leaves out those that nobody has heard of", () => {
   const tier = (bytes: number, from: string | null) => ({
@@ -15,6 +15,7 @@ it("adds up what shards have in each tier, and leaves out those that nobody has 
       hot: tier(100, "2026-01-03T00:00:00Z"),
       warm: tier(20, "2025-01-03T00:00:00Z"),
       cold: tier(0, null),
+      files_to_rewrite: 3,
     }),
     shard({ hot: tier(50, "2026-01-02T00:00:00Z"), warm: tier(0, null), cold: tier(0, null) }),
     shard(null),
@@ -29,6 +30,7 @@ it("adds up what shards have in each tier, and leaves out those that nobody has 
   ]);
   const store = { place: "s3://bucket", last_stored: null, failure: null };
   expect([store, null].map((history_store) => backlog({ shards, history_store }))).toEqual([60, 0]);
+  expect(filesToRewrite(shards)).toBe(3);
 });
 
 it("shows sizes by powers of 1024", () => {

@@ -47,6 +47,11 @@ export function backlog(state: Pick<Cluster, "shards" | "history_store">): numbe
   );
 }
 
+/** Returns the number of files that still hold deleted or replaced rows. */
+export function filesToRewrite(shards: Cluster["shards"]): number {
+  return shards.reduce((all, shard) => all + (shard.tiers?.files_to_rewrite ?? 0), 0);
+}
+
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 export function size(bytes: number): string {

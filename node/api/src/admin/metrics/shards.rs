@@ -8,7 +8,7 @@ const SHARD_UP: &str = "tallymesh_shard_up";
 
 type ShardGauge = (&'static str, Kind, &'static str, fn(&ShardStatus) -> f64);
 
-const SHARD_GAUGES: [ShardGauge; 39] = [
+const SHARD_GAUGES: [ShardGauge; 40] = [
     (
         "tallymesh_shard_events_total",
         Kind::Counter,
@@ -163,6 +163,12 @@ const SHARD_GAUGES: [ShardGauge; 39] = [
         "The part of the windows in memory that cannot move to Parquet files yet, whatever \
          `lake.hot` says: mostly the minutes of the current hour.",
         |s| s.history.staying_bytes as f64,
+    ),
+    (
+        "tallymesh_shard_files_to_rewrite",
+        Kind::Gauge,
+        "Parquet files that still hold deleted or replaced rows.",
+        |s| s.history.files_to_rewrite() as f64,
     ),
     ("tallymesh_shard_totals_bytes", Kind::Gauge, "Memory of totals that speed up queries.", |s| {
         s.totals_bytes as f64

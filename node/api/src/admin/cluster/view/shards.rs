@@ -78,6 +78,10 @@ struct ClusterTiers {
     warm: ClusterTier,
     /// In Parquet files in the store at `lake.url`.
     cold: ClusterTier,
+    /// Number of warm and cold files that still hold deleted or replaced rows. Queries skip these
+    /// rows until the files have been rewritten.
+    #[schema(required = false)]
+    files_to_rewrite: u64,
 }
 
 /// Number and size (in bytes) of the aggregated windows in one tier.
@@ -126,6 +130,7 @@ impl From<&ShardStatus> for ClusterTiers {
             staying_bytes: history.staying_bytes,
             warm: files(&history.here, &history.raw_here),
             cold: files(&history.stored, &history.raw_stored),
+            files_to_rewrite: history.files_to_rewrite(),
         }
     }
 }
