@@ -3,8 +3,8 @@
 //! [`Tiering::step`] takes an `Input` and returns the `Effect`s to start.
 //!
 //! Several shards are worked on at once, but each by one action at a time: its moves are numbered,
-//! so of two that began together, the second would be refused. Only a sweep, which moves
-//! nothing and may take long, runs beside them.
+//! so of two that began together, the second would be refused. Only sweeps and downloads, which
+//! move nothing and may take long, run beside them.
 //!
 //! Nothing here has to survive a restart. The state of each shard records what was moved, and the
 //! store is searched regularly for files that no shard refers to ([`crate::orphans`]).
@@ -36,6 +36,14 @@ const STORE_ACTIONS_MAX: usize = 4;
 /// Maximum number of shards whose files are written at once. Each takes a core, and up to some
 /// hundred megabytes.
 const WRITERS_MAX: usize = 4;
+/// Maximum number of downloads for writers that run at once. The store's client has room for four
+/// large files, which leaves one to queries.
+const DOWNLOADS_MAX: usize = 3;
+/// Maximum number of shards whose files are being downloaded or wait for a writer.
+const HELD_DOWNLOADS_MAX: usize = 16;
+/// Pause of all downloads after the store has failed one. It does not grow, because the store may
+/// refuse only some files, and each of those has a backoff of its own.
+const DOWNLOAD_RETRY_MS: i64 = 5_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
@@ -47,6 +55,8 @@ pub enum Input {
     Stored { shard: ShardId, did: Result<bool, String> },
     /// How many files were deleted from the store, or why the search failed.
     Swept { shard: ShardId, deleted: Result<u64, String> },
+    /// A download has ended. A store that reports a missing or archived file has not failed.
+    Downloaded { shard: ShardId, has_store_failed: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,11 +67,14 @@ pub enum Effect {
     Store(ShardId),
     /// Search for files that the shard does not refer to, or delete some that are due.
     Sweep(ShardId),
+    /// Fetch the stored files that the shard's writer has asked for.
+    Download(ShardId),
 }
 
 impl Effect {
     fn shard(self) -> ShardId {
-        let (Self::Tend(shard) | Self::Store(shard) | Self::Sweep(shard)) = self;
+        let (Self::Tend(shard) | Self::Store(shard) | Self::Sweep(shard) | Self::Download(shard)) =
+            self;
         shard
     }
 
@@ -69,6 +82,7 @@ impl Effect {
     /// would leave no turn for uploads.
     fn excludes(self, other: Self) -> bool {
         match (self, other) {
+            (Self::Download(_), _) | (_, Self::Download(_)) => self == other,
             (Self::Sweep(_), Self::Sweep(_)) => true,
             (Self::Sweep(_), _) | (_, Self::Sweep(_)) => false,
             _ => self.shard() == other.shard(),
@@ -91,8 +105,13 @@ pub struct Status {
 #[derive(Debug, Default)]
 struct Shard {
     tend_ms: i64,
-    /// Whether the settings have changed since the shard was last given its turn to be tended.
+    /// Whether the settings have changed, or a download has ended, since the shard was last given
+    /// its turn to be tended.
     is_behind: bool,
+    /// Since when the shard has wanted a download.
+    download_ms: Option<i64>,
+    /// Whether downloaded files wait for the shard's turn to be tended.
+    holds_download: bool,
     store_ms: i64,
     upload_began_ms: i64,
     /// For how long after `store_ms` writing goes first, in milliseconds. After an upload it is as
@@ -117,6 +136,8 @@ pub struct Tiering {
     stepped_ms: i64,
     /// Time before which the store is not used again, after a failure.
     retry_ms: i64,
+    /// The same for downloads, which work even if the store is too full for uploads.
+    download_retry_ms: i64,
     failures: u32,
     /// The shard whose request to the store failed most recently.
     failed: Option<ShardId>,
@@ -153,6 +174,13 @@ impl Tiering {
         }
     }
 
+    /// Queues a download for a shard, unless it has one. The shard is tended when that ends.
+    pub fn want_download(&mut self, shard: ShardId) {
+        if let Some(shard) = self.shards.get_mut(&shard) {
+            shard.download_ms.get_or_insert(self.stepped_ms);
+        }
+    }
+
     pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
         self.follow_clock(now_ms);
         let ended = match input {
@@ -160,6 +188,7 @@ impl Tiering {
             Input::Tended { shard, .. } => Some(Effect::Tend(shard)),
             Input::Stored { shard, .. } => Some(Effect::Store(shard)),
             Input::Swept { shard, .. } => Some(Effect::Sweep(shard)),
+            Input::Downloaded { shard, .. } => Some(Effect::Download(shard)),
         };
         self.running.retain(|effect| Some(*effect) != ended);
         match input {
@@ -219,6 +248,15 @@ impl Tiering {
                     shard.hurried_sweep_ms = after(HURRIED_SWEEP_EVERY_MS);
                 }
             }
+            Input::Downloaded { shard, has_store_failed } => {
+                if has_store_failed {
+                    self.download_retry_ms = now_ms.saturating_add(DOWNLOAD_RETRY_MS);
+                }
+                if let Some(shard) = self.shards.get_mut(&shard) {
+                    (shard.download_ms, shard.holds_download) = (None, true);
+                    (shard.tend_ms, shard.is_behind) = (shard.tend_ms.min(now_ms), true);
+                }
+            }
         }
         std::iter::from_fn(|| self.start_next(now_ms)).collect()
     }
@@ -233,8 +271,10 @@ impl Tiering {
             let Shard { tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms, .. } =
                 shard;
             [tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms]
+                .into_iter()
+                .chain(&mut shard.download_ms)
         });
-        for time_ms in of_shards.chain([&mut self.retry_ms]) {
+        for time_ms in of_shards.chain([&mut self.retry_ms, &mut self.download_retry_ms]) {
             *time_ms = time_ms.saturating_sub(back_ms);
         }
     }
@@ -274,11 +314,17 @@ impl Tiering {
         let writing =
             self.running.iter().filter(|effect| matches!(effect, Effect::Tend(_))).count();
         let may_write = writing < self.writers_max;
+        let downloading =
+            self.running.iter().filter(|effect| matches!(effect, Effect::Download(_))).count();
+        let held = self.shards.values().filter(|shard| shard.holds_download).count();
+        let may_download = now_ms >= self.download_retry_ms
+            && downloading < DOWNLOADS_MAX
+            && downloading + held < HELD_DOWNLOADS_MAX;
         // A store that fails may take long to say so, and the shard has to wait until then.
         let requests_max = if self.failed.is_some() { 1 } else { STORE_ACTIONS_MAX };
         let may_ask = self.has_store
             && now_ms >= self.retry_ms
-            && self.running.len() - writing < requests_max;
+            && self.running.len() - writing - downloading < requests_max;
         let (_, effect) = self
             .shards
             .iter()
@@ -289,6 +335,11 @@ impl Tiering {
                 [
                     (may_write && shard.tend_ms <= now_ms, shard.tend_ms, Effect::Tend(*id)),
                     (may_ask && shard.store_ms <= now_ms, turn_ms, Effect::Store(*id)),
+                    (
+                        may_download && shard.download_ms.is_some(),
+                        shard.download_ms.unwrap_or_default(),
+                        Effect::Download(*id),
+                    ),
                     // Uploads to a full disk fail, and must not hold up what would make room.
                     (
                         (may_ask || self.is_hurried) && sweep_ms <= now_ms,
@@ -301,9 +352,12 @@ impl Tiering {
             .filter(|(_, effect)| !self.running.iter().any(|other| effect.excludes(*other)))
             .min_by_key(|(since_ms, _)| *since_ms)?;
         match effect {
-            Effect::Tend(shard) => self.shards.get_mut(&shard)?.is_behind = false,
+            Effect::Tend(shard) => {
+                let shard = self.shards.get_mut(&shard)?;
+                (shard.is_behind, shard.holds_download) = (false, false);
+            }
             Effect::Store(shard) => self.shards.get_mut(&shard)?.upload_began_ms = now_ms,
-            Effect::Sweep(_) => {}
+            Effect::Sweep(_) | Effect::Download(_) => {}
         }
         self.running.push(effect);
         Some(effect)

@@ -32,6 +32,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::maintenance::Task;
 use super::{History, StoreListing, led};
 use crate::config::Config;
 use crate::config::units::ByteSize;
@@ -145,8 +146,32 @@ impl Node {
     /// Sends an event that can move to a file, which it does once a snapshot has it. A higher
     /// number makes it later.
     pub async fn send_saved(&self, number: u32) {
-        self.send_at(number..number + 1, NEW_YEAR_MS + i64::from(number)).await;
+        self.send_at(number..number + 1, NEW_YEAR_MS + 1_000 * i64::from(number)).await;
         self.router.capture_shard(ShardId(0), PATIENCE).await.expect("saves");
+    }
+
+    /// Makes a file in the store for each number, with one event.
+    pub async fn store_events(&self, numbers: Range<u32>) {
+        let (router, shard) = (&self.router, ShardId(0));
+        for number in numbers {
+            self.send_saved(number).await;
+            assert!(self.history.offload_raw_events(router, shard, self.now_ms()).await);
+            assert_eq!(self.history.store_one_file(router, shard, self.now_ms()).await, Ok(true));
+        }
+    }
+
+    /// Has a task make one attempt on the first shard. Returns whether it found work.
+    pub async fn run(&self, task: Task, now_ms: i64) -> bool {
+        Box::pin(self.history.run_task(&self.router, ShardId(0), task, now_ms)).await
+    }
+
+    /// Waits until what `/health` says about history `holds`.
+    pub async fn until_warnings(&self, holds: impl Fn(&str) -> bool) {
+        until("the warnings", async || {
+            self.history.review_maintenance(&self.router);
+            holds(&self.history.warnings("").concat())
+        })
+        .await;
     }
 
     pub async fn look<T: Send + 'static>(

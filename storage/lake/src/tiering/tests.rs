@@ -42,6 +42,7 @@ fn nothing(effect: Effect) -> (Input, i64) {
         Effect::Tend(shard) => Input::Tended { shard, did: false },
         Effect::Store(shard) => Input::Stored { shard, did: Ok(false) },
         Effect::Sweep(shard) => Input::Swept { shard, deleted: Ok(0) },
+        Effect::Download(shard) => Input::Downloaded { shard, has_store_failed: false },
     };
     (input, 0)
 }
@@ -112,7 +113,7 @@ fn a_slow_store_gets_half_the_time_of_a_shard_that_has_more_to_write() {
             (Input::Tended { shard, did: true }, 1_000)
         }
         Effect::Store(shard) => (Input::Stored { shard, did: Ok(true) }, 30_000),
-        sweep @ Effect::Sweep(_) => nothing(sweep),
+        other => nothing(other),
     });
     let stored = tiering.status().stored;
     assert!((280..320).contains(&written) && stored >= 9, "{written} written, {stored} stored");
@@ -130,7 +131,7 @@ fn a_store_that_does_not_answer_holds_up_one_shard_at_a_time() {
             asked_ms.extend(status.failure.is_some().then_some(now_ms));
             (away(shard), 60_000)
         }
-        sweep @ Effect::Sweep(_) => nothing(sweep),
+        other => nothing(other),
     });
     assert!(asked_ms.len() > 3 && asked_ms.is_sorted_by(|a, b| a + 60_000 < *b), "{asked_ms:?}");
     assert_eq!(written, 500);
@@ -222,7 +223,7 @@ fn a_slow_sweep_holds_up_only_other_sweeps() {
             }
             Effect::Tend(A) => last_ms[0] = now_ms,
             Effect::Store(A) => last_ms[1] = now_ms,
-            Effect::Tend(_) | Effect::Store(_) => {}
+            Effect::Tend(_) | Effect::Store(_) | Effect::Download(_) => {}
         }
         nothing(effect)
     });
@@ -273,4 +274,53 @@ fn all_work_continues_after_the_clock_is_set_back() {
         [Effect::Tend(A), Effect::Store(A), Effect::Sweep(A)].map(first_ms),
         [TEND_EVERY_MS, TEND_EVERY_MS, FIRST_SWEEP_MS].map(|ms| Some(ms + TICK_MS))
     );
+}
+
+/// Runs for a minute with 32 shards that each want one download and always have more to write.
+/// Returns when downloads began, and how often shards were tended.
+fn downloads(tend_ms: i64, download_ms: i64, has_store_failed: bool) -> (Vec<i64>, i64) {
+    let (mut tiering, mut began_ms, mut tended) = (Tiering::new(true, 2), Vec::new(), 0);
+    run(&mut tiering, 32, 0..1, |effect, _, _| nothing(effect));
+    (0..32).for_each(|shard| tiering.want_download(ShardId(shard)));
+    run(&mut tiering, 32, 60_000..120_000, |effect, now_ms, _| match effect {
+        Effect::Tend(shard) => {
+            tended += 1;
+            (Input::Tended { shard, did: true }, tend_ms)
+        }
+        Effect::Download(shard) => {
+            began_ms.push(now_ms);
+            (Input::Downloaded { shard, has_store_failed }, download_ms)
+        }
+        other => nothing(other),
+    });
+    (began_ms, tended)
+}
+
+#[test]
+fn downloads_hold_up_no_writer_and_do_not_pile_up_before_one() {
+    assert_eq!(downloads(1_000, HOUR_MS, false), (vec![60_000; DOWNLOADS_MAX], 60));
+    assert_eq!(downloads(HOUR_MS, 10, false).0.len(), HELD_DOWNLOADS_MAX);
+    assert_eq!(downloads(1_000, 10, false).0.len(), 32);
+}
+
+#[test]
+fn downloads_pause_after_the_store_has_failed() {
+    let (mut began_ms, _) = downloads(10, 0, true);
+    began_ms.dedup();
+    assert_eq!(began_ms[..3], [0, 1, 2].map(|nth| 60_000 + nth * DOWNLOAD_RETRY_MS));
+}
+
+#[test]
+fn a_shard_is_tended_during_its_download_and_again_when_that_has_ended() {
+    let (mut tiering, ended) = (Tiering::new(false, 2), |effect| nothing(effect).0);
+    let (tend, download) = (Effect::Tend(A), Effect::Download(A));
+    assert_eq!(tiering.step(Input::LedShards(vec![A]), 1), [tend]);
+    tiering.want_download(A);
+    assert_eq!(tiering.step(ended(tend), 2), [download]);
+    assert_eq!(tiering.step(ended(download), 3), [tend]);
+    tiering.want_download(A);
+    assert_eq!(tiering.step(Input::Tended { shard: A, did: true }, 4), [download, tend]);
+    assert_eq!(tiering.step(ended(download), 5), []);
+    assert_eq!(tiering.step(ended(tend), 6), [tend]);
+    assert_eq!(tiering.step(ended(tend), 7), []);
 }

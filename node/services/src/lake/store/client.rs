@@ -61,14 +61,19 @@ impl Store {
         self.0.kept(file)
     }
 
-    pub async fn fetch(&self, file: &HistoryFile) -> Result<Bytes, Unread> {
-        self.0.fetch(file).await.map_err(|error| Unread {
-            why: error.to_string(),
-            restore: match error {
-                LakeError::Archived { restore, .. } => Some(restore),
-                _ => None,
-            },
-        })
+    /// Reads a file from the cache or the store. The outer error means that the store has failed;
+    /// the inner one that it works, and the file is missing, damaged or archived.
+    pub async fn fetch(&self, file: &HistoryFile) -> Result<Result<Bytes, Unread>, String> {
+        let error = match self.0.fetch(file).await {
+            Ok(content) => return Ok(Ok(content)),
+            Err(error) => error,
+        };
+        let why = error.to_string();
+        match error {
+            LakeError::Archived { restore, .. } => Ok(Err(Unread { why, restore: Some(restore) })),
+            error if error.is_loss() => Ok(Err(why.into())),
+            _ => Err(why),
+        }
     }
 
     /// Verifies a file in the store itself. The inner error means that it is missing or damaged

@@ -4,6 +4,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_storage::windows::KeptFile;
+use tokio::time::Instant;
 
 use crate::lake::{History, MOVE_BYTES_MAX, apply, look};
 
@@ -27,13 +28,16 @@ impl History {
             ));
         }
         let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
-        let postponed = self.retries.postponed(now_ms);
+        let postponed = self.upload_retries.postponed.names(now_ms);
+        let may_change_class = self.upload_retries.may_change_class(now_ms);
         // Events that were erased must not reach the store, where they would stay for a day, or for
         // years if it locks objects. Only a disk without room to rewrite their file comes first.
         let can_rewrite = router.local().has_room_for(MOVE_BYTES_MAX);
         let may_go = move |kept: &KeptFile| {
             let awaits_rewrite = can_rewrite && kept.file.is_raw() && !kept.is_whole();
-            !awaits_rewrite && !postponed.contains(&kept.file.name)
+            !awaits_rewrite
+                && (may_change_class || !kept.is_stored())
+                && !postponed.contains(&kept.file.name)
         };
         let found = look(router, shard, move |state| {
             let files = || state.kept_files().filter(|kept| may_go(kept));
@@ -51,6 +55,7 @@ impl History {
         if !self.sees_store(router).await? {
             return Ok(false);
         }
+        let began = Instant::now();
         // A damaged file must not reach the store, where all nodes would read it.
         let content = match self.content_to_upload(router, &kept).await {
             Ok(content) => content,
@@ -61,7 +66,7 @@ impl History {
                     "cannot read a history file to upload it or change its storage class; retrying \
                      later"
                 );
-                self.retries.postpone(&kept, error.to_string(), now_ms);
+                self.upload_retries.failed(&kept, error, now_ms, began.elapsed());
                 return Ok(false);
             }
         };
@@ -75,7 +80,7 @@ impl History {
                      retrying later"
                 );
                 let why = format!("it cannot be moved to {class} (lake.storage_class): {error}");
-                self.retries.postpone(&kept, why, now_ms);
+                self.upload_retries.failed(&kept, why, now_ms, began.elapsed());
                 return Ok(false);
             }
             (put, _) => put?,

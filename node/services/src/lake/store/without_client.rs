@@ -41,7 +41,7 @@ impl Store {
         match *self {}
     }
 
-    pub async fn fetch(&self, _: &HistoryFile) -> Result<Bytes, Unread> {
+    pub async fn fetch(&self, _: &HistoryFile) -> Result<Result<Bytes, Unread>, String> {
         match *self {}
     }
 

@@ -1,19 +1,19 @@
 //! Tests that erased events reach neither the store nor SQL.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
 use tallymesh_protocol::replay::deleted::{DeletedEvents, Numbers, STRETCHES_MAX};
 use tallymesh_protocol::replay::{ReplayEntry, ReplayOf, ReplayStep, stretches_of};
-use tallymesh_replica::local::{HistoryReader, Unread};
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::shard::ShardState;
 
 use super::{NEW_YEAR_MS, Node, PATIENCE, file, until};
 use crate::lake::RECHECK_MS;
 use crate::lake::current::{Current, DeletedByFile};
+use crate::lake::maintenance::Task;
 
 const SHARD: ShardId = ShardId(0);
 
@@ -78,7 +78,7 @@ async fn files_with_erased_events_are_rewritten_before_they_are_uploaded() {
 
     assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(false));
     assert_eq!(node.look(SHARD, files).await, [(2, false, false)]);
-    assert!(history.rewrite_erased(router, SHARD, now_ms).await);
+    assert!(node.run(Task::RemoveErasedEvents, now_ms).await);
     assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(true));
     assert_eq!(node.look(SHARD, files).await, [(1, true, true)]);
     router.shutdown().await;
@@ -113,7 +113,7 @@ async fn too_many_erased_events_are_not_described_but_only_matter_until_the_rewr
         DeletedByFile::of_shard(&files, &many, shards).is_some()
     };
     assert!(is_described(16).await && !is_described(32).await);
-    assert!(node.history.rewrite_erased(&node.router, SHARD, node.now_ms()).await);
+    assert!(node.run(Task::RemoveErasedEvents, node.now_ms()).await);
     assert!(is_described(32).await);
     node.router.shutdown().await;
 }
@@ -139,17 +139,17 @@ async fn a_failed_rewrite_is_reported_until_a_retry_succeeds() {
     erase_second(&node, &[]).await;
     let (folder, away) = (store.path().join(router.cluster_id()), store.path().join("away"));
     std::fs::rename(&folder, &away).expect("renames");
-    history.rewrite_erased(router, SHARD, now_ms).await;
-    let warnings = history.status().warnings.concat();
-    assert!(warnings.contains("still hold deleted") && warnings.contains(".parquet"), "{warnings}");
+    assert_eq!(history.maintenance.urgent.warning(1, true), None);
+    let on_full_disk = history.maintenance.urgent.warning(1, false).expect("a warning");
+    assert!(on_full_disk.contains("no room"), "{on_full_disk}");
+    node.run(Task::RemoveErasedEvents, now_ms).await;
+    node.until_warnings(|told| told.contains("still hold deleted") && told.contains(".parquet"))
+        .await;
 
     std::fs::rename(&away, &folder).expect("renames");
-    // After a timeout, files that have not failed get five minutes to themselves.
-    history.retries.store_failed_after(Duration::from_secs(60), now_ms);
-    assert!(!history.rewrite_erased(router, SHARD, now_ms + 659_000).await);
-    assert!(history.rewrite_erased(router, SHARD, now_ms + 660_000).await);
-    history.maintain(router, SHARD, now_ms + 660_000).await;
-    assert_eq!(history.status().warnings.concat(), "");
+    assert!(!node.run(Task::RemoveErasedEvents, now_ms + 9_000).await);
+    assert!(node.run(Task::RemoveErasedEvents, now_ms + RECHECK_MS).await);
+    node.until_warnings(str::is_empty).await;
     router.shutdown().await;
 }
 
@@ -164,14 +164,15 @@ async fn every_file_with_replaced_windows_has_its_turn_however_many_fail() {
     }
     erase_second(&node, &names).await;
     // The first file is due again by the second round.
-    for (round, goes_on) in (0..).zip([true, true, false]) {
-        let now_ms = node.now_ms() + round * RECHECK_MS;
-        assert_eq!(node.history.apply_own_retention(&node.router, SHARD, now_ms).await, goes_on);
+    for round in 1..=2 {
+        assert!(node.run(Task::RemoveReplacedWindows, node.now_ms() + round * RECHECK_MS).await);
+        let failed = format!("failed for {round} of them");
+        node.until_warnings(|told| told.starts_with("2 history files") && told.contains(&failed))
+            .await;
     }
-    let warnings = node.history.status().warnings.concat();
-    assert!(warnings.starts_with("2 history files could not be rewritten"), "{warnings}");
-    node.history.retries.keep_only(&[]);
-    assert_eq!(node.history.status().warnings.concat(), "", "another node leads");
+    // Another node leads.
+    node.history.maintenance.urgent.keep_only(&[]);
+    node.until_warnings(str::is_empty).await;
     node.router.shutdown().await;
 }
 
@@ -180,16 +181,59 @@ async fn failed_rewrites_back_off_and_wait_longest_for_an_archived_file() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     erase_one(&node).await;
-    let retries = node.history.retries.clone();
+    let retries = node.history.maintenance.urgent.clone();
     let pauses_s = move |state: &ShardState| {
         let name = &state.kept_files().next().expect("a file").file.name;
         let pause_s = |attempt: usize| {
             let why = Unread { why: String::new(), restore: (attempt == 8).then(String::new) };
-            retries.urgent_failed(SHARD, name, &why, 0);
-            (0..86_400).find(|s| retries.next_urgent(SHARD, state, |_| true, s * 1_000).is_some())
+            retries.failed(SHARD, name, &why, 0);
+            (0..86_400).find(|s| retries.next(SHARD, state, |_| true, s * 1_000).is_some())
         };
         (0..9).filter_map(pause_s).collect::<Vec<i64>>()
     };
     assert_eq!(node.look(SHARD, pauses_s).await, [10, 20, 40, 80, 160, 320, 600, 600, 3_600]);
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_events_move_while_a_rewrite_waits_for_its_download() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
+    write_two(&node).await;
+    assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(true));
+    erase_second(&node, &[]).await;
+    assert!(!history.maintain(router, SHARD, now_ms).await, "it must not spin");
+    assert!(history.maintenance.wants_download(SHARD));
+    node.send_saved(2).await;
+    assert!(history.maintain(router, SHARD, now_ms).await);
+    assert_eq!(node.look(SHARD, files).await, [(2, false, true), (1, true, false)]);
+
+    assert!(history.download(router, SHARD, now_ms).await.is_ok());
+    // The writer needs the store no more.
+    std::fs::remove_dir_all(store.path().join(router.cluster_id())).expect("removes");
+    assert!(history.maintain(router, SHARD, now_ms).await);
+    assert_eq!(node.look(SHARD, files).await, [(1, true, false); 2]);
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_task_whose_downloads_keep_failing_leaves_the_others_their_turn() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
+    let name = "default/rollups_1d/data/0-1.parquet";
+    write_two(&node).await;
+    node.apply(SHARD, Move::Merge { names: Vec::new(), file: file(name) }).await;
+    while history.store_one_file(router, SHARD, now_ms).await == Ok(true) {}
+    erase_second(&node, &[name]).await;
+    std::fs::remove_dir_all(store.path().join(router.cluster_id())).expect("removes");
+    // The first file is due again by the second round.
+    for now_ms in [now_ms, now_ms + RECHECK_MS] {
+        history.maintain(router, SHARD, now_ms).await;
+        assert!(history.download(router, SHARD, now_ms).await.is_err());
+    }
+    let warning = history.maintenance.urgent.warning(2, true).expect("a warning");
+    assert!(warning.contains("failed for 2 of them"), "{warning}");
+    router.shutdown().await;
 }

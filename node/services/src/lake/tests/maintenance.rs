@@ -13,7 +13,8 @@ use super::{NEW_YEAR_MS, Node, file};
 use crate::config::Config;
 use crate::config::units::Share;
 use crate::lake::disk_budget::DiskBudget;
-use crate::lake::{BUSY_ROUNDS_PER_MERGE, History, RAW, RAW_FILES, RECHECK_MS};
+use crate::lake::maintenance::{BUSY_ROUNDS_PER_MERGE, Check, Task};
+use crate::lake::{History, RECHECK_MS};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -38,7 +39,7 @@ async fn without_a_store_no_more_is_deleted_until_the_last_step_has_been_carried
         node.look(SHARD, move |state| first_step.and_then(|ms| state.evicting_raw(ms)).is_some())
     };
     assert!(is_pending().await);
-    node.history.recheck_at(SHARD, RAW, node.now_ms() + RECHECK_MS / 2);
+    node.history.maintenance.pause(SHARD, Check::MoveEvents, node.now_ms());
     node.history.maintain(&node.router, SHARD, node.now_ms()).await;
     assert!(!is_pending().await);
     node.router.shutdown().await;
@@ -52,6 +53,11 @@ async fn small_files_are_merged_although_there_are_always_events_to_move() {
         node.send_saved(round).await;
         let now_ms = node.now_ms() + i64::from(round) * HOUR_MS;
         assert!(node.history.maintain(&node.router, SHARD, now_ms).await);
+        while node.history.store_one_file(&node.router, SHARD, node.now_ms()).await == Ok(true) {}
+        // A download takes so long that more files are made and uploaded meanwhile.
+        if round % 3 == 0 {
+            assert!(node.history.download(&node.router, SHARD, now_ms).await.is_ok());
+        }
     }
     let events: Vec<u64> =
         node.look(SHARD, |state| state.kept_files().map(|kept| kept.file.events).collect()).await;
@@ -79,7 +85,8 @@ async fn a_file_is_examined_again_after_a_change_of_retention_but_not_after_a_re
         let (config, disk) = (Config::default(), Arc::new(RealDisk));
         let history = History::open(&config, node.dir.path(), disk, &node.router).expect("opens");
         let mut reads = 0;
-        while history.rewrite_expired(&node.router, SHARD, node.now_ms()).await {
+        while history.run_task(&node.router, SHARD, Task::RemoveExpiredEvents, node.now_ms()).await
+        {
             reads += 1;
         }
         reads
@@ -100,7 +107,7 @@ async fn expired_events_are_removed_although_there_are_always_events_to_move() {
     expire(&node, "e0").await;
     // One turn to examine the file, and one to rewrite it. A merge would make it a new file.
     let (rounds, now_ms) = (2 * BUSY_ROUNDS_PER_MERGE, node.now_ms());
-    node.history.recheck_at(SHARD, RAW_FILES, now_ms + RECHECK_MS);
+    node.history.maintenance.pause(SHARD, Check::Task(Task::MergeEvents), now_ms);
     for round in 1..=rounds {
         node.send_saved(round).await;
         assert!(node.history.maintain(&node.router, SHARD, now_ms).await);
@@ -112,58 +119,72 @@ async fn expired_events_are_removed_although_there_are_always_events_to_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_files_are_not_merged_for_a_while_after_a_read_has_timed_out() {
+async fn a_failed_removal_of_expired_events_is_reported_and_an_outage_delays_it_only_briefly() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
-    let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
-    for number in 0..16 {
-        node.send_saved(number).await;
-        assert!(history.offload_raw_events(router, SHARD, now_ms).await);
-        assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(true));
+    node.store_events(0..1).await;
+    expire(&node, "e0").await;
+    let (history, router) = (&node.history, &node.router);
+    let folder = store.path().join(router.cluster_id());
+    std::fs::remove_dir_all(&folder).expect("removes");
+    // First the store is not mounted. Then it is, and the file is lost.
+    for (day, expected) in
+        [(0, [true, false, true, false, true]), (1, [true, false, false, false, true])]
+    {
+        let now_ms = node.now_ms() + day * DAY_MS;
+        for (minutes, is_tried) in [0, 5, 60, 100, 370].into_iter().zip(expected) {
+            let at_ms = now_ms + minutes * 60_000;
+            let did = history.run_task(router, SHARD, Task::RemoveExpiredEvents, at_ms).await;
+            assert_eq!(did, is_tried, "after {minutes} minutes");
+        }
+        let told = history.warnings("").concat();
+        assert!(told.contains("1 history files cannot be cleared of expired"), "{told}");
+        std::fs::create_dir_all(&folder).expect("creates");
+        std::fs::write(folder.join("_accepted"), "").expect("writes");
     }
-    let kept = node.look(SHARD, |state| state.kept_files().next().cloned()).await.expect("a file");
-    let timing_out = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        Err::<(), _>("no answer".to_owned().into())
-    };
-    history.retries.timed(&kept, now_ms, timing_out).await.expect_err("fails");
-    node.send_saved(16).await;
-    while history.maintain(router, SHARD, now_ms).await {}
-    assert_eq!(node.look(SHARD, |state| state.kept_files().count()).await, 17, "events still move");
-    assert!(history.merge_raw_files(router, SHARD, now_ms + RECHECK_MS).await);
     router.shutdown().await;
 }
 
-/// Lets a metric expire in two unreadable files. Returns how many have been tried after a round of
-/// maintenance at each of these delays.
-async fn unreadable_files_tried(are_stored: bool, delays_ms: &[i64]) -> Vec<usize> {
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_of_storage_class_pause_for_long_after_a_timeout() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.store_events(0..2).await;
+    let files: Vec<_> = node.look(SHARD, |state| state.kept_files().cloned().collect()).await;
+    // No class is configured, so this file is due to lose its own.
+    let (name, class) = (files[1].file.name.clone(), Some("STANDARD_IA".to_owned()));
+    node.apply(SHARD, Move::Store { name, class }).await;
+    let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
+    for took_s in [60, 0] {
+        history.upload_retries.failed(
+            &files[0],
+            String::new(),
+            now_ms,
+            Duration::from_secs(took_s),
+        );
+    }
+    node.store_events(2..3).await;
+    assert_eq!(history.store_one_file(router, SHARD, now_ms + RECHECK_MS).await, Ok(false));
+    assert_eq!(history.store_one_file(router, SHARD, now_ms + HOUR_MS).await, Ok(true));
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_file_with_an_expired_metric_is_passed_over_but_still_uploaded() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     // These are not Parquet.
-    let names = ["default/rollups_1d/data/0-1.parquet", "default/rollups_1d/data/0-2.parquet"];
-    for name in names {
+    for name in ["default/rollups_1d/data/0-1.parquet", "default/rollups_1d/data/0-2.parquet"] {
         node.apply(SHARD, Move::Merge { names: Vec::new(), file: file(name) }).await;
-        if are_stored {
-            let stored = node.history.store_one_file(&node.router, SHARD, node.now_ms()).await;
-            assert_eq!(stored, Ok(true));
-        }
     }
     let metrics =
         vec![OfMetric { tenant: "default".into(), metric: "e0".into(), is_defined: false }];
     let (before_ms, now_ms) = (NEW_YEAR_MS + 100 * DAY_MS, node.now_ms());
     node.apply(SHARD, Move::Expire { grain: Grain::Day, before_ms, metrics }).await;
-    let mut tried = Vec::new();
-    for now_ms in delays_ms.iter().map(|delay_ms| now_ms + delay_ms) {
-        assert!(!node.history.apply_own_retention(&node.router, SHARD, now_ms).await);
-        tried.push(node.history.retries.postponed(now_ms).len());
+    for tried in [1, 2] {
+        assert!(!node.run(Task::RemoveExpiredMetrics, now_ms).await, "the next one can wait");
+        assert_eq!(node.history.maintenance.postponed_expiry.names(now_ms).len(), tried);
     }
+    assert_eq!(node.history.store_one_file(&node.router, SHARD, now_ms).await, Ok(true));
     node.router.shutdown().await;
-    tried
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unreadable_file_with_an_expired_metric_is_passed_over() {
-    assert_eq!(unreadable_files_tried(false, &[0, 1]).await, [1, 2]);
-    let tried = unreadable_files_tried(true, &[0, 1, RECHECK_MS]).await;
-    assert_eq!(tried, [1, 1, 2], "an outage of the store must not postpone all files");
 }

@@ -6,11 +6,13 @@ use tallymesh_lake::windows::write::{Written, write_at_most};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::log_format::FORMAT_EARLY;
+use tallymesh_replica::ShardStatus;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 use tallymesh_storage::windows::EARLY_BYTES_MIN;
 
-use super::{History, KEYS, apply, is_led, look, name_dimensions};
+use super::Check;
+use crate::lake::{History, apply, look, name_dimensions};
 
 /// Windows beyond `lake.hot` from which `/health` warns, in bytes. Less than that is usual: they
 /// leave a file at a time, and a whole hour becomes free to leave at once.
@@ -37,12 +39,10 @@ fn excess_warning(shards: impl Iterator<Item = (u64, u64)>, bytes_max: u64) -> O
 }
 
 impl History {
-    /// Finds out whether windows take far more than `lake.hot`, and why.
-    pub(super) fn note_excess(&self, router: &ShardRouter) {
-        let shards = router.status();
-        let led = shards.iter().filter(|shard| is_led(shard));
-        let sizes = led.map(|shard| (shard.window_bytes, shard.history.staying_bytes));
-        *self.excess.lock() = excess_warning(sizes, self.shard_bytes_max);
+    /// Warns if windows take far more than `lake.hot`, and says why.
+    pub(super) fn excess(&self, led: &[ShardStatus]) -> Option<String> {
+        let sizes = led.iter().map(|shard| (shard.window_bytes, shard.history.staying_bytes));
+        excess_warning(sizes, self.shard_bytes_max)
     }
 
     /// Moves windows to files or frees keys, if that is due. Returns whether it did.
@@ -61,19 +61,20 @@ impl History {
         if has_moved {
             return true;
         }
-        if self.is_due(shard, KEYS, now_ms) {
+        if !self.maintenance.is_paused(shard, Check::Keys, now_ms) {
+            self.maintenance.pause(shard, Check::Keys, now_ms);
             // Move old windows to files first, so that the search for unused keys only has to run
             // once.
             let leaving = look(router, shard, ShardState::leaving_for_keys).await.flatten();
             if let Some(leaving) = leaving
                 && self.write_windows(router, shard, leaving).await
             {
-                self.recheck_at(shard, KEYS, 0);
+                self.maintenance.resume(shard, Check::Keys);
                 return true;
             }
             match look(router, shard, ShardState::keys_in_use).await {
                 Some(Err(first)) => {
-                    self.recheck_at(shard, KEYS, 0);
+                    self.maintenance.resume(shard, Check::Keys);
                     return apply(router, shard, &first, &[]).await;
                 }
                 Some(Ok(Some(in_use))) => {

@@ -1,19 +1,17 @@
-//! Moves raw events of the shards that this node leads to files, and reads them back.
-
-use std::sync::Arc;
+//! Moves raw events of the shards that this node leads to files.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::columns::{Typing, Wanted};
-use tallymesh_lake::events::{ParquetEvents, write_events};
+use tallymesh_lake::events::write_events;
 use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::retention::OwnRetention;
-use tallymesh_replica::local::{OtherCopies, Unread};
+use tallymesh_replica::ShardStatus;
 use tallymesh_storage::raw::LeavingRaw;
-use tallymesh_storage::windows::KeptFile;
 
-use super::{History, RAW, RECHECK_MS, apply, columns, is_led, look, rewrite};
+use super::{Check, due_times};
+use crate::lake::{History, apply, columns, look};
 
 /// Maximum amount of in-memory data to write at once, in bytes. The second limit applies if the
 /// files would be too large for a log entry.
@@ -53,7 +51,7 @@ fn write(
         }
     }
     if let Some(own) = own {
-        written.iter_mut().for_each(|written| rewrite::mark(written, own));
+        written.iter_mut().for_each(|written| due_times::mark(written, own));
     }
     Ok((written, leaving, typing.wanted))
 }
@@ -66,7 +64,7 @@ async fn write_with_columns(
     mut leaving: LeavingRaw,
     shard: ShardId,
 ) -> Option<Result<(Vec<Written>, LeavingRaw), String>> {
-    let (mut is_again, own) = (false, rewrite::shorter(router));
+    let (mut is_again, own) = (false, due_times::shorter(router));
     loop {
         let (typing, own) = (columns::typing(router, None), own.clone());
         let written =
@@ -83,17 +81,15 @@ async fn write_with_columns(
 }
 
 impl History {
-    /// Finds out whether files are written more slowly than events arrive.
-    pub(super) fn note_backlog(&self, router: &ShardRouter) {
-        let shards = router.status();
-        let led = || shards.iter().filter(|shard| is_led(shard));
-        let bytes = led().map(|shard| shard.history.raw_bytes).sum();
-        let bytes_max = self.shard_raw_bytes_max.saturating_mul(led().count() as u64);
-        *self.backlog.lock() = backlog_warning(bytes, bytes_max);
+    /// Warns if files are written more slowly than events arrive.
+    pub(super) fn backlog(&self, led: &[ShardStatus]) -> Option<String> {
+        let bytes = led.iter().map(|shard| shard.history.raw_bytes).sum();
+        let bytes_max = self.shard_raw_bytes_max.saturating_mul(led.len() as u64);
+        backlog_warning(bytes, bytes_max)
     }
 
     /// Moves the oldest raw events of a shard to files, if that is due. Returns whether it did.
-    pub(super) async fn offload_raw_events(
+    pub(in crate::lake) async fn offload_raw_events(
         &self,
         router: &ShardRouter,
         shard: ShardId,
@@ -101,7 +97,7 @@ impl History {
     ) -> bool {
         // Nodes running older versions cannot apply raw-event log entries, and would stop at them.
         // After a failure, the next attempt is delayed.
-        if !router.knows_raw() || self.is_paused(shard, RAW, now_ms) {
+        if !router.knows_raw() || self.maintenance.is_paused(shard, Check::MoveEvents, now_ms) {
             return false;
         }
         let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max());
@@ -111,7 +107,7 @@ impl History {
     }
 
     /// Moves these events to files. Returns whether that succeeded.
-    pub(super) async fn write_raw_events(
+    pub(in crate::lake) async fn write_raw_events(
         &self,
         router: &ShardRouter,
         shard: ShardId,
@@ -122,7 +118,7 @@ impl History {
             Some(Ok(written)) => written,
             Some(Err(error)) => {
                 tracing::error!(%shard, error, "cannot move raw events to files: writing failed");
-                self.recheck_at(shard, RAW, now_ms.saturating_add(RECHECK_MS));
+                self.maintenance.pause(shard, Check::MoveEvents, now_ms);
                 return false;
             }
             None => return false,
@@ -132,7 +128,7 @@ impl History {
             tracing::error!(
                 %shard, bytes, "cannot move raw events to files: the files would be too large"
             );
-            self.recheck_at(shard, RAW, now_ms.saturating_add(RECHECK_MS));
+            self.maintenance.pause(shard, Check::MoveEvents, now_ms);
             return false;
         }
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
@@ -143,19 +139,6 @@ impl History {
             tracing::info!(%shard, events, bytes, "moved raw events to files");
         }
         has_left
-    }
-
-    /// Opens a file of raw events, from this node or from the store.
-    pub(super) async fn read_events(
-        &self,
-        others: &dyn OtherCopies,
-        kept: &KeptFile,
-    ) -> Result<Arc<ParquetEvents>, Unread> {
-        if let Some(open) = self.open_events.get(&kept.file.name) {
-            return Ok(open);
-        }
-        let open = self.open_events.clone();
-        self.open_whole(others, kept, move |file, bytes| open.open(file, bytes)).await
     }
 }
 
