@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesOrdered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::command::encode_history;
@@ -33,6 +34,8 @@ const QUERY_FETCHES_MAX: usize = 32;
 /// Size of the files that a query fetches before it reads and closes them, in bytes. Those of one
 /// shard are fetched together even if they are larger.
 const ROUND_BYTES_MAX: u64 = 64 << 20;
+/// How long a search that has the file it needs waits for those that it reads ahead.
+const READ_AHEAD_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The replicas of shards on other nodes.
 pub trait OtherCopies: Send + Sync {
@@ -143,12 +146,14 @@ async fn fetch_all<T>(
     until: Instant,
 ) -> Result<Vec<T>, Problem> {
     let fetched = stream::iter(fetches).buffer_unordered(at_once).try_collect();
-    tokio::time::timeout_at(until, fetched).await.map_err(|_| {
-        unavailable(
-            "the history store did not answer in time; the files that have arrived are cached, so \
-             ask again, or with a longer `timeout_ms`",
-        )
-    })?
+    tokio::time::timeout_at(until, fetched).await.map_err(|_| store_timed_out())?
+}
+
+fn store_timed_out() -> Problem {
+    unavailable(
+        "the history store did not answer in time; the files that have arrived are cached, so ask \
+         again, or with a longer `timeout_ms`",
+    )
 }
 
 enum Opened {
@@ -247,6 +252,22 @@ impl LocalShards {
         Ok(())
     }
 
+    async fn fetch_one_raw(
+        &self,
+        others: &dyn OtherCopies,
+        kept: &KeptFile,
+    ) -> Result<(String, Arc<dyn OpenRaw>), Problem> {
+        let reader = self.inner.history.get().ok_or_else(|| {
+            unavailable("some of the events are in files, which this node cannot read yet")
+        })?;
+        let open = reader.fetch_raw(others, kept).await.map_err(|detail| {
+            unavailable(format!(
+                "some of the events are in a file that cannot be read now: {detail}"
+            ))
+        })?;
+        Ok((kept.file.name.clone(), open))
+    }
+
     /// Fetches files of raw events. Returns them by name.
     ///
     /// # Errors
@@ -257,18 +278,30 @@ impl LocalShards {
         missing: &[Arc<KeptFile>],
         until: Instant,
     ) -> Result<HashMap<String, Arc<dyn OpenRaw>>, Problem> {
-        let reader = self.inner.history.get().ok_or_else(|| {
-            unavailable("some of the events are in files, which this node cannot read yet")
-        })?;
-        let fetching = missing.iter().map(|kept| async move {
-            let open = reader.fetch_raw(others, kept).await.map_err(|detail| {
-                unavailable(format!(
-                    "some of the events are in a file that cannot be read now: {detail}"
-                ))
-            });
-            Ok((kept.file.name.clone(), open?))
-        });
-        Ok(fetch_all(fetching.collect(), QUERY_FETCHES_MAX, until).await?.into_iter().collect())
+        let fetching = missing.iter().map(|kept| self.fetch_one_raw(others, kept)).collect();
+        Ok(fetch_all(fetching, QUERY_FETCHES_MAX, until).await?.into_iter().collect())
+    }
+
+    /// Like [`Self::fetch_raw`], for a search. All files but the first are read ahead and may turn
+    /// out not to be needed, so they are left out if they are unreadable or late.
+    pub(super) async fn fetch_raw_ahead(
+        &self,
+        others: &dyn OtherCopies,
+        missing: &[Arc<KeptFile>],
+        until: Instant,
+    ) -> Result<HashMap<String, Arc<dyn OpenRaw>>, Problem> {
+        let mut fetching: FuturesOrdered<_> =
+            missing.iter().map(|kept| self.fetch_one_raw(others, kept)).collect();
+        let first = tokio::time::timeout_at(until, fetching.next()).await;
+        let mut fetched = HashMap::from_iter(first.map_err(|_| store_timed_out())?.transpose()?);
+        // The search itself needs time, too.
+        let now = Instant::now();
+        let until = now + READ_AHEAD_WAIT_MAX.min(until.saturating_duration_since(now) / 4);
+        while let Ok(Some(Ok((name, open)))) = tokio::time::timeout_at(until, fetching.next()).await
+        {
+            fetched.insert(name, open);
+        }
+        Ok(fetched)
     }
 
     /// Fetches files of windows for a reader that needs all of them.

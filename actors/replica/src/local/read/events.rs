@@ -55,7 +55,7 @@ impl LocalShards {
                     )));
                 }
                 Err(FindStopped::Missing(missing)) => {
-                    fetched = self.fetch_raw(cluster, &missing, until).await?
+                    fetched = self.fetch_raw_ahead(cluster, &missing, until).await?
                 }
             }
         }

@@ -1,11 +1,15 @@
 //! Tests how a query fetches the files that are not on its node.
 
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery, Slice};
+use tallymesh_replica::local::read::journeys::RowsBudget;
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::{FileKeys, FileWindow, KeptFile, OpenHistory, ScanStopped};
@@ -20,6 +24,10 @@ struct CountingStore {
     most_open: AtomicUsize,
     fetching: AtomicUsize,
     most_fetching: AtomicUsize,
+    /// Has the files of raw events, if there are any.
+    events: OnceLock<Arc<History>>,
+    /// Whether a request for one of those that cannot be read is never answered.
+    hangs: AtomicBool,
 }
 
 struct EmptyFile(FileKeys, Arc<AtomicUsize>);
@@ -71,10 +79,17 @@ impl HistoryReader for CountingStore {
 
     fn fetch_raw<'a>(
         &'a self,
-        _: &'a dyn OtherCopies,
-        _: &'a KeptFile,
+        others: &'a dyn OtherCopies,
+        kept: &'a KeptFile,
     ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, Unread>> {
-        unreachable!("the query reads windows")
+        async move {
+            let fetched = self.events.get().expect("was set").fetch_raw(others, kept).await;
+            if fetched.is_err() && self.hangs.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+            fetched
+        }
+        .boxed()
     }
 
     fn status(&self) -> HistoryStatus {
@@ -126,4 +141,57 @@ async fn a_query_holds_few_files_at_a_time_and_a_lost_one_fails_only_its_shard()
     let counts = [&*store.scans, &store.most_open, &store.most_fetching];
     assert_eq!(counts.map(|count| count.load(Ordering::Relaxed)), [2 * FILES, FILES, 32]);
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_search_fails_only_if_its_page_needs_the_unreadable_file() {
+    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+    let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
+    let (node, shard) =
+        (Box::pin(Node::start_with(dir.path(), 1, None, prepare)).await, ShardId(0));
+    store.events.get_or_init(|| node.history.clone());
+    let router = &node.router;
+    node.store_events(0..4).await;
+    let oldest = node.look(shard, |state| state.kept_files().next().cloned()).await;
+    let path = dir.path().join(router.cluster_id()).join(&oldest.expect("a file").file.name);
+    std::fs::remove_file(path).expect("removes");
+
+    let newest = async |limit: usize| {
+        let asked = ShardEventsQuery { limit, ..ShardEventsQuery::all("default") };
+        let found = router.local().events(router, shard, asked, Instant::now() + PATIENCE).await;
+        found.map(|found| found.events.len()).ok()
+    };
+    // The third file is fetched together with the fourth.
+    assert_eq!([newest(3).await, newest(4).await], [Some(3), None]);
+    store.hangs.store(true, Ordering::Relaxed);
+    assert_eq!(newest(3).await, Some(3));
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = Arc::<CountingStore>::default();
+    let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
+    let node = Box::pin(Node::start_with(dir.path(), 1, None, prepare)).await;
+    store.events.get_or_init(|| node.history.clone());
+    let (router, shard) = (&node.router, ShardId(0));
+    node.store_events(0..3).await;
+    let middle = node.look(shard, |state| state.kept_files().nth(1).cloned()).await;
+    let path = dir.path().join(router.cluster_id()).join(&middle.expect("a file").file.name);
+    std::fs::remove_file(path).expect("removes");
+
+    let asked = ShardRowsQuery {
+        tenant: "default".to_owned(),
+        // Stored rows have no properties, so this needs the events.
+        groups: vec!["properties.plan".to_owned()],
+        from_ms: NEW_YEAR_MS,
+        to_ms: NEW_YEAR_MS + DAY_MS,
+        ..ShardRowsQuery::default()
+    };
+    let (budget, until) = (RowsBudget::of_answer(), Instant::now() + PATIENCE);
+    let found = router.local().rows(router, shard, asked.into(), &budget, until).await;
+    let problem = found.expect_err("is incomplete");
+    assert!(problem.detail.contains("cannot be read now"), "{problem:?}");
+    router.shutdown().await;
 }
