@@ -68,9 +68,9 @@ def leave(node):
     seen = []
 
     def is_over():
-        names = ("window_bytes", "file_bytes", "raw_bytes", "raw_file_bytes", "applied_index")
+        names = ("window_bytes", "file_bytes", "raw_bytes", "raw_file_bytes", "files_to_rewrite", "applied_index")
         seen.append(node.gauges(*(f"tallymesh_shard_{name}" for name in names)))
-        return len(seen) > 6 and all(then == seen[-1] for then in seen[-6:]) and seen[-1][1] == seen[-1][3] == 0
+        return len(seen) > 6 and all(then == seen[-1] for then in seen[-6:]) and seen[-1][1] == seen[-1][3] == seen[-1][4] == 0
 
     # Answering costs the node CPU, which is being measured.
     until("everything is in files", is_over, pause_s=1)

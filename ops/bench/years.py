@@ -6,7 +6,7 @@
 
 The builds take turns on the same files; each needs its `tallymesh-sql` beside it.
 S3=http://127.0.0.1:8333 names a server; without it moto is
-started, whose own slowness then shows in the figures.
+started, whose own slowness then shows in the figures. DAYS=600 makes a shorter run.
 """
 import asyncio
 import concurrent.futures
@@ -26,7 +26,7 @@ import urllib.request
 
 from history import SMALL, Lake, Node, flights, leave, until, zipf_events
 
-DAYS, EVENTS_A_DAY = 2_500, 400
+DAYS, EVENTS_A_DAY = int(os.environ.get("DAYS", 2_500)), 400
 SETTINGS = ("retention.minute=7y", "retention.raw=forever", "retention.journeys=0s")
 # What S3 takes until the first byte, from within its region.
 LATENCY_S = 0.03
@@ -164,7 +164,7 @@ def a_year(node):
 
 
 # Each build deletes another of the rare event names.
-DELETED_NAMES = (f"event_name_{n}" for n in itertools.count(15))
+DELETED_NAMES = (f"event_name_{n}" for n in range(19, 2, -1))
 
 
 def after_a_deletion(node):
@@ -174,8 +174,8 @@ def after_a_deletion(node):
     began, left = time.monotonic(), f"select count(*) from events where event = '{name}' and time > '{day(90)}'"
     until("SQL answers", lambda: sql(node, left)[1] == [[0]])
     ms = (time.monotonic() - began) * 1e3
-    until("files are rewritten", lambda: "deleted" not in str(sql(node, "explain select event from events")[1]))
-    return ms, f"files were rewritten after {time.monotonic() - began:.0f} s"
+    leave(node)
+    return ms, "none of its events"
 
 
 CASES = {
@@ -204,10 +204,46 @@ CASES = {
 }
 
 
+def empty_cache(node):
+    for path in (node.data / "history").iterdir():
+        path.unlink()
+
+
+def start_rewriting(node, link, latency_s):
+    """Starts a node that has most of its files to rewrite, and none of them in its cache."""
+    link.set(latency_s=0)
+    with node.start(*SETTINGS, *SMALL):
+        leave(node)
+        node.tell("events", "delete", "--event", next(DELETED_NAMES), "--from", day(DAYS + 1), "--to", day(40), "--yes")
+    empty_cache(node)
+    link.set(latency_s=latency_s)
+    return node.start(*SETTINGS, *SMALL)
+
+
+def rewrites(nodes, link):
+    for node in nodes:
+        with start_rewriting(node, link, LATENCY_S):
+            ms, _ = timed(leave)(node)
+            files = node.gauge("tallymesh_history_files_stored_total")
+            print(f"rewriting, {node.program.name}: {files:.0f} files in {ms / 1e3:.0f} s", flush=True)
+
+
+def slow_bucket(nodes, link, latency_s, seconds=90, rate=20_000):
+    """Whether new data still leaves memory while rewrites wait for downloads that take this long."""
+    for node in nodes:
+        # With the same seed, all events would be duplicates.
+        ingest = f"bench ingest --events {seconds * rate} --offer {rate} --seed {int(time.time())}"
+        with start_rewriting(node, link, latency_s), concurrent.futures.ThreadPoolExecutor(1) as pool:
+            sending, mib = pool.submit(node.tell, *ingest.split()), []
+            while not concurrent.futures.wait([sending], timeout=10).done:
+                mib.append(round(node.gauge("tallymesh_shard_raw_bytes") / 2**20))
+            sending.result()
+            print(f"downloads take {latency_s} s, {node.program.name}: MiB of events not in files, every 10 s: {mib}", flush=True)
+
+
 def measure(nodes, link, cases):
     for name, node in itertools.product(cases, nodes):
-        for path in (node.data / "history").iterdir():
-            path.unlink()
+        empty_cache(node)
         question, faults = CASES[name]
         with node.start(*SETTINGS, *SMALL) as server:
             link.set(**faults)
@@ -228,6 +264,9 @@ def main():
             nodes = [Node(pathlib.Path(program).resolve(), directory, lake) for program in sys.argv[1:]]
             fill(nodes[0])
             measure(nodes, link, CASES)
+            rewrites(nodes, link)
+            for latency_s in (2, 3_600):
+                slow_bucket(nodes, link, latency_s)
 
 
 if __name__ == "__main__":
