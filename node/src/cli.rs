@@ -82,7 +82,7 @@ enum Command {
     Queries(queries::QueriesArgs),
     /// Watch events as they are accepted.
     Tail(tail::TailArgs),
-    /// Check whether a node accepts writes.
+    /// Check whether a node accepts writes, and list its warnings.
     Health(health::HealthArgs),
     /// Monitor and manage the cluster.
     Cluster(cluster::ClusterArgs),

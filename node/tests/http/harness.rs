@@ -313,9 +313,14 @@ impl Answer {
 
 /// Runs `tallymesh cluster status --check`. Returns its exit code and error output.
 pub async fn check(url: &str) -> (i32, String) {
+    run_command(&["cluster", "status", "--check"], url).await
+}
+
+/// Runs `tallymesh` against a node. Returns its exit code and error output.
+pub async fn run_command(words: &[&str], url: &str) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tallymesh"));
-    command.args(["cluster", "status", "--check", "--url", url]).env_clear();
-    let output = in_time("a check", tokio::task::spawn_blocking(move || command.output()))
+    command.args(words).args(["--url", url]).env_clear();
+    let output = in_time("a command", tokio::task::spawn_blocking(move || command.output()))
         .await
         .expect("no panic")
         .expect("runs");

@@ -25,7 +25,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
-use super::harness::{ForwardClock, TestNode, in_time};
+use super::harness::{ForwardClock, TestNode, in_time, run_command};
 
 /// 2026-01-01T00:00:00Z.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;
@@ -232,6 +232,8 @@ async fn what_no_longer_fits_leaves_and_is_answered_from_files() {
     node.until("tallymesh_history_up", |up| up == 0.0).await;
     let told = node.get("/health").await.body["warnings"].to_string();
     assert!(told.contains("lacks the files") && told.contains("_accepted"), "{told}");
+    let (code, told) = run_command(&["health"], &node.node().url()).await;
+    assert!(code == 0 && told.contains("lacks the files"), "{code}: {told}");
     std::fs::remove_dir_all(lake.path()).expect("removes what the node made");
     std::fs::rename(&hidden, lake.path()).expect("renames");
     node.until("tallymesh_history_up", |up| up == 1.0).await;

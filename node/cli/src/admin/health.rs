@@ -1,16 +1,25 @@
-//! `tallymesh health`: reports as an exit code whether a node accepts writes. It is meant for
-//! health checks in containers, which have no `curl`.
+//! `tallymesh health`: reports as an exit code whether a node accepts writes, and lists what needs
+//! attention. It also serves as the health check in containers, which have no `curl`.
+
+use std::time::Duration;
 
 use reqwest::Method;
+use serde::Deserialize;
 
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::print_text;
+
+/// Maximum wait for the warnings. A container's health check has only a few seconds.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
   Exits with 0 if the node accepts writes, 1 (with the reason) if it does not, and 3 if it does \
                         not respond:
     tallymesh health
+
+  Warnings are listed too, and do not change the exit code. If the cluster has keys, they need \
+                        one that may view the cluster.
 
   In a container's health check:
     HEALTHCHECK CMD [\"tallymesh\", \"health\"]";
@@ -22,9 +31,25 @@ pub struct HealthArgs {
     server: ServerArgs,
 }
 
+/// The messages in the answer of `/health`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Messages {
+    reasons: Vec<String>,
+    warnings: Vec<String>,
+}
+
 pub async fn run(args: HealthArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
     let answer = client.send(client.request(Method::GET, "/ready")).await?;
     let text = answer.text().await.map_err(|e| client.transport_error(&e))?;
-    print_text(&text)
+    print_text(&text)?;
+    match tokio::time::timeout(WARNINGS_TIMEOUT, client.get_json("/health", &[])).await {
+        Ok(Ok(Messages { reasons, warnings })) => {
+            reasons.iter().chain(&warnings).for_each(|message| eprintln!("warning: {message}"));
+        }
+        Ok(Err(error)) => eprintln!("cannot read the node's warnings: {error}"),
+        Err(_) => eprintln!("cannot read the node's warnings: no answer in time"),
+    }
+    Ok(())
 }

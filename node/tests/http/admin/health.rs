@@ -1,5 +1,5 @@
 //! What a single node reports when its disk hangs or is full, or its actors panic, and how
-//! it recovers. Also tests the exit codes of `tallymesh health`.
+//! it recovers. Also tests the exit codes of `tallymesh cluster status --check`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
