@@ -23,6 +23,13 @@ async fn erase_one(node: &Node) {
     erase_second(node, &[]).await;
 }
 
+/// Like [`erase_one`], after the file has been uploaded.
+async fn erase_one_in_store(node: &Node) {
+    write_two(node).await;
+    assert_eq!(node.history.store_one_file(&node.router, SHARD, node.now_ms()).await, Ok(true));
+    erase_second(node, &[]).await;
+}
+
 async fn write_two(node: &Node) {
     let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
     node.send(0..2).await;
@@ -134,9 +141,7 @@ async fn a_failed_rewrite_is_reported_until_a_retry_succeeds() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
-    write_two(&node).await;
-    assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(true));
-    erase_second(&node, &[]).await;
+    erase_one_in_store(&node).await;
     let (folder, away) = (store.path().join(router.cluster_id()), store.path().join("away"));
     std::fs::rename(&folder, &away).expect("renames");
     assert_eq!(history.maintenance.urgent.warning(1, true), None);
@@ -200,9 +205,7 @@ async fn new_events_move_while_a_rewrite_waits_for_its_download() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
-    write_two(&node).await;
-    assert_eq!(history.store_one_file(router, SHARD, now_ms).await, Ok(true));
-    erase_second(&node, &[]).await;
+    erase_one_in_store(&node).await;
     assert!(!history.maintain(router, SHARD, now_ms).await, "it must not spin");
     assert!(history.maintenance.wants_download(SHARD));
     node.send_saved(2).await;
