@@ -41,15 +41,23 @@ struct Messages {
 
 pub async fn run(args: HealthArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
-    let answer = client.send(client.request(Method::GET, "/ready")).await?;
-    let text = answer.text().await.map_err(|e| client.transport_error(&e))?;
-    print_text(&text)?;
-    match tokio::time::timeout(WARNINGS_TIMEOUT, client.get_json("/health", &[])).await {
+    let ready = client.request(Method::GET, "/ready").send().await;
+    let ready = ready.map_err(|e| client.transport_error(&e))?;
+    print_warnings(&client).await;
+    if !ready.status().is_success() {
+        return Err(client.refusal(ready).await);
+    }
+    print_text(&ready.text().await.map_err(|e| client.transport_error(&e))?)
+}
+
+async fn print_warnings(client: &Client) {
+    // A failing node answers 503, with the same body.
+    let messages = async { client.request(Method::GET, "/health").send().await?.json().await };
+    match tokio::time::timeout(WARNINGS_TIMEOUT, messages).await {
         Ok(Ok(Messages { reasons, warnings })) => {
             reasons.iter().chain(&warnings).for_each(|message| eprintln!("warning: {message}"));
         }
         Ok(Err(error)) => eprintln!("cannot read the node's warnings: {error}"),
         Err(_) => eprintln!("cannot read the node's warnings: no answer in time"),
     }
-    Ok(())
 }

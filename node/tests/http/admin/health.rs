@@ -1,5 +1,5 @@
 //! What a single node reports when its disk hangs or is full, or its actors panic, and how
-//! it recovers. Also tests the exit codes of `tallymesh cluster status --check`.
+//! it recovers. Also tests the exit codes of `tallymesh health` and `cluster status --check`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_supervision::ActorState::Running;
 
-use crate::http::harness::{TestNode, TightDisk, answer, check, in_time, lines};
+use crate::http::harness::{TestNode, TightDisk, answer, check, in_time, lines, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
@@ -153,7 +153,10 @@ async fn a_check_for_scripts_ends_with_0_1_or_3() {
     node.until("tallymesh_disk_read_only", |is| is == 1.0).await;
     let (code, said) = check(&url).await;
     assert!(code == 1 && said.contains("node-1 has a nearly full disk"), "{code}: {said}");
+    let (code, said) = run_command(&["health"], &url).await;
+    assert!(code == 1 && said.contains("warning: "), "{code}: {said}");
     node.stop().await;
     let (code, said) = check(&url).await;
     assert!(code == 3 && said.contains("no node answers"), "{code}: {said}");
+    assert_eq!(run_command(&["health"], &url).await.0, 3);
 }
