@@ -149,8 +149,10 @@ impl RunningNode {
             router.shutdown().await;
             return Err(BootError::Unguarded(why));
         }
-        let history = History::open(&config, &data_dir, machine.disk.clone(), &router)
-            .map_err(|problem| ConfigError::Invalid { key: "lake.url", problem })?;
+        let history =
+            History::open(&config, &data_dir, machine.disk.clone(), &router).map_err(|why| {
+                ConfigError::Invalid { key: "lake.url", problem: format!("cannot be used: {why}") }
+            })?;
         // The configuration may have added metrics.
         uncounted::survey_briefly(&router).await;
         let dead_letters = open_dead_letters(&config, data_dir.join("dead-letters")).await?;

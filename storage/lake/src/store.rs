@@ -5,41 +5,44 @@
 //! read is compared with the digest in the log: a flipped bit leads to an error or another
 //! download, never to a wrong number.
 
+mod bucket;
 mod cache;
 mod downloads;
 mod error;
+mod explain;
 mod listing;
 mod repair;
 
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use futures::{FutureExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
-use object_store::path::Path;
-use object_store::{
-    Attribute, Attributes, BackoffConfig, ClientOptions, ObjectStore, ObjectStoreExt, PutOptions,
-    RetryConfig,
-};
+use object_store::path::{Path, PathPart};
+use object_store::{Attribute, Attributes, ObjectStore, ObjectStoreExt, PutOptions};
+use parking_lot::Mutex;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::disk::Disk;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use crate::is_whole;
+use bucket::Bucket;
 pub use cache::CacheStats;
 use cache::DiskCache;
 use downloads::{Downloads, SLOW_DOWNLOAD, download};
 pub use error::LakeError;
-use error::{ARCHIVED, DENIED};
+use error::{ARCHIVED, DENIED, NO_BUCKET};
 
 /// Timeout for a request to the store, including retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRIES_MAX: usize = 3;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// After a slow upload, others get more time for this long: enough for a link that gives each
+/// [`SLOW_LINK_BYTES_PER_SECOND`]. If they always did, a lost request would cost minutes.
+const SLOW_LINK_FOR: Duration = Duration::from_secs(3_600);
+const SLOW_LINK_BYTES_PER_SECOND: u64 = 64 << 10;
 /// Maximum number of names returned by one listing of a folder.
 pub const LISTED_MAX: usize = 100_000;
 /// Folder where nodes register. Folders of tenants never have this name.
@@ -59,6 +62,8 @@ pub struct Lake {
     in_place: Option<PathBuf>,
     cache: Option<Arc<DiskCache>>,
     downloads: Arc<Downloads>,
+    /// When an upload last took more than half of [`CALL_TIMEOUT`].
+    slow_upload_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Lake {
@@ -77,11 +82,13 @@ impl Lake {
         cache_dir: PathBuf,
         cache_bytes_max: u64,
     ) -> Result<Self, LakeError> {
-        let invalid = || LakeError::Url(url.to_owned());
         let Some(address) = url.strip_prefix("s3://") else {
             let dir = url.strip_prefix("file://").unwrap_or(url);
-            if dir.is_empty() || dir.contains("://") {
-                return Err(invalid());
+            if dir.is_empty() || dir.contains("://") || dir.to_ascii_lowercase().starts_with("s3:")
+            {
+                let advice = "write a directory, or s3://bucket/prefix, with \
+                              ?endpoint=http://host:port for a server of your own";
+                return Err(LakeError::Setting(advice.to_owned()));
             }
             let dir = PathBuf::from(dir);
             disk.create_dir_all(&dir)
@@ -101,64 +108,10 @@ impl Lake {
                 cache_bytes_max,
             );
         };
-        let (address, options) = address.split_once('?').unwrap_or((address, ""));
-        let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
-        let named = environment.into_iter().filter_map(|(name, value)| {
-            Some((
-                name.strip_prefix("AWS_").map(|_| name.to_ascii_lowercase())?.parse().ok()?,
-                value,
-            ))
-        });
-        // A bucket with object lock requires checksums.
-        let builder = AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256);
-        let builder =
-            named.fold(builder, |builder, (name, value)| builder.with_config(name, value));
-        let mut builder = builder.with_bucket_name(bucket);
-        let mut client = ClientOptions::new().with_timeout(CALL_TIMEOUT);
-        for option in options.split('&').filter(|option| !option.is_empty()) {
-            builder = match option.split_once('=').ok_or_else(invalid)? {
-                ("endpoint", endpoint) => {
-                    client = client.with_allow_http(endpoint.starts_with("http://"));
-                    builder.with_endpoint(endpoint)
-                }
-                ("region", region) => builder.with_region(region),
-                _ => return Err(invalid()),
-            };
-        }
-        let of_bucket = [
-            ("s3.endpoint", AmazonS3ConfigKey::Endpoint),
-            ("s3.region", AmazonS3ConfigKey::Region),
-            ("client.region", AmazonS3ConfigKey::Region),
-        ];
-        let mut access: Vec<(&'static str, String)> = of_bucket
-            .into_iter()
-            .filter_map(|(name, key)| Some((name, builder.get_config_value(&key)?)))
-            .collect();
-        if access.iter().any(|(name, _)| *name == "s3.endpoint") {
-            // Self-hosted servers usually have no host name per bucket.
-            access.push(("s3.path-style-access", "true".to_owned()));
-        }
-        let retry = RetryConfig {
-            backoff: BackoffConfig::default(),
-            max_retries: RETRIES_MAX,
-            retry_timeout: RETRY_TIMEOUT,
-        };
-        let place = format!("s3://{address}");
-        let store = builder
-            .with_client_options(client)
-            .with_retry(retry)
-            .build()
-            .map_err(|source| LakeError::Store { place: place.clone(), source })?;
-        let prefix = [prefix.trim_matches('/'), cluster_id].join("/");
-        let lake = Self::with_store(
-            Arc::new(store),
-            place,
-            prefix.trim_start_matches('/'),
-            disk,
-            None,
-            cache_dir,
-            cache_bytes_max,
-        )?;
+        let Bucket { client, place, prefix, access } =
+            Bucket::open(address, environment).map_err(LakeError::Setting)?;
+        let (store, prefix) = (Arc::new(client), format!("{prefix}/{cluster_id}"));
+        let lake = Self::with_store(store, place, &prefix, disk, None, cache_dir, cache_bytes_max)?;
         Ok(Self { access, ..lake })
     }
 
@@ -166,7 +119,7 @@ impl Lake {
     /// is local.
     ///
     /// # Errors
-    /// I/O errors in the cache directory.
+    /// I/O errors in the cache directory, or an invalid prefix.
     pub fn with_store(
         store: Arc<dyn ObjectStore>,
         place: String,
@@ -183,8 +136,12 @@ impl Lake {
             })
             .transpose()
             .map_err(|source| LakeError::Directory { path: cache_dir, source })?;
-        let (access, prefix, downloads) = (Vec::new(), Path::from(prefix), Arc::default());
-        Ok(Self { place, access, store, prefix, disk, in_place, cache, downloads })
+        // The prefix is taken as it is written, which is how a bucket's policy names it.
+        let parts = prefix.split('/').filter(|part| !part.is_empty()).map(PathPart::parse);
+        let prefix = parts.collect::<Result<Path, _>>();
+        let prefix = prefix.map_err(|error| LakeError::Setting(error.to_string()))?;
+        let (access, downloads, slow_upload_at) = Default::default();
+        Ok(Self { place, access, store, prefix, disk, in_place, cache, downloads, slow_upload_at })
     }
 
     /// Returns a description of the store for use in messages.
@@ -197,23 +154,49 @@ impl Lake {
     }
 
     fn path(&self, name: &str) -> Path {
-        Path::from(format!("{}/{name}", self.prefix))
+        self.prefix.parts().chain(name.split('/').map(PathPart::from)).collect()
     }
 
     async fn call<T>(
         &self,
         call: impl Future<Output = Result<T, object_store::Error>>,
     ) -> Result<T, LakeError> {
-        match tokio::time::timeout(CALL_TIMEOUT, call).await {
-            Ok(answer) => answer.map_err(|source| self.failed(source)),
-            Err(_) => Err(LakeError::Timeout { place: self.place.clone() }),
+        self.call_within(CALL_TIMEOUT, call).await
+    }
+
+    async fn call_within<T>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, object_store::Error>>,
+    ) -> Result<T, LakeError> {
+        // The client panics at a malformed token, which it may only get later. That must not end
+        // the task that also moves data out of memory.
+        match tokio::time::timeout(timeout, AssertUnwindSafe(call).catch_unwind()).await {
+            Ok(Ok(answer)) => answer.map_err(|source| self.failed(source)),
+            Ok(Err(_)) => Err(LakeError::Panicked { place: self.place.clone() }),
+            Err(_) => {
+                Err(LakeError::Timeout { place: self.place.clone(), seconds: timeout.as_secs() })
+            }
         }
+    }
+
+    async fn upload(&self, name: &str, bytes: Bytes, options: PutOptions) -> Result<(), LakeError> {
+        let is_slow = self.slow_upload_at.lock().is_some_and(|at| at.elapsed() < SLOW_LINK_FOR);
+        let extra_s = if is_slow { bytes.len() as u64 / SLOW_LINK_BYTES_PER_SECOND } else { 0 };
+        let (path, began) = (self.path(name), Instant::now());
+        let request = self.store.put_opts(&path, bytes.into(), options);
+        let answer = self.call_within(CALL_TIMEOUT + Duration::from_secs(extra_s), request).await;
+        if began.elapsed() > CALL_TIMEOUT / 2 {
+            *self.slow_upload_at.lock() = Some(Instant::now());
+        }
+        answer.map(drop)
     }
 
     fn failed(&self, source: object_store::Error) -> LakeError {
         let (place, text) = (self.place.clone(), source.to_string());
         match DENIED.into_iter().find(|code| text.contains(*code)) {
             Some(code) if self.is_bucket() => LakeError::Denied { place, code },
+            _ if text.contains(NO_BUCKET) => LakeError::NoBucket { place },
             _ => LakeError::Store { place, source },
         }
     }
@@ -237,19 +220,18 @@ impl Lake {
         bytes: Bytes,
         class: Option<&str>,
     ) -> Result<(), LakeError> {
-        let path = self.path(&file.name);
         let is_moved = class.is_some();
         let class = class.map(|class| (Attribute::StorageClass, class.to_owned()));
         let options =
             PutOptions { attributes: Attributes::from_iter(class), ..PutOptions::default() };
-        let upload = self.store.put_opts(&path, bytes.clone().into(), options);
-        let refusal = match self.call(upload).await {
-            Ok(_) => None,
+        let refusal = match self.upload(&file.name, bytes.clone(), options).await {
+            Ok(()) => None,
             // The file may already exist, if the response to an earlier attempt was lost and the
             // store does not allow overwriting.
             Err(error) if !is_moved && error.is_refusal() => Some(error),
             Err(error) => return Err(error),
         };
+        // This gets no extra time: a file that no query could download has to stay on the disk.
         let read = self.get(file).await;
         let read =
             read.and_then(|read| (read == bytes).then_some(()).ok_or_else(|| self.damaged(file)));
@@ -416,8 +398,7 @@ impl Lake {
     /// # Errors
     /// Errors of the store.
     pub async fn write(&self, name: &str, bytes: Bytes) -> Result<(), LakeError> {
-        let path = self.path(name);
-        self.call(self.store.put_opts(&path, bytes.into(), PutOptions::default())).await.map(drop)
+        self.upload(name, bytes, PutOptions::default()).await
     }
 
     /// Reads an object that is not a history file. `None` if it does not exist.

@@ -2,6 +2,7 @@
 //! shards that keep everything in memory. This file has what the tests share.
 
 mod answers;
+mod buckets;
 mod downloads;
 mod expiry;
 mod faults;

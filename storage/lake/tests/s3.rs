@@ -115,9 +115,10 @@ impl Server {
     }
 }
 
+/// The prefix has characters that `object_store` would encode, for objects and listings differently.
 fn open(bucket: &str, port: u16, disk: &SimDisk) -> Lake {
     let url =
-        format!("s3://{bucket}/some/prefix?endpoint=http://127.0.0.1:{port}&region=us-east-1");
+        format!("s3://{bucket}/~some/préfixe?endpoint=http://127.0.0.1:{port}&region=us-east-1");
     let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
     Lake::open(&url, keys, "cluster", Arc::new(disk.clone()), "/shelf".into(), 1 << 20)
@@ -186,7 +187,7 @@ async fn files_are_stored_in_and_read_from_a_real_bucket() {
         .expect_err("it is in an archive")
         .to_string();
     let command = format!(
-        "aws s3api restore-object --bucket bucket --key some/prefix/cluster/{} --restore-request \
+        "aws s3api restore-object --bucket bucket --key ~some/préfixe/cluster/{} --restore-request \
          Days=7",
         file.name
     );

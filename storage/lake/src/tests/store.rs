@@ -151,3 +151,13 @@ fn a_store_remembers_who_signed_it_last() {
         );
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn large_uploads_get_more_time_while_the_link_is_slow() {
+    let slow = Faulty::new(InMemory::new(), vec![Fault::Slow(100); 4]);
+    let lake = lake(Arc::new(slow), &SimDisk::new(), 0);
+    let arrives = async |mib: usize| lake.write("x", vec![0; mib << 20].into()).await.is_ok();
+    assert_eq!([arrives(4).await, arrives(4).await, arrives(1).await], [false, true, false]);
+    tokio::time::advance(std::time::Duration::from_secs(3_600)).await;
+    assert!(!arrives(4).await);
+}
