@@ -6,7 +6,7 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use super::harness::{Answer, TestNode, answer, in_time};
+use super::harness::{Answer, TestNode, answer, in_time, run_command};
 
 async fn with(key: &str, request: RequestBuilder) -> Answer {
     answer(request.bearer_auth(key)).await
@@ -71,6 +71,8 @@ async fn from_the_first_key_on_nobody_gets_in_without() {
     for path in ["/v1/events?metric=buy", "/v1/dead-letters"] {
         assert!(with(&reader, node.request(Method::GET, path)).await.is_ok(), "{path}");
     }
+    let (code, told) = run_command(&["health"], &node.node().url()).await;
+    assert!(code == 0 && told.contains("warnings"), "it does not pretend there are none: {told}");
     let health = async |key: Option<&str>| {
         let request = node.request(Method::GET, "/health");
         answer(if let Some(key) = key { request.bearer_auth(key) } else { request }).await.body

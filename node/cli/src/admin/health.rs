@@ -37,6 +37,8 @@ pub struct HealthArgs {
 struct Messages {
     reasons: Vec<String>,
     warnings: Vec<String>,
+    /// Null if the messages are withheld, too.
+    buffered_events: Option<u64>,
 }
 
 pub async fn run(args: HealthArgs) -> Result<(), CliError> {
@@ -54,7 +56,10 @@ async fn print_warnings(client: &Client) {
     // A failing node answers 503, with the same body.
     let messages = async { client.request(Method::GET, "/health").send().await?.json().await };
     match tokio::time::timeout(WARNINGS_TIMEOUT, messages).await {
-        Ok(Ok(Messages { reasons, warnings })) => {
+        Ok(Ok(Messages { buffered_events: None, .. })) => {
+            eprintln!("warnings are shown only with a key that may view the cluster (--key)");
+        }
+        Ok(Ok(Messages { reasons, warnings, .. })) => {
             reasons.iter().chain(&warnings).for_each(|message| eprintln!("warning: {message}"));
         }
         Ok(Err(error)) => eprintln!("cannot read the node's warnings: {error}"),
