@@ -41,13 +41,14 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::keys::names::DimensionNames;
 use tallymesh_storage::windows::{KeptFile, OpenHistory};
 use tallymesh_supervision::Context;
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::config;
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
 pub use store::StoreListing;
-use store::{Presence, Store, StoreUsers, Sweeps};
+use store::{Access, Presence, Refusals, Store, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
@@ -64,6 +65,7 @@ pub struct History {
     open: Arc<OpenFiles>,
     open_events: Arc<OpenEvents>,
     store: Option<Store>,
+    access: Access,
     presence: Presence,
     users: StoreUsers,
     sweeps: Sweeps,
@@ -76,8 +78,11 @@ pub struct History {
     classes: Vec<(i64, String)>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
+    /// By shard; see [`Self::lock_moves`].
+    move_locks: Vec<AsyncMutex<()>>,
     maintenance: Maintenance,
     upload_retries: retries::UploadRetries,
+    refusals: Arc<Refusals>,
 }
 
 impl History {
@@ -111,12 +116,15 @@ impl History {
             classes,
             disk_budget: DiskBudget::new(config, data_dir, disk),
             tiering: Mutex::new(Tiering::new(store.is_some(), cores)),
+            move_locks: (0..shards).map(|_| AsyncMutex::default()).collect(),
             store,
+            access: Access::default(),
             presence: Presence::default(),
             users,
             sweeps: Sweeps::default(),
             maintenance,
             upload_retries: retries::UploadRetries::default(),
+            refusals: Arc::default(),
         });
         router.local().read_history_with(history.clone());
         Ok(history)
@@ -147,7 +155,9 @@ impl History {
                     () = tokio::time::sleep_until(tick) => {
                         tick = Instant::now() + TICK;
                         self.review_maintenance(router);
-                        inputs.push(Input::LedShards(led(router)));
+                        let led = led(router);
+                        self.refusals.keep_only(&led);
+                        inputs.push(Input::LedShards(led));
                     }
                     Some(done) = running.next() => inputs.push(done),
                 }
@@ -206,9 +216,20 @@ impl History {
                 Input::Stored { shard, did: self.store_one_file(router, shard, now_ms).await }
             }
             Effect::Sweep(shard) => {
-                Input::Swept { shard, deleted: self.sweep(router, shard, now_ms).await }
+                let deleted = self.sweep(router, shard, now_ms).await;
+                if deleted.is_err() {
+                    self.access.doubt_sweeps();
+                }
+                Input::Swept { shard, deleted }
             }
         }
+    }
+
+    /// Waits until nobody else on this node changes the files of a shard. Its moves are numbered,
+    /// so of two that began together, the second would be refused. Whoever holds this lock must
+    /// not wait for the store.
+    async fn lock_moves(&self, shard: ShardId) -> MutexGuard<'_, ()> {
+        self.move_locks[usize::from(shard.0)].lock().await
     }
 
     /// Problems with history that do not keep files from being uploaded.
@@ -222,7 +243,7 @@ impl History {
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
         let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
         let of_files = self.maintenance.warnings().into_iter().chain(self.upload_retries.warning());
-        duplicate.into_iter().chain(of_files).chain(of_disk).collect()
+        duplicate.into_iter().chain(self.access.warning()).chain(of_files).chain(of_disk).collect()
     }
 
     /// Reads a file from this node's disk or from the store.
@@ -367,13 +388,23 @@ impl HistoryReader for History {
         let tiering = self.tiering.lock().status().clone();
         let (shelf_files, shelf_bytes) = self.store.as_ref().map(Store::shelf).unwrap_or_default();
         let place = self.store.as_ref().map(|store| store.place().to_owned()).unwrap_or_default();
+        // Causes come before their effects: peers seem absent if nobody can sign, for example.
+        let failures = [
+            self.presence.failure(),
+            self.access.failure(),
+            tiering.failure,
+            self.refusals.failure(),
+        ];
+        // Whoever shows the failure names the place.
+        let failure = failures.into_iter().flatten().next();
+        let failure = failure.map(|why| why.replacen(&format!("{place}: "), "", 1));
         HistoryStatus {
             warnings: self.warnings(&place),
             place,
             stored: tiering.stored,
             stored_ms: tiering.stored_ms,
             deleted: tiering.deleted,
-            failure: self.presence.failure().or(tiering.failure),
+            failure,
             shelf_files,
             shelf_bytes,
         }

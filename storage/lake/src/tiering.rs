@@ -2,9 +2,8 @@
 //! uploaded to the store, and when unused ones are deleted there. This is a pure state machine:
 //! [`Tiering::step`] takes an `Input` and returns the `Effect`s to start.
 //!
-//! Several shards are worked on at once, but each by one action at a time: its moves are numbered,
-//! so of two that began together, the second would be refused. Only sweeps and downloads, which
-//! move nothing and may take long, run beside them.
+//! Several shards are worked on at once. Each has at most one writer, one upload and one download,
+//! and they run side by side, so that a slow store never keeps data in memory.
 //!
 //! Nothing here has to survive a restart. The state of each shard records what was moved, and the
 //! store is searched regularly for files that no shard refers to ([`crate::orphans`]).
@@ -72,21 +71,10 @@ pub enum Effect {
 }
 
 impl Effect {
-    fn shard(self) -> ShardId {
-        let (Self::Tend(shard) | Self::Store(shard) | Self::Sweep(shard) | Self::Download(shard)) =
-            self;
-        shard
-    }
-
     /// Whether the two cannot run at once. Each sweep lists the whole store, and several of them
     /// would leave no turn for uploads.
     fn excludes(self, other: Self) -> bool {
-        match (self, other) {
-            (Self::Download(_), _) | (_, Self::Download(_)) => self == other,
-            (Self::Sweep(_), Self::Sweep(_)) => true,
-            (Self::Sweep(_), _) | (_, Self::Sweep(_)) => false,
-            _ => self.shard() == other.shard(),
-        }
+        self == other || matches!((self, other), (Self::Sweep(_), Self::Sweep(_)))
     }
 }
 
@@ -113,9 +101,7 @@ struct Shard {
     /// Whether downloaded files wait for the shard's turn to be tended.
     holds_download: bool,
     store_ms: i64,
-    upload_began_ms: i64,
-    /// For how long after `store_ms` writing goes first, in milliseconds. After an upload it is as
-    /// long as that took, or else data would leave memory only at the pace of a slow store.
+    /// For how long after `store_ms` the next upload waits for the writer, in milliseconds.
     patience_ms: i64,
     sweep_ms: i64,
     hurried_sweep_ms: i64,
@@ -228,7 +214,7 @@ impl Tiering {
                 }
                 if let Some(shard) = self.shards.get_mut(&shard) {
                     (shard.store_ms, shard.patience_ms) = if did == Some(true) {
-                        (now_ms, now_ms.saturating_sub(shard.upload_began_ms).max(0))
+                        (now_ms, 0)
                     } else {
                         (now_ms.saturating_add(TEND_EVERY_MS), FIRST_PATIENCE_MS)
                     };
@@ -268,9 +254,8 @@ impl Tiering {
             return;
         }
         let of_shards = self.shards.values_mut().flat_map(|shard| {
-            let Shard { tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms, .. } =
-                shard;
-            [tend_ms, store_ms, upload_began_ms, sweep_ms, hurried_sweep_ms]
+            let Shard { tend_ms, store_ms, sweep_ms, hurried_sweep_ms, .. } = shard;
+            [tend_ms, store_ms, sweep_ms, hurried_sweep_ms]
                 .into_iter()
                 .chain(&mut shard.download_ms)
         });
@@ -320,7 +305,7 @@ impl Tiering {
         let may_download = now_ms >= self.download_retry_ms
             && downloading < DOWNLOADS_MAX
             && downloading + held < HELD_DOWNLOADS_MAX;
-        // A store that fails may take long to say so, and the shard has to wait until then.
+        // While the store fails, one request at a time is enough to notice that it is back.
         let requests_max = if self.failed.is_some() { 1 } else { STORE_ACTIONS_MAX };
         let may_ask = self.has_store
             && now_ms >= self.retry_ms
@@ -330,11 +315,13 @@ impl Tiering {
             .iter()
             .flat_map(|(id, shard)| {
                 let turn_ms = shard.store_ms.saturating_add(shard.patience_ms);
+                let is_written = self.running.contains(&Effect::Tend(*id));
+                let upload_ms = if is_written { turn_ms } else { shard.store_ms };
                 let sweep_ms =
                     if self.is_hurried { shard.hurried_sweep_ms } else { shard.sweep_ms };
                 [
                     (may_write && shard.tend_ms <= now_ms, shard.tend_ms, Effect::Tend(*id)),
-                    (may_ask && shard.store_ms <= now_ms, turn_ms, Effect::Store(*id)),
+                    (may_ask && upload_ms <= now_ms, turn_ms, Effect::Store(*id)),
                     (
                         may_download && shard.download_ms.is_some(),
                         shard.download_ms.unwrap_or_default(),
@@ -351,13 +338,9 @@ impl Tiering {
             .filter_map(|(can_start, since_ms, effect)| can_start.then_some((since_ms, effect)))
             .filter(|(_, effect)| !self.running.iter().any(|other| effect.excludes(*other)))
             .min_by_key(|(since_ms, _)| *since_ms)?;
-        match effect {
-            Effect::Tend(shard) => {
-                let shard = self.shards.get_mut(&shard)?;
-                (shard.is_behind, shard.holds_download) = (false, false);
-            }
-            Effect::Store(shard) => self.shards.get_mut(&shard)?.upload_began_ms = now_ms,
-            Effect::Sweep(_) | Effect::Download(_) => {}
+        if let Effect::Tend(shard) = effect {
+            let shard = self.shards.get_mut(&shard)?;
+            (shard.is_behind, shard.holds_download) = (false, false);
         }
         self.running.push(effect);
         Some(effect)

@@ -258,12 +258,10 @@ fn of_history(app: &App) -> Vec<String> {
             .filter(|shard| shard.is_open)
             .map(|shard| shard.history.here.bytes + shard.history.raw_here.bytes)
             .sum();
-        let waits = format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-        format!(
-            "history files cannot be written to {} and stay on this disk, {waits} of them now: \
-             {failure}",
-            status.place
-        )
+        let mib = bytes as f64 / f64::from(1 << 20);
+        let waiting =
+            if bytes > 0 { format!(" ({mib:.1} MiB wait on this disk)") } else { String::new() };
+        format!("history cannot be written to {}{waiting}: {failure}", status.place)
     });
     let unconfigured = status.place.is_empty().then(|| store_is_not_configured(app)).flatten();
     let evicted: u64 = app

@@ -279,7 +279,7 @@ fn expose_history(history: &HistoryStatus, out: &mut Exposition) {
     out.single(
         "tallymesh_history_up",
         Gauge,
-        "0 if the last upload, listing or deletion in the history store failed, if nodes see \
+        "0 if the history store cannot be read or written, if it refuses some files, if nodes see \
          different stores, or if the store lacks the files that were moved there. Reads by queries \
          do not affect it.",
         f64::from(u8::from(history.failure.is_none())),

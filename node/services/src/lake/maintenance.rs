@@ -286,6 +286,7 @@ impl<'a> Round<'a> {
 impl History {
     /// Does a round of maintenance on a shard. Returns whether there may be more to do at once.
     pub(super) async fn maintain(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
+        let _moves = self.lock_moves(shard).await;
         let round = Round::begin(self, router, shard, now_ms);
         // Nodes running older versions cannot apply history log entries, and would stop at them.
         if !router.knows_history() || !router.local().has_room_for(0) {

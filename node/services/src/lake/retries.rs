@@ -24,19 +24,19 @@ const FIRST_PAUSE_MS: i64 = 10_000;
 const ARCHIVED_PAUSE_MS: i64 = HOUR_MS;
 /// For how long a stored file is postponed. If it is archived or lost, it stays so for long.
 const STORED_PAUSE_MS: i64 = 6 * HOUR_MS;
-/// Changes of storage class pause for so many times as long as a failed one took, because nothing
-/// leaves the memory of its shard meanwhile.
+/// Changes of storage class pause for so many times as long as a failed one took, because no new
+/// file of its shard is uploaded meanwhile.
 const CLASS_PAUSE_FACTOR: i64 = 30;
 
 #[derive(Clone, Copy, Default)]
-struct Pause {
+pub struct Pause {
     /// UTC milliseconds.
-    from_ms: i64,
-    length_ms: i64,
+    pub from_ms: i64,
+    pub length_ms: i64,
 }
 
 impl Pause {
-    fn lasts(self, now_ms: i64) -> bool {
+    pub fn lasts(self, now_ms: i64) -> bool {
         pause::lasts(self.from_ms.saturating_add(self.length_ms), self.length_ms, now_ms)
     }
 }
@@ -75,7 +75,8 @@ impl Postponed {
     }
 }
 
-/// Failed uploads. They are kept apart, so that a file that cannot be merged still reaches the store.
+/// Files that could not be read for an upload, or moved to their class. They are kept apart, so
+/// that a file that cannot be merged still reaches the store.
 #[derive(Default)]
 pub struct UploadRetries {
     pub postponed: Postponed,

@@ -2,25 +2,31 @@
 //!
 //! 1. `presence` verifies that it is the store that has the earlier files, and `users` that all
 //!    nodes see the same one, and that nobody else uses it. `vouching` excuses a member that was
-//!    rolled back while its peers were not.
-//! 2. `uploads` puts the file there, after which the replicas delete their copies.
+//!    rolled back while its peers were not. `access` runs these checks from the start, and reports
+//!    a store that cannot be used.
+//! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
+//!    keeps a file that fails from holding up the others.
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
 //! 4. `sweeps` deletes it once its shard has not referred to it for a while.
 //!
 //! All of them reach the store through `client`. Jobs that read many files use `read_ahead`.
 
+mod access;
 mod audit;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
 mod presence;
 mod read_ahead;
+mod refusals;
 mod sweeps;
 mod uploads;
 mod users;
 mod vouching;
 
+pub(super) use access::Access;
 pub use audit::StoreListing;
 pub use client::Store;
 pub(super) use presence::Presence;
+pub(super) use refusals::Refusals;
 pub(super) use sweeps::Sweeps;
 pub(super) use users::StoreUsers;

@@ -8,6 +8,7 @@ mod erasure;
 mod fetching;
 mod maintenance;
 pub(super) mod presence;
+mod uploads;
 
 use std::ops::Range;
 use std::path::Path;

@@ -1,5 +1,6 @@
 //! Nodes whose history is in a bucket that the test serves, and so can disturb.
 
+mod access;
 mod archived;
 mod backups;
 mod postponed;
@@ -68,9 +69,14 @@ async fn read_only<F: Future<Output = Option<&'static str>> + Send>(
             Err(_) => StatusCode::NOT_FOUND.into_response(),
         }
     };
+    listen(axum::Router::new().fallback(respond)).await
+}
+
+/// Serves a bucket, and returns its URL.
+async fn listen(bucket: axum::Router) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
-    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(respond)).await });
+    tokio::spawn(async move { axum::serve(listener, bucket).await });
     format!("s3://bucket?endpoint=http://{address}&region=none")
 }
 

@@ -83,7 +83,10 @@ fn files_are_uploaded_while_there_is_always_more_to_write() {
         let (mut waiting, mut written) = (vec![0; usize::from(shards)], 0);
         let mut tiering = Tiering::new(true, cores);
         let most = run(&mut tiering, shards, 0..HOUR_MS / 6, |effect, _, _| {
-            let files = &mut waiting[usize::from(effect.shard().0)];
+            let (Effect::Tend(shard) | Effect::Store(shard)) = effect else {
+                return nothing(effect);
+            };
+            let files = &mut waiting[usize::from(shard.0)];
             match effect {
                 Effect::Tend(shard) => {
                     (*files, written) = (*files + 1, written + 1);
@@ -98,14 +101,13 @@ fn files_are_uploaded_while_there_is_always_more_to_write() {
             }
         });
         assert!(most.0 == writers && most.1 <= STORE_ACTIONS_MAX, "{most:?}");
-        // A single shard spends three sevenths of its time uploading.
-        let least = if shards == 1 { 850 } else { 1_400 * writers };
+        let least = 1_400 * writers;
         assert!(written >= least, "{written} files of {shards} shards on {cores} cores");
     }
 }
 
 #[test]
-fn a_slow_store_gets_half_the_time_of_a_shard_that_has_more_to_write() {
+fn a_shard_is_written_during_its_slow_uploads() {
     let (mut tiering, mut written) = (Tiering::new(true, 2), 0);
     run(&mut tiering, 1, 0..600_000, |effect, _, _| match effect {
         Effect::Tend(shard) => {
@@ -115,12 +117,11 @@ fn a_slow_store_gets_half_the_time_of_a_shard_that_has_more_to_write() {
         Effect::Store(shard) => (Input::Stored { shard, did: Ok(true) }, 30_000),
         other => nothing(other),
     });
-    let stored = tiering.status().stored;
-    assert!((280..320).contains(&written) && stored >= 9, "{written} written, {stored} stored");
+    assert_eq!((written, tiering.status().stored), (600, 19));
 }
 
 #[test]
-fn a_store_that_does_not_answer_holds_up_one_shard_at_a_time() {
+fn a_store_that_does_not_answer_gets_one_request_at_a_time() {
     let (mut written, mut asked_ms) = (0, Vec::new());
     run(&mut Tiering::new(true, 2), 16, 0..500_000, |effect, now_ms, status| match effect {
         Effect::Tend(shard) => {

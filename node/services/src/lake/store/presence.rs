@@ -5,21 +5,15 @@
 //! The store is recognised by the files themselves, so a copy at another address passes. One of
 //! them is enough, so that a lost object holds up nothing. An audit checks them all.
 
-use std::time::Duration;
-
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
-use tokio::time::Instant;
 
 use super::client::Store;
-use super::users::SIGN_EVERY;
 use crate::lake::History;
 
-/// How often the store is checked while nothing is written to it.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of files that are looked for.
 const SAMPLE_FILES_MAX: usize = 16;
 /// The object with which an operator accepts a store that lacks the files. Unlike a setting, it is
@@ -27,7 +21,7 @@ const SAMPLE_FILES_MAX: usize = 16;
 const ACCEPTED: &str = "_accepted";
 
 #[derive(PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Usable,
     WrongStore,
     /// Another copy of this node's data directory has used the store since this one did.
@@ -90,7 +84,11 @@ impl History {
         Ok(self.check_store(store, router).await? == Verdict::Usable)
     }
 
-    async fn check_store(&self, store: &Store, router: &ShardRouter) -> Result<Verdict, String> {
+    pub(super) async fn check_store(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+    ) -> Result<Verdict, String> {
         // This comes first, because the original may have replaced all files of a stale copy.
         let (verdict, failure) = if let Some(why) = self.users.staleness(store, router).await? {
             (Verdict::StaleCopy, Some(why))
@@ -123,35 +121,6 @@ impl History {
     ) -> Result<bool, String> {
         let Some(store) = &self.store else { return Ok(false) };
         Ok(store.is_bucket() || (self.sees_store(router).await? && store.has(name).await?))
-    }
-
-    /// Checks the store until the node stops, so that `/health` tells even if nothing is uploaded.
-    pub(in crate::lake) async fn watch_store(&self, router: &ShardRouter) {
-        let mut sign_at = Instant::now();
-        loop {
-            self.check_and_sign(router, &mut sign_at).await;
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
-    }
-
-    /// Signs only the right store, because other nodes trust one that has all signatures.
-    pub(in crate::lake) async fn check_and_sign(
-        &self,
-        router: &ShardRouter,
-        sign_at: &mut Instant,
-    ) {
-        let Some(store) = &self.store else { return };
-        let now = Instant::now();
-        match self.check_store(store, router).await {
-            Ok(Verdict::Usable) if now >= *sign_at => {
-                *sign_at = now + SIGN_EVERY;
-                self.users.sign(store, router).await;
-            }
-            Ok(Verdict::StaleCopy) => self.users.give_notice(store, router).await,
-            Ok(_) => {}
-            // Uploads and sweeps report a store that does not answer.
-            Err(error) => tracing::debug!(error, "cannot check the history store"),
-        }
     }
 }
 

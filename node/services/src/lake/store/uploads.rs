@@ -1,4 +1,7 @@
 //! Uploads history files to the store, and moves them to the storage class for their age.
+//!
+//! The shard's writer goes on meanwhile, and may replace the file. Its object is then an orphan,
+//! as it would be if the file had been replaced after the upload.
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
@@ -39,18 +42,22 @@ impl History {
                 && (may_change_class || !kept.is_stored())
                 && !postponed.contains(&kept.file.name)
         };
+        let refusals = self.refusals.clone();
         let found = look(router, shard, move |state| {
             let files = || state.kept_files().filter(|kept| may_go(kept));
             // New files come first, and go to the standard class: from there they can be read back
             // for verification, and a class that the store refuses does not keep them on this disk.
-            let new = files().find(|kept| !kept.is_stored()).map(|kept| (kept, None));
+            let (local, waiting): (Vec<_>, Vec<_>) =
+                files().filter(|kept| !kept.is_stored()).map(|kept| (kept, &kept.file)).unzip();
+            let new = refusals.next(shard, &waiting, now_ms).map(|at| (local[at], None));
             let (kept, class) = new.or_else(|| {
-                let mut wanted = files().map(|kept| (kept, class_of(&classes, &kept.file, now_ms)));
+                let stored = files().filter(|kept| kept.is_stored());
+                let mut wanted = stored.map(|kept| (kept, class_of(&classes, &kept.file, now_ms)));
                 wanted.find(|(kept, class)| class.as_deref() != kept.class())
             })?;
-            Some((state.moves(), kept.clone(), class))
+            Some((kept.clone(), class))
         });
-        let Some((number, kept, class)) = found.await.flatten() else { return Ok(false) };
+        let Some((kept, class)) = found.await.flatten() else { return Ok(false) };
         // An error would delay the next attempt by minutes, and `/health` has the reason anyway.
         if !self.sees_store(router).await? {
             return Ok(false);
@@ -59,6 +66,10 @@ impl History {
         // A damaged file must not reach the store, where all nodes would read it.
         let content = match self.content_to_upload(router, &kept).await {
             Ok(content) => content,
+            // A file that has been replaced meanwhile is no loss.
+            Err(_) if !kept.is_stored() && next_move(router, shard, &kept).await == Some(None) => {
+                return Ok(false);
+            }
             Err(error) => {
                 tracing::error!(
                     %shard,
@@ -83,15 +94,36 @@ impl History {
                 self.upload_retries.failed(&kept, why, now_ms, began.elapsed());
                 return Ok(false);
             }
-            (put, _) => put?,
+            (Err(error), None) => {
+                let failed_ms = now_ms + began.elapsed().as_millis() as i64;
+                let is_refused = self.refusals.failed(shard, &kept.file, &error, failed_ms);
+                // An error slows down the uploads of all shards.
+                return if is_refused { Ok(false) } else { Err(error) };
+            }
+            (Ok(()), _) => self.refusals.accepted(shard, &kept.file),
         }
         if !self.has_arrived(router, &kept.file.name).await? {
             return Ok(false);
         }
         let what = Move::Store { name: kept.file.name.clone(), class };
-        // If the shard has no majority, that is not the store's fault.
-        Ok(apply(router, shard, &HistoryEntry { number, what }, &[]).await)
+        let _moves = self.lock_moves(shard).await;
+        Ok(match next_move(router, shard, &kept).await {
+            Some(Some(number)) => apply(router, shard, &HistoryEntry { number, what }, &[]).await,
+            Some(None) => true,
+            // If the shard has no majority, that is not the store's fault.
+            None => false,
+        })
     }
+}
+
+/// Asks a shard for the number of its next move. It answers `None` if it no longer has this file.
+async fn next_move(router: &ShardRouter, shard: ShardId, kept: &KeptFile) -> Option<Option<u64>> {
+    let file = kept.file.clone();
+    let is_it = move |other: &HistoryFile| other.sha256 == file.sha256 && other.name == file.name;
+    look(router, shard, move |state| {
+        state.kept_files().any(|kept| is_it(&kept.file)).then(|| state.moves())
+    })
+    .await
 }
 
 /// The storage class for a file's age.

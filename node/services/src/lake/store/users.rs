@@ -211,14 +211,10 @@ impl StoreUsers {
     }
 
     /// Renews the signature.
-    pub async fn sign(&self, store: &Store, router: &ShardRouter) {
-        // The task that moves history to the store already reports write failures.
-        if let Err(error) = self.try_to_sign(store, router).await {
-            tracing::debug!(error, "cannot renew this node's signature in the history store");
-        }
-    }
-
-    async fn try_to_sign(&self, store: &Store, router: &ShardRouter) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// The store cannot be read or written.
+    pub async fn sign(&self, store: &Store, router: &ShardRouter) -> Result<(), String> {
         let notice = store.read(&notice_name(router)).await?.map(|text| text.to_vec());
         let found = store.signed_by(signer(router)).await?;
         if self.unaccepted(store, router, found).await?.is_some() {

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::IntoResponse;
 use tokio::sync::mpsc;
 
-use super::{listing, serve};
+use super::{listen, listing, serve};
 use crate::http::harness::{TestNode, answer, client, in_time};
 use crate::http::lake::small_files::add_file;
 use crate::http::lake::{NEW_YEAR_MS, roomy};
@@ -62,10 +62,7 @@ pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receive
             StatusCode::NOT_FOUND.into_response()
         })
     };
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
-    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(respond)).await });
-    (format!("s3://bucket?endpoint=http://{address}&region=none"), uploads)
+    (listen(axum::Router::new().fallback(respond)).await, uploads)
 }
 
 async fn expect_uploads(uploads: &mut mpsc::Receiver<Upload>, expected: &[Upload]) {

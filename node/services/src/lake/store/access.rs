@@ -1,0 +1,111 @@
+//! Tries the store from a node's start, and reports what it cannot do there. The first upload may
+//! be weeks away, and by then nobody watches whether the new bucket works.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tallymesh_actors::ShardRouter;
+use tokio::time::Instant;
+
+use super::client::Store;
+use super::presence::Verdict;
+use super::users::SIGN_EVERY;
+use crate::lake::History;
+
+/// How often the store is checked while nothing is written to it.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// Pause after a failure to sign. The attempt may have used up one of the signatures that a node
+/// remembers, and those have to cover 15 minutes.
+const SIGN_AGAIN: Duration = Duration::from_secs(15);
+/// A name under which nothing is ever stored. A bucket checks the permission to list or delete
+/// before it looks for objects.
+const PROBE: &str = "_probe";
+
+/// Why each kind of request failed when it was last tried.
+#[derive(Default)]
+pub struct Access {
+    reading: Mutex<Option<String>>,
+    writing: Mutex<Option<String>>,
+    sweeping: Mutex<Option<String>>,
+    /// Once sweeps are known to work they are not probed again, because each probe leaves a delete
+    /// marker in a bucket with versions.
+    can_sweep: AtomicBool,
+}
+
+impl Access {
+    /// Why no file can be uploaded.
+    pub fn failure(&self) -> Option<String> {
+        let reading = self.reading.lock().clone();
+        reading.or_else(|| self.writing.lock().clone())
+    }
+
+    /// What `/health` says if uploads work, but nothing can be deleted.
+    pub fn warning(&self) -> Option<String> {
+        let why = self.sweeping.lock().clone()?;
+        Some(format!("unused files stay in the store, with any deleted events in them: {why}"))
+    }
+
+    /// Has the permissions for sweeps probed again, because one has failed.
+    pub fn doubt_sweeps(&self) {
+        self.can_sweep.store(false, Ordering::Relaxed);
+    }
+
+    async fn probe_sweeps(&self, store: &Store) {
+        if !store.is_bucket() || self.can_sweep.load(Ordering::Relaxed) {
+            return;
+        }
+        let failure = match store.find(PROBE).await {
+            Err(why) => Some(format!("listing fails: {why}")),
+            Ok(_) => store.delete(PROBE).await.err().map(|why| format!("deleting fails: {why}")),
+        };
+        self.can_sweep.store(failure.is_none(), Ordering::Relaxed);
+        record(&self.sweeping, "sweep", failure);
+    }
+}
+
+/// Records the outcome of a request, and logs when such requests begin or cease to fail.
+fn record(last: &Mutex<Option<String>>, to: &str, failure: Option<String>) {
+    let before = std::mem::replace(&mut *last.lock(), failure.clone());
+    match (before, failure) {
+        (None, Some(error)) => tracing::warn!(to, error, "no access to the history store"),
+        (Some(_), None) => tracing::info!(to, "access to the history store is back"),
+        _ => {}
+    }
+}
+
+impl History {
+    /// Checks the store until the node stops, so that `/health` tells even if nothing is uploaded.
+    pub(in crate::lake) async fn watch_store(&self, router: &ShardRouter) {
+        let mut sign_at = Instant::now();
+        loop {
+            self.check_and_sign(router, &mut sign_at).await;
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Signs only the right store, because other nodes trust one that has all signatures.
+    pub(in crate::lake) async fn check_and_sign(
+        &self,
+        router: &ShardRouter,
+        sign_at: &mut Instant,
+    ) {
+        let Some(store) = &self.store else { return };
+        let (access, now) = (&self.access, Instant::now());
+        let verdict = self.check_store(store, router).await;
+        record(&access.reading, "read", verdict.as_ref().err().cloned());
+        match verdict {
+            Ok(Verdict::Usable) if now >= *sign_at => {
+                let failure = self.users.sign(store, router).await.err();
+                let has_signed = failure.is_none();
+                *sign_at = now + if has_signed { SIGN_EVERY } else { SIGN_AGAIN };
+                record(&access.writing, "write", failure);
+                if has_signed {
+                    access.probe_sweeps(store).await;
+                }
+            }
+            Ok(Verdict::StaleCopy) => self.users.give_notice(store, router).await,
+            Ok(_) | Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Tests uploads beside a shard's writer, and beside files that the store refuses.
+
+use futures::future::join;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::Move;
+use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_replica::local::HistoryReader;
+use tallymesh_storage::shard::ShardState;
+
+use super::{Node, file, until};
+
+const SHARD: ShardId = ShardId(0);
+const FIRST: &str = "one/rollups_1d/data/0-1.parquet";
+const SECOND: &str = "two/rollups_1d/data/0-2.parquet";
+
+fn adding(name: &str) -> Move {
+    Move::Merge { names: Vec::new(), file: file(name) }
+}
+
+fn are_stored(state: &ShardState) -> Vec<bool> {
+    state.kept_files().map(|kept| kept.is_stored()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_counts_after_other_moves_unless_its_file_was_replaced() {
+    let replacing = Move::Rewrite { name: FIRST.to_owned(), file: Some(file(SECOND)) };
+    for (meanwhile, expected) in [(adding(SECOND), vec![true, false]), (replacing, vec![false])] {
+        let store = tempfile::tempdir().expect("a directory");
+        let node = Node::alone(store.path()).await;
+        let Node { history, router, .. } = &node;
+        node.apply(SHARD, adding(FIRST)).await;
+        let object = store.path().join(router.cluster_id()).join(FIRST);
+        let lock = history.lock_moves(SHARD).await;
+        let writer = async {
+            until("the object", async || object.exists()).await;
+            node.apply(SHARD, meanwhile).await;
+            node.send_saved(0).await;
+            assert!(!node.look(SHARD, are_stored).await[0], "it would take the writer's number");
+            drop(lock);
+        };
+        let upload = history.store_one_file(router, SHARD, node.now_ms());
+        assert_eq!(Box::pin(join(upload, writer)).await.0, Ok(true));
+        assert_eq!(node.look(SHARD, are_stored).await, expected);
+        router.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_writer_holds_the_lock_while_it_works() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.send_saved(0).await;
+    let mut round = Box::pin(node.history.maintain(&node.router, SHARD, node.now_ms()));
+    let watched = std::future::poll_fn(|context| {
+        let polled = round.as_mut().poll(context);
+        assert_eq!(node.history.move_locks[0].try_lock().is_ok(), polled.is_ready());
+        polled
+    });
+    assert!(watched.await);
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_folder_that_cannot_be_written_holds_up_only_its_own_files() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let Node { history, router, .. } = &node;
+    let folder = store.path().join(router.cluster_id());
+    std::fs::create_dir_all(&folder).expect("creates");
+    std::fs::write(folder.join("one"), "").expect("writes");
+    for name in [FIRST, SECOND] {
+        node.apply(SHARD, adding(name)).await;
+    }
+    for expected in [None, Some(true), Some(false)] {
+        assert_eq!(history.store_one_file(router, SHARD, node.now_ms()).await.ok(), expected);
+    }
+    assert_eq!(node.look(SHARD, are_stored).await, [false, true]);
+    assert!(history.status().failure.is_some_and(|why| why.contains(FIRST)));
+
+    std::fs::remove_file(folder.join("one")).expect("removes");
+    assert_eq!(history.store_one_file(router, SHARD, node.now_ms() + HOUR_MS).await, Ok(true));
+    assert_eq!(history.status().failure, None);
+    router.shutdown().await;
+}
