@@ -43,9 +43,9 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
         </tbody>
       </table>
       {store ? (
-        <p className={`mt-2 text-xs ${store.failure ? "text-bad" : "text-muted"}`}>
+        <p className={`mt-2 text-xs break-words ${store.failure ? "text-bad" : "text-muted"}`}>
           {store.failure
-            ? `${store.place} takes nothing at the moment, and files wait beside the shards: ${store.failure}`
+            ? `Writing to ${store.place} fails, so files wait beside the shards: ${store.failure}`
             : `Files go to ${store.place}${store.last_stored ? `, the last one ${moment(Date.parse(store.last_stored), tz)}` : ""}${waiting > 0 ? `; ${size(waiting)} wait for it` : ""}`}
         </p>
       ) : null}
