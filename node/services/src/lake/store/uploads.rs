@@ -96,9 +96,13 @@ impl History {
             }
             (Err(error), None) => {
                 let failed_ms = now_ms + began.elapsed().as_millis() as i64;
-                let is_refused = self.refusals.failed(shard, &kept.file, &error, failed_ms);
-                // An error slows down the uploads of all shards.
-                return if is_refused { Ok(false) } else { Err(error) };
+                if !self.refusals.failed(shard, &kept.file, &error, failed_ms) {
+                    return Err(error);
+                }
+                // An error would slow down the uploads of all shards.
+                let file = &kept.file.name;
+                tracing::warn!(%shard, file, error, "the store refuses a history file; retrying later");
+                return Ok(false);
             }
             (Ok(()), _) => self.refusals.accepted(shard, &kept.file),
         }
@@ -118,10 +122,9 @@ impl History {
 
 /// Asks a shard for the number of its next move. It answers `None` if it no longer has this file.
 async fn next_move(router: &ShardRouter, shard: ShardId, kept: &KeptFile) -> Option<Option<u64>> {
-    let file = kept.file.clone();
-    let is_it = move |other: &HistoryFile| other.sha256 == file.sha256 && other.name == file.name;
+    let name = kept.file.name.clone();
     look(router, shard, move |state| {
-        state.kept_files().any(|kept| is_it(&kept.file)).then(|| state.moves())
+        state.kept_files().any(|kept| kept.file.name == name).then(|| state.moves())
     })
     .await
 }
