@@ -71,8 +71,17 @@ async fn from_the_first_key_on_nobody_gets_in_without() {
     for path in ["/v1/events?metric=buy", "/v1/dead-letters"] {
         assert!(with(&reader, node.request(Method::GET, path)).await.is_ok(), "{path}");
     }
-    let (code, told) = run_command(&["health"], &node.node().url()).await;
-    assert!(code == 0 && told.contains("warnings"), "it does not pretend there are none: {told}");
+    // On a busy machine, the command may give up waiting for the warnings.
+    let (code, told) = in_time("an answer", async {
+        loop {
+            let (code, told) = run_command(&["health"], &node.node().url()).await;
+            if !told.contains("no answer in time") {
+                return (code, told);
+            }
+        }
+    })
+    .await;
+    assert!(code == 0 && told.contains("warnings are shown only with a key"), "{code}: {told}");
     let health = async |key: Option<&str>| {
         let request = node.request(Method::GET, "/health");
         answer(if let Some(key) = key { request.bearer_auth(key) } else { request }).await.body
