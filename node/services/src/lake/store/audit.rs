@@ -111,7 +111,7 @@ impl History {
                  the others"
             )));
         };
-        let why = match store.read(name).await? {
+        let why = match store.read_unless_lost(name).await? {
             Some(bytes) if is_whole(file, &bytes) => return Ok(Ok(bytes)),
             Some(_) => format!("{name} in {} is damaged", store.place()),
             None => format!("{name} is missing in {}", store.place()),

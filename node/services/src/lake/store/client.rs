@@ -154,6 +154,14 @@ impl Store {
         self.0.read(name).await.map_err(|error| error.to_string())
     }
 
+    /// Like [`Self::read`], but an object also counts as missing if the whole bucket is.
+    pub async fn read_unless_lost(&self, name: &str) -> Result<Option<Bytes>, String> {
+        match self.0.read(name).await {
+            Err(LakeError::NoBucket { .. }) => Ok(None),
+            read => read.map_err(|error| error.to_string()),
+        }
+    }
+
     pub async fn has(&self, name: &str) -> Result<bool, String> {
         self.0.has(name).await.map_err(|error| error.to_string())
     }

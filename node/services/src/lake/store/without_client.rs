@@ -93,6 +93,10 @@ impl Store {
         match *self {}
     }
 
+    pub async fn read_unless_lost(&self, _: &str) -> Result<Option<Bytes>, String> {
+        match *self {}
+    }
+
     pub async fn has(&self, _: &str) -> Result<bool, String> {
         match *self {}
     }

@@ -16,7 +16,7 @@ use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::postponed::{Fault, bucket};
+use super::postponed::{DELETED, Fault, bucket};
 use super::{audit, serve};
 use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time};
@@ -80,18 +80,27 @@ async fn a_lost_object_is_put_back_from_the_cache_and_a_restore_fills_no_cache()
 
     lose_january(&lake);
     let route = format!("{}/v1/backups", running.url);
-    assert!(answer(client.post(&route).json(&json!({"url": text(&backups)}))).await.is_ok());
-    let made = in_time("a backup", async {
-        loop {
-            let state = answer(client.get(&route)).await.body;
-            if state["running"].is_null() {
-                return state;
+    let back_up_to = async |place: &Path| {
+        assert!(answer(client.post(&route).json(&json!({"url": text(place)}))).await.is_ok());
+        in_time("a backup", async {
+            loop {
+                let state = answer(client.get(&route)).await.body;
+                if state["running"].is_null() {
+                    return state;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+        })
+        .await
+    };
+    let made = back_up_to(&backups).await;
     assert!(made["last"]["missing_files"] == 0 && path.exists(), "{made}");
+
+    // If the whole bucket is gone, a backup rescues what the cache has.
+    std::fs::write(lake.join(DELETED), "").expect("writes");
+    let made = back_up_to(&dir.path().join("rescued")).await;
+    assert_eq!(made["outcome"]["backup"]["missing_files"], 0, "{made}");
+    std::fs::remove_file(lake.join(DELETED)).expect("removes");
 
     // A bucket with none of the files may be the wrong one, so nothing is put there.
     for lost in files(&lake).iter().filter(|path| text(path).ends_with(".parquet")) {

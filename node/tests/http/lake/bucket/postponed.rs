@@ -17,6 +17,8 @@ const CLASSES: &str = r#"lake.storage_class={ 1d = "GLACIER_IR" }"#;
 /// The folders of the two files in each test.
 const DECEMBER: &str = "month=2025-12";
 const JANUARY: &str = "month=2026-01";
+/// While its directory has this file, a [`bucket`] does not exist.
+pub(super) const DELETED: &str = "deleted";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Fault {
@@ -43,7 +45,9 @@ pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receive
             (status, format!("<Error><Code>{code}</Code></Error>")).into_response()
         };
         let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
-        std::future::ready(if has_class && fault == Fault::RefusesClasses {
+        std::future::ready(if dir.join(DELETED).exists() {
+            refusal(StatusCode::NOT_FOUND, "NoSuchBucket")
+        } else if has_class && fault == Fault::RefusesClasses {
             refusal(StatusCode::BAD_REQUEST, "InvalidStorageClass")
         } else if method == Method::PUT {
             std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
