@@ -1,10 +1,12 @@
 //! Backups of the whole cluster in a directory or bucket, from which [`restore`] creates another
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
-//! stored, [`writer`] writes it, and [`record`] tells all nodes about it.
+//! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
+//! configured place beforehand.
 
 pub mod manifest;
 #[cfg_attr(not(feature = "lake"), path = "backup/without_place.rs")]
 pub mod place;
+mod probe;
 pub mod record;
 pub mod restore;
 pub mod seal;
@@ -23,6 +25,7 @@ use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::config;
 use crate::config::backup::{as_path, check_url};
@@ -106,6 +109,8 @@ pub struct Backups {
     data_dir: PathBuf,
     jobs: Mutex<JobState>,
     wake: Notify,
+    /// Why this node cannot use the configured place.
+    unusable: Mutex<Option<String>>,
 }
 
 impl Backups {
@@ -119,6 +124,7 @@ impl Backups {
             data_dir: PathBuf::from(&config.node.data_dir),
             jobs: Mutex::default(),
             wake: Notify::new(),
+            unusable: Mutex::default(),
         }
     }
 
@@ -132,24 +138,8 @@ impl Backups {
     /// # Errors
     /// 422 naming what is wrong with the request; 409 if this node is already making a backup.
     pub fn begin(&self, order: Order) -> Result<u64, Problem> {
-        let bad = |why: String| Problem::new(ErrorCode::BadParameter, why).field("url");
-        check_url(&order.url).map_err(bad)?;
-        if let Some(path) = as_path(&order.url) {
-            if !path.is_absolute() {
-                return Err(bad(format!(
-                    "write an absolute path: the node {} opens it on its own machine",
-                    self.node
-                )));
-            }
-            let own = std::path::absolute(&self.data_dir).unwrap_or_else(|_| self.data_dir.clone());
-            if path.starts_with(&own) {
-                return Err(bad(format!(
-                    "{} is in the data directory of the node, and would be lost with it: choose \
-                     another place",
-                    path.display()
-                )));
-            }
-        }
+        self.check_place(&order.url)
+            .map_err(|why| Problem::new(ErrorCode::BadParameter, why).field("url"))?;
         let mut jobs = self.jobs.lock();
         if jobs.running.is_some() {
             return Err(Problem::new(
@@ -172,6 +162,26 @@ impl Backups {
         Ok(number)
     }
 
+    fn check_place(&self, url: &str) -> Result<(), String> {
+        check_url(url)?;
+        let Some(path) = as_path(url) else { return Ok(()) };
+        if !path.is_absolute() {
+            let node = &self.node;
+            return Err(format!(
+                "write an absolute path: the node {node} opens it on its own machine"
+            ));
+        }
+        let own = std::path::absolute(&self.data_dir).unwrap_or_else(|_| self.data_dir.clone());
+        if path.starts_with(&own) {
+            return Err(format!(
+                "{} is in the data directory of the node, and would be lost with it: choose \
+                 another place",
+                path.display()
+            ));
+        }
+        Ok(())
+    }
+
     /// Cancels the running backup. The next backup reuses the data that was already copied.
     pub fn cancel(&self) {
         let cancel = self.jobs.lock().running.as_mut().and_then(|running| running.cancel.take());
@@ -187,6 +197,7 @@ impl Backups {
 
     /// Makes requested and scheduled backups until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
+        let _probe = AbortOnDropHandle::new(tokio::spawn(self.clone().probe_until_usable()));
         self.jobs.lock().forget_interrupted();
         if self.record().running.is_some_and(|running| running.node == self.node) {
             let told = record::end(
@@ -205,7 +216,7 @@ impl Backups {
                 return;
             }
             if self.is_due() {
-                // A requested backup may have started first.
+                // A requested backup may have started first. The probe reports an invalid place.
                 let _ = self.begin(Order {
                     url: self.config.url.clone(),
                     keep: self.config.keep,
@@ -399,6 +410,9 @@ impl Backups {
                 rfc3339(failure.at_ms),
                 failure.why
             ));
+        }
+        if let Some(why) = &*self.unusable.lock() {
+            return Some(format!("this node cannot use `backup.url`: {why}"));
         }
         let every_ms = self.config.every.as_ms() as i64;
         let last_ms = record.last.as_ref().map(|last| last.made_ms);

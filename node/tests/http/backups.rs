@@ -393,3 +393,26 @@ async fn events_that_were_taken_back_while_a_backup_was_made_are_gone_from_all_o
         assert_eq!(gone["data"], json!([]), "{name}: {gone}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_place_that_cannot_be_used_is_reported_before_the_first_backup() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let place = dir.path().join("backups");
+    std::fs::write(&place, "a file is in the way").expect("writes");
+    let mut node =
+        TestNode::start_with(|config| config.backup.url = place.display().to_string()).await;
+    let warns = async |node: &TestNode, why: &str| {
+        node.until("tallymesh_backup_up", |up| up == 0.0).await;
+        let warnings = node.get("/health").await.body["warnings"].to_string();
+        assert!(warnings.contains("`backup.url`") && warnings.contains(why), "{warnings}");
+        assert_eq!(node.metric("tallymesh_health_warnings").await, 1.0, "{warnings}");
+    };
+    warns(&node, "cannot be created").await;
+    std::fs::remove_file(&place).expect("removes");
+    node.until("tallymesh_backup_up", |up| up == 1.0).await;
+    assert_eq!(std::fs::read_dir(&place).expect("was made").count(), 0, "nothing is left there");
+
+    node.restart_with(|config| config.backup.url = format!("{}/backups", config.node.data_dir))
+        .await;
+    warns(&node, "would be lost with it").await;
+}

@@ -286,4 +286,10 @@ pub(super) fn expose(app: &App, out: &mut Exposition) {
         "1 if the last attempted backup failed.",
         failed,
     );
+    out.single(
+        "tallymesh_backup_up",
+        Kind::Gauge,
+        "0 if a backup has failed, is late or lacks files, or this node cannot use `backup.url`.",
+        f64::from(u8::from(app.backups.warning().is_none())),
+    );
 }

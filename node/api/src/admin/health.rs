@@ -18,6 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::caller::{Caller, Scope};
+use crate::metrics::{Exposition, Kind};
 use crate::openapi::{PageProblems, ReadyParameters, ReadyProblems};
 use crate::replay::unreadable_files;
 use crate::request::{once, query_pairs};
@@ -208,6 +209,12 @@ impl Health {
             },
         }
     }
+}
+
+/// Lets a monitor notice the warnings that have no metric of their own.
+pub(super) fn expose(app: &App, out: &mut Exposition) {
+    let (help, warnings) = ("Number of warnings in `/health`.", Health::of(app).warnings.len());
+    out.single("tallymesh_health_warnings", Kind::Gauge, help, warnings as f64);
 }
 
 /// Returns a message about local shards whose replicas differ, if there are any.

@@ -66,6 +66,7 @@ async fn metrics(
     if let Some(export) = &app.clickhouse {
         export.expose(&mut out);
     }
+    super::health::expose(&app, &mut out);
     super::audit::expose(&app, &mut out);
     super::backups::expose(&app, &mut out);
     super::deletions::expose(&app, &mut out);
@@ -92,6 +93,13 @@ fn expose_node(app: &App, out: &mut Exposition) {
         Gauge,
         "Shards without a reachable leader. Writes to them fail.",
         lost,
+    );
+    let replicas = f64::from(app.router.agreed().state().copies());
+    out.single(
+        "tallymesh_replicas_wanted",
+        Gauge,
+        "Replicas that each shard should have.",
+        replicas,
     );
     let faults = app.router.troubles().len() as f64;
     out.single(
