@@ -9,7 +9,7 @@ TARGET ?= events
 MINUTES ?= 5
 BIN_DIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help demo install quick sql test test-tools test-binaries fmt lint unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
+.PHONY: help demo install quick sql test test-tools test-binaries fmt lint alert-rules unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
 
 help: ## What there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 16
@@ -44,7 +44,7 @@ quick: dashboard
 # Each step of the build has something beside it, so that no core waits.
 test: setup fmt dashboard ## Format check, lints with warnings denied, every test
 	$(MAKE) --no-print-directory -j test-tools dashboard-test test-binaries
-	$(MAKE) --no-print-directory -j dashboard-e2e lint
+	$(MAKE) --no-print-directory -j dashboard-e2e lint alert-rules
 	$(MAKE) --no-print-directory unit
 
 # Every command of `make test` names the same packages and features. Cargo compiles shared dependencies once for each set of features that it is asked for.
@@ -65,6 +65,9 @@ lint: test-binaries ## Compile everything, with Clippy and rustdoc; no circles b
 	ops/circles.py
 	nice -n 19 cargo build $(ALL) --all-targets
 
+alert-rules: test-tools ## The alert rules for Prometheus fire when they should, and only then
+	$(TALLYMESH_PROMTOOL) test rules ops/grafana/alerts.test.yaml
+
 dashboard-test: dashboard
 	ops/dashboard.sh check
 	ops/dashboard.sh test
@@ -73,7 +76,7 @@ dashboard-e2e: test-tools test-binaries ## The dashboard in a browser, against a
 	ops/dashboard.sh e2e
 
 # A test that needs one of these programs fails where it is not there.
-unit: export TALLYMESH_PROMTOOL = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-promtool/promtool
+unit alert-rules: export TALLYMESH_PROMTOOL = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-promtool/promtool
 unit: export TALLYMESH_MOTO = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-moto/bin/moto_server
 unit: export TALLYMESH_DUCKDB = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python
 unit: export TALLYMESH_SQL = $(CARGO_TARGET_DIR)/debug/tallymesh-sql

@@ -1,7 +1,21 @@
 # Alert rules for a Prometheus that scrapes /metrics of every node; name this file in its `rule_files`.
+# Give each cluster a `job` of its own. After a change: promtool test rules alerts.test.yaml
 groups:
   - name: tallymesh
     rules:
+      # A node that is down reports nothing, so no other rule fires for it.
+      - alert: TallymeshNodeDown
+        expr: up == 0 and on (job, instance) last_over_time(tallymesh_ready[7d])
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is down, or refuses the key of Prometheus."
+      - alert: TallymeshNotMonitored
+        expr: absent(tallymesh_ready)
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of Tallymesh is being scraped. See the targets of Prometheus."
       - alert: TallymeshNotReady
         expr: tallymesh_ready == 0
         for: 2m
@@ -9,7 +23,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes no writes. GET /ready says why."
       - alert: TallymeshShardsWithoutLeader
-        expr: max(tallymesh_shards_without_leader) > 0
+        expr: max by (job) (tallymesh_shards_without_leader) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -27,13 +41,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is nearly full."
       - alert: TallymeshNodeNotReached
-        expr: max by (member) (1 - tallymesh_member_reachable) == 1
+        expr: max by (job, member) (1 - tallymesh_member_reachable) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.member }} is not reached by every node. If it is lost for good: tallymesh cluster remove {{ $labels.member }}"
       - alert: TallymeshCopiesDiffer
-        expr: max(tallymesh_replicas_unequal) > 0
+        expr: max by (job) (tallymesh_replicas_unequal) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -60,12 +74,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} could not keep events that it refused."
+      # Nodes are scraped at different moments, and a busy shard adds thousands of entries in between.
       - alert: TallymeshCopyBehind
-        expr: max by (shard) (tallymesh_shard_committed_index) - on (shard) group_right () tallymesh_shard_applied_index > 1000
+        expr: max by (job, shard) (tallymesh_shard_committed_index offset 2m) - on (job, shard) group_right () tallymesh_shard_applied_index > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The copy of shard {{ $labels.shard }} on {{ $labels.instance }} is {{ $value }} entries behind. tallymesh cluster shards"
+          summary: "The copy of shard {{ $labels.shard }} on {{ $labels.instance }} is more than two minutes behind. tallymesh cluster shards"
       - alert: TallymeshDiskFillsWithinADay
         expr: predict_linear(tallymesh_disk_free_bytes[6h], 86400) < 0
         for: 30m
@@ -79,21 +94,46 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot upload history, which piles up on its disk. tallymesh health"
       - alert: TallymeshDeletedRowsRemain
-        expr: max by (shard) (tallymesh_shard_files_to_rewrite) > 0
+        expr: max by (job, shard) (tallymesh_shard_files_to_rewrite) > 0
         for: 6h
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} files of shard {{ $labels.shard }} still hold deleted or replaced rows. tallymesh health"
+      - alert: TallymeshAuditDiffers
+        expr: tallymesh_audit_differences > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The last audit of {{ $labels.instance }} found differences in the layer {{ $labels.layer }}. tallymesh audit"
+      - alert: TallymeshBackupsFail
+        expr: min by (job) (tallymesh_backup_up) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A backup has failed, is late or lacks files, or a node cannot use `backup.url`. tallymesh health"
+      - alert: TallymeshExportFails
+        expr: tallymesh_clickhouse_up == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot export everything to ClickHouse. tallymesh health"
+      - alert: TallymeshWarns
+        expr: tallymesh_health_warnings > 0
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.instance }} has had warnings for an hour. tallymesh health"
       - alert: TallymeshEventsTurnedAway
         expr: |
-          sum(rate(tallymesh_http_requests_total{route="/v1/events", status=~"429|503|507"}[5m]))
-            / sum(rate(tallymesh_http_requests_total{route="/v1/events"}[5m])) > 0.01
+          sum by (job) (rate(tallymesh_http_requests_total{route="/v1/events", method="POST", status=~"429|503|507"}[5m]))
+            / sum by (job) (rate(tallymesh_http_requests_total{route="/v1/events", method="POST"}[5m])) > 0.01
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests with events are turned away for want of room or a majority. GET /health"
       - alert: TallymeshEventsInvalid
-        expr: sum(rate(tallymesh_rejected_total[10m])) / (sum(rate(tallymesh_events_total[10m])) + sum(rate(tallymesh_rejected_total[10m]))) > 0.01
+        expr: |
+          sum by (job) (rate(tallymesh_rejected_total[10m]))
+            / (sum by (job) (rate(tallymesh_events_total[10m])) + sum by (job) (rate(tallymesh_rejected_total[10m]))) > 0.01
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -128,11 +168,11 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} has stopped on {{ $labels.instance }}. GET /health says why."
       - alert: TallymeshCopiesMissing
-        expr: count by (shard) (tallymesh_shard_up == 1) < 3 and on () count(tallymesh_ready) >= 3
+        expr: count by (job) (sum by (job, shard) (tallymesh_shard_up) < on (job) group_left () max by (job) (tallymesh_replicas_wanted))
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Shard {{ $labels.shard }} has {{ $value }} copies, and should have three: one more loss may stop it. tallymesh cluster status"
+          summary: "{{ $value }} shards have fewer copies than they should: one more loss may stop them. tallymesh cluster status"
       - alert: TallymeshPanicked
         expr: increase(tallymesh_panics_total[10m]) > 0
         labels: { severity: warning }

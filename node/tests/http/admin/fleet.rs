@@ -146,14 +146,16 @@ async fn a_shard_without_a_majority_degrades_health_and_leaves_nodes_ready() {
         left.get("/ready").await.is_ok(),
         "else the death of one would take all out of service"
     );
+    assert_eq!(left.metric("tallymesh_replicas_wanted").await, 1.0);
     let (rules, metrics) =
         (include_str!("../../../../ops/grafana/alerts.yaml"), left.text("/metrics").await);
     let names = rules
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .filter(|word| word.starts_with("tallymesh_"));
-    // Certificate metrics exist only with TLS, and `history_up` only with a store.
+    // These exist only with TLS, with a store, with ClickHouse, and after an audit.
+    let optional = ["certificate", "history_up", "clickhouse_up", "audit_differences"];
     let unknown: Vec<&str> = names
-        .filter(|name| !name.contains("certificate") && *name != "tallymesh_history_up")
+        .filter(|name| !optional.iter().any(|part| name.contains(part)))
         .filter(|name| !metrics.contains(&format!("# TYPE {name} ")))
         .collect();
     assert_eq!(unknown, [""; 0], "alerts go by metrics that there are");
