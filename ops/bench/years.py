@@ -43,10 +43,11 @@ class Link:
         loop.run_until_complete(asyncio.start_server(self.connect, "127.0.0.1", port))
         threading.Thread(target=loop.run_forever, daemon=True).start()
 
-    def set(self, latency_s=LATENCY_S, unanswered=None, cut_short=None, a_second=None):
-        """`unanswered` and `cut_short` are the number of a download; `a_second` limits requests."""
+    def set(self, latency_s=LATENCY_S, unanswered=None, cut_short=None, a_second=None, lost=None):
+        """`unanswered` and `cut_short` are the number of a download; `a_second` limits requests;
+        files whose path contains `lost` are not found."""
         self.latency_s, self.unanswered, self.cut_short, self.a_second = latency_s, unanswered, cut_short, a_second
-        self.downloads, self.free_at = 0, 0
+        self.lost, self.downloads, self.free_at = lost, 0, 0
 
     def is_over_limit(self):
         if not self.a_second:
@@ -68,6 +69,9 @@ class Link:
                     self.downloads += 1
                     bytes_left = {self.unanswered: 0, self.cut_short: 2_000}.get(self.downloads, sys.maxsize)
                     await asyncio.sleep(self.latency_s)
+                    if self.lost and self.lost.encode() in urllib.parse.unquote_to_bytes(data):
+                        to_node.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+                        continue
                     if self.is_over_limit():
                         to_node.write(b"HTTP/1.1 503 Slow Down\r\nContent-Length: %d\r\n\r\n%s" % (len(SLOW_DOWN), SLOW_DOWN))
                         continue

@@ -6,6 +6,7 @@ mod compare;
 mod count;
 mod deletion_log;
 mod events;
+mod files;
 mod read;
 mod write;
 
@@ -30,7 +31,9 @@ use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
 
 use crate::config::{ClickHouse, ConfigError};
+use crate::lake::History;
 use crate::node::metrics::{Counter, Exposition, Kind};
+use events::EventsStatus;
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_millis(500);
@@ -63,6 +66,7 @@ pub struct Export {
     server: Server,
     target: Target,
     router: ShardRouter,
+    history: Arc<History>,
     clock: Arc<dyn Clock>,
     grains: Vec<Grain>,
     options: Options,
@@ -75,8 +79,7 @@ pub struct Export {
     bytes: Counter,
     withdrawn: Counter,
     events: Counter,
-    /// Why ClickHouse is refusing raw events; `None` if it accepts them.
-    events_failure: Mutex<Option<Failure>>,
+    events_status: Mutex<EventsStatus>,
 }
 
 impl Export {
@@ -84,7 +87,11 @@ impl Export {
     ///
     /// # Errors
     /// The password cannot be read.
-    pub fn new(config: &ClickHouse, router: ShardRouter) -> Result<Option<Arc<Self>>, ConfigError> {
+    pub fn new(
+        config: &ClickHouse,
+        router: ShardRouter,
+        history: Arc<History>,
+    ) -> Result<Option<Arc<Self>>, ConfigError> {
         let Some(target) = config.target()? else { return Ok(None) };
         let options = Options {
             open_every_ms: config.open_every.as_ms() as i64,
@@ -94,6 +101,7 @@ impl Export {
             server: Server::new(&target),
             clock: router.clock(),
             router,
+            history,
             grains: Grain::ALL
                 .into_iter()
                 .filter(|grain| *grain != Grain::Minute || config.minutes)
@@ -106,7 +114,7 @@ impl Export {
             bytes: Counter::default(),
             withdrawn: Counter::default(),
             events: Counter::default(),
-            events_failure: Mutex::default(),
+            events_status: Mutex::default(),
             target,
         })))
     }
@@ -146,7 +154,7 @@ impl Export {
         let mut begun: JoinSet<Input> = JoinSet::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut failure = None;
+        let (mut failure, mut unreadable) = (None, None);
         loop {
             let next = async {
                 tokio::select! {
@@ -162,10 +170,14 @@ impl Export {
                 *self.flusher.lock() = Flusher::new(self.options);
                 continue;
             };
-            let (effects, status) = {
+            let (effects, status, now_unreadable) = {
                 let mut flusher = self.flusher.lock();
-                (flusher.step(input, now_ms), flusher.failure().cloned())
+                (flusher.step(input, now_ms), flusher.failure().cloned(), flusher.unreadable())
             };
+            if let (None, Some(error)) = (&unreadable, &now_unreadable) {
+                tracing::warn!(error, "some rollups cannot be read for ClickHouse");
+            }
+            unreadable = now_unreadable;
             if status != failure {
                 match &status {
                     Some(failure) => {
@@ -243,7 +255,7 @@ impl Export {
         if let Some(refused) = replicas.of(0).migrate_to_write().await? {
             tracing::warn!(
                 error = %refused,
-                "ClickHouse lacks views of this version; create them as an administrator with \
+                "ClickHouse lacks views or columns of this version; an administrator can run \
                  `tallymesh clickhouse migrate`"
             );
         }
@@ -359,8 +371,12 @@ impl Export {
                 status.waiting
             ));
         }
-        if let Some(failure) = &*self.events_failure.lock() {
-            return Some(format!("cannot export raw events to ClickHouse (retrying): {failure}"));
+        let rollups = status.unreadable.map(|why| {
+            format!("ClickHouse may lack rollups whose history cannot be read (retrying): {why}")
+        });
+        let gaps = Vec::from_iter(self.events_status.lock().warning.iter().cloned().chain(rollups));
+        if !gaps.is_empty() {
+            return Some(gaps.join(". "));
         }
         let minutes = (self.now_ms() - status.compared_ms?) / MINUTE_MS;
         let why = status.overdue?;
@@ -374,11 +390,20 @@ impl Export {
     pub fn expose(&self, out: &mut Exposition) {
         use Kind::{Counter, Gauge};
         let (status, progress) = (self.status(), self.progress_now());
+        let events = self.events_status.lock().clone();
+        let is_up =
+            status.failure.is_none() && status.unreadable.is_none() && events.warning.is_none();
         out.single(
             "tallymesh_clickhouse_up",
             Gauge,
-            "1 while ClickHouse accepts rollups. If it is 0, `/health` says why.",
-            f64::from(u8::from(status.failure.is_none())),
+            "1 while all rollups and events can be exported. If it is 0, `/health` says why.",
+            f64::from(u8::from(is_up)),
+        );
+        out.single(
+            "tallymesh_clickhouse_pending_event_files",
+            Gauge,
+            "History files whose raw events have yet to be exported to ClickHouse.",
+            events.files_left as f64,
         );
         out.single(
             "tallymesh_clickhouse_pending_changes",

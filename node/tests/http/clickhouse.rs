@@ -1,5 +1,8 @@
 //! A complete node with a real ClickHouse: queries there return the same numbers as the node.
 
+#[cfg(feature = "lake")]
+mod history;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -8,8 +11,6 @@ use serde_json::{Value, json};
 use tallymesh_clickhouse::server::Server;
 use tallymesh_clickhouse::test_server::{FaultProxy, Harm, TestServer};
 use tallymesh_node::config::Config;
-#[cfg(feature = "lake")]
-use tallymesh_node::config::units::ByteSize;
 use tallymesh_node::config::units::{Keep, Period};
 
 use super::harness::{TestNode, in_time};
@@ -278,106 +279,6 @@ async fn against(node: &TestNode, clickhouse: &TestServer, select: &str) -> (i32
             .expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code().expect("no signal"), text(&output.stdout), text(&output.stderr))
-}
-
-/// Windows that exist only in files are exported too, and a late event exports its whole window
-/// again.
-#[cfg(feature = "lake")]
-#[tokio::test(flavor = "multi_thread")]
-async fn clickhouse_has_what_left_the_shards_for_files() {
-    let (dir, lake) =
-        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-    let clickhouse = TestServer::start(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    let mut node = TestNode::start_with(super::lake::crowded).await;
-    assert_eq!(node.post_ndjson(events(0, 1_500)).await.status, 200);
-    let all_leaves = |config: &mut Config| {
-        (config.lake.url, config.lake.hot) = (lake.path().display().to_string(), ByteSize(0))
-    };
-    node.restart_with(all_leaves).await;
-    node.until("tallymesh_shard_window_bytes", |bytes| bytes == 0.0).await;
-    let with_clickhouse = |config: &mut Config| {
-        config.clickhouse.url = clickhouse.url();
-        config.clickhouse.open_every = Period::ms(500);
-        config.clickhouse.compare_every = Period::ms(1_000);
-    };
-    node.restart_with(with_clickhouse).await;
-    until_equal(&node, &server, "what had left before").await;
-    assert_eq!(node.post_ndjson(events(1_500, 1_600)).await.status, 200);
-    until_equal(&node, &server, "after late events").await;
-    for table in ["rollups_1h", "rollups_1d"] {
-        server
-            .run(&format!("ALTER TABLE analytics.{table} DROP PARTITION 202601"))
-            .await
-            .expect("it is dropped");
-    }
-    until_equal(&node, &server, "after a deletion").await;
-}
-
-/// Some events were moved to files before the export was configured, some are sent twice, and some
-/// arrive while ClickHouse is down.
-#[cfg(feature = "lake")]
-#[tokio::test(flavor = "multi_thread")]
-async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
-    let (dir, lake) =
-        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-    let mut clickhouse = TestServer::start(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    let mut node = TestNode::start_with(super::lake::crowded).await;
-    for from in (0..30_000).step_by(5_000) {
-        assert_eq!(node.post_ndjson(events(from, from + 5_000)).await.status, 200);
-    }
-    let few_stay = |config: &mut Config| {
-        (config.lake.url, config.lake.raw) = (lake.path().display().to_string(), ByteSize::mib(1))
-    };
-    node.restart_with(few_stay).await;
-    node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
-    let with = |config: &mut Config| {
-        (config.clickhouse.url, config.clickhouse.events) = (clickhouse.url(), true)
-    };
-    node.restart_with(with).await;
-    let until = async |sent: i64| {
-        let sql = "SELECT count(), uniqExact(event_id), sum(toUInt64(event_id)), \
-                   uniqExact(user_id), countIf(event_name = 'buy'), \
-                   min(toUnixTimestamp64Milli(timestamp)), countIf(source = 'web' AND properties \
-                   = '{}') FROM analytics.product_events";
-        let right = [(sent, sent, sent * (sent - 1) / 2, 97, sent / 5, NEW_YEAR_MS, sent)];
-        in_time("the events", async {
-            while !server
-                .ask::<(i64, i64, i64, i64, i64, i64, i64)>(sql)
-                .await
-                .is_ok_and(|rows| rows == right)
-            {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-        })
-        .await;
-    };
-    until(30_000).await;
-    clickhouse.kill();
-    assert_eq!(node.post_ndjson(events(29_000, 31_000)).await.status, 200);
-    node.restart_with(|_| {}).await;
-    clickhouse.restart().await;
-    until(31_000).await;
-    // Deleted events must not be exported again, not even by the next leader of the shards.
-    let begun = node
-        .post_json("/v1/events/delete", &serde_json::json!({"event": "buy", "from": "2026-01-01"}))
-        .await;
-    assert!(begun.is_ok() && begun.body["events"] == 6_200, "{begun:?}");
-    let sql = "SELECT count(), countIf(event_name = 'buy') FROM analytics.product_events";
-    for _ in 0..2 {
-        in_time("events that were taken back", async {
-            while !server.ask::<(i64, i64)>(sql).await.is_ok_and(|rows| rows == [(24_800, 0)]) {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-        })
-        .await;
-        // A running node could record its progress again between these two statements.
-        node.stop().await;
-        server.run("TRUNCATE TABLE analytics.tallymesh_events").await.expect("it is emptied");
-        server.run("TRUNCATE TABLE analytics.events").await.expect("it is emptied");
-        node.restart_with(|_| {}).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

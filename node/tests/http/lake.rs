@@ -106,7 +106,7 @@ async fn differs_in(node: &TestNode, layer: &str) {
     );
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let paths = entries.map(|entry| entry.expect("reads").path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()

@@ -44,6 +44,12 @@ impl HistoryFile {
     pub fn is_raw(&self) -> bool {
         self.arrived_ms.is_some()
     }
+
+    /// The log index at which the file's content was read, from its name (`shard-index-mark`). It
+    /// has nothing of later entries, and the files of a shard's later moves have higher indexes.
+    pub fn log_index(&self) -> Option<u64> {
+        self.name.rsplit('/').next()?.split('-').nth(1)?.parse().ok()
+    }
 }
 
 fn is_zero(merges: &u8) -> bool {

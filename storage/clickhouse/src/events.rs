@@ -1,4 +1,7 @@
-//! Encodes rows of the events table in ClickHouse's RowBinary format.
+//! Encodes rows of the events table in ClickHouse's RowBinary format. [`cursor`] knows which events
+//! have been sent.
+
+pub mod cursor;
 
 use std::ops::RangeInclusive;
 

@@ -7,12 +7,16 @@
 //! may write some windows again. The version of a row is the cluster's epoch followed by the log
 //! index at which it was read, so the newest content wins, in whatever order writers finish. From
 //! time to time `rounds` schedules a full comparison.
+//!
+//! Hours whose history files cannot be read are postponed, and comparisons pass over them. Such a
+//! file may stay away for good, and must not stop everything else.
 
 mod comparing;
 mod rounds;
 mod shard;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use tallymesh_protocol::hash::ShardId;
 
@@ -20,7 +24,7 @@ use crate::compare::Stretch;
 use crate::server::Failure;
 pub use rounds::Month;
 use rounds::Rounds;
-use shard::{Shard, Waiting};
+use shard::{Postponed, Shard, Waiting};
 
 /// Maximum number of [`MetricHour`]s in one batch. Their content is read and sent piece by piece.
 pub const BATCH_HOURS_MAX: usize = 4_096;
@@ -92,13 +96,21 @@ pub enum Input {
         since: u64,
         changes: Option<Changes>,
     },
-    /// Result of writing a batch. `Ok` lists the shards that were left out because they could not
-    /// be read. After `Err`, part of the batch may have been written.
-    Written(Result<BTreeSet<ShardId>, Failure>),
+    /// Result of writing a batch. After `Err`, part of it may have been written.
+    Written(Result<LeftOut, Failure>),
     Saved(Result<(), Failure>),
     /// The months that have windows, or the error that prevented listing them.
     Surveyed(Result<Vec<Month>, String>),
     Compared(Compared),
+}
+
+/// What a batch was written without.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeftOut {
+    /// Shards that did not answer.
+    pub shards: BTreeSet<ShardId>,
+    /// Hours that are partly in a file that cannot be read, each with the reason.
+    pub unreadable: BTreeMap<(ShardId, MetricHour), Arc<str>>,
 }
 
 /// How much of a shard's data is in ClickHouse.
@@ -118,6 +130,8 @@ pub enum Compared {
         differing: Vec<Differing>,
         /// Where to continue the comparison, once these differences are written.
         rest_ms: Option<i64>,
+        /// Shards of which some windows could not be read, each with the reason.
+        skipped: BTreeMap<ShardId, String>,
     },
     /// ClickHouse cannot answer a query about this much data.
     TooMuch(String),
@@ -164,6 +178,8 @@ pub struct Status {
     pub written_ms: Option<i64>,
     /// The current failure, if any.
     pub failure: Option<Failure>,
+    /// Why some windows could not be written or compared, although ClickHouse works.
+    pub unreadable: Option<String>,
     /// Number of [`MetricHour`]s that had been changed or lost in ClickHouse.
     pub repaired: u64,
     /// Start of the last complete comparison, for the shard that was compared least recently.
@@ -219,10 +235,13 @@ impl Flusher {
                 .map(move |(hour, waiting)| shard.due_ms(*hour, waiting, &self.options))
         });
         let writing = self.writing.iter().map(|(.., waiting)| waiting.since_ms);
-        let due_since_ms = all.chain(writing).filter(|due_ms| *due_ms <= now_ms).min();
+        let postponed = self.postponed().map(|postponed| postponed.since_ms);
+        let due_since_ms =
+            all.chain(writing).chain(postponed).filter(|due_ms| *due_ms <= now_ms).min();
         let waiting = self.shards.values().map(|shard| shard.waiting.len()).sum::<usize>()
             + self.writing.len();
-        let mut status = Status { waiting, due_since_ms, ..self.status.clone() };
+        let unreadable = self.unreadable();
+        let mut status = Status { waiting, due_since_ms, unreadable, ..self.status.clone() };
         self.tell_comparison(&mut status, now_ms);
         status
     }
@@ -230,6 +249,18 @@ impl Flusher {
     /// The current failure, if any.
     pub fn failure(&self) -> Option<&Failure> {
         self.status.failure.as_ref()
+    }
+
+    /// See [`Status::unreadable`].
+    pub fn unreadable(&self) -> Option<String> {
+        let skipped = self.shards.values().filter_map(|shard| shard.skipped.as_deref());
+        skipped.chain(self.postponed().map(|postponed| &*postponed.why)).next().map(str::to_owned)
+    }
+
+    fn postponed(&self) -> impl Iterator<Item = &Postponed> {
+        let waiting = self.shards.values().flat_map(|shard| shard.waiting.values());
+        let all = waiting.chain(self.writing.iter().map(|(.., waiting)| waiting));
+        all.filter_map(|waiting| waiting.postponed.as_ref())
     }
 
     pub fn step(&mut self, input: Input, now_ms: i64) -> Vec<Effect> {
@@ -275,23 +306,7 @@ impl Flusher {
             Input::Changed { shard, since, changes } => {
                 self.take_changes(shard, since, changes, now_ms)
             }
-            Input::Written(answer) => {
-                self.is_writing = false;
-                let unread = self.hear(answer, now_ms);
-                for (id, hour, waiting) in std::mem::take(&mut self.writing) {
-                    let Some(shard) = self.shards.get_mut(&id) else { continue };
-                    if unread.as_ref().is_some_and(|unread| !unread.contains(&id)) {
-                        shard.is_unsaved = true;
-                        self.rounds.note_written(id, hour);
-                    } else {
-                        let Waiting { after, keys, since_ms, at_once } = waiting;
-                        shard.put(Wanted { hour, keys }, after, since_ms, at_once);
-                    }
-                }
-                if unread.is_some() {
-                    self.status.written_ms = Some(now_ms);
-                }
-            }
+            Input::Written(answer) => self.take_written(answer, now_ms),
             Input::Saved(answer) => {
                 self.is_saving = false;
                 if self.hear(answer, now_ms).is_none() {
@@ -328,6 +343,28 @@ impl Flusher {
         }
     }
 
+    fn take_written(&mut self, answer: Result<LeftOut, Failure>, now_ms: i64) {
+        self.is_writing = false;
+        let left_out = self.hear(answer, now_ms);
+        for (id, hour, mut waiting) in std::mem::take(&mut self.writing) {
+            let Some(shard) = self.shards.get_mut(&id) else { continue };
+            let answered = left_out.as_ref().filter(|left_out| !left_out.shards.contains(&id));
+            let Some(LeftOut { unreadable, .. }) = answered else {
+                shard.merge(hour, waiting);
+                continue;
+            };
+            if let Some(why) = unreadable.get(&(id, hour)) {
+                waiting.postpone(why.clone(), now_ms);
+                self.rounds.mark_changed(hour.hour_ms);
+                shard.merge(hour, waiting);
+            } else {
+                (shard.is_unsaved, self.status.written_ms) = (true, Some(now_ms));
+                self.rounds.note_written(id, hour);
+            }
+        }
+        self.shards.values_mut().for_each(|shard| shard.limit_postponed(now_ms));
+    }
+
     fn take_changes(&mut self, id: ShardId, since: u64, changes: Option<Changes>, now_ms: i64) {
         // Ignore the answer to an outdated request, sent before another node led the shard for a
         // while. It does not cover the changes made during that time.
@@ -339,8 +376,7 @@ impl Flusher {
         shard.ask_ms = now_ms + ASK_EVERY_MS.min(self.options.open_every_ms);
         let Some(changes) = changes else { return };
         if changes.everything {
-            shard.unsure_after = Some(shard.unsure_after.unwrap_or(since));
-            (shard.compare_ms, shard.makes_sure) = (now_ms, false);
+            shard.may_have_missed(since, now_ms);
             self.rounds.mark_all_changed();
         }
         shard.closed_ms = changes.closed_ms;
@@ -408,6 +444,8 @@ impl Flusher {
         if due.len() < BATCH_HOURS && now_ms - oldest_ms < BATCH_AGE_MS.min(options.open_every_ms) {
             return None;
         }
+        // Retries may be many and slow, so they only fill the batch up.
+        due.sort_by_cached_key(|(_, id, hour)| self.shards[id].waiting[hour].postponed.is_some());
         due.truncate(BATCH_HOURS_MAX);
         let mut batch: BTreeMap<ShardId, Vec<Wanted>> = BTreeMap::new();
         for (_, id, hour) in due {

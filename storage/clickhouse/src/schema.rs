@@ -26,7 +26,7 @@ pub struct Migration {
 
 /// The migrations in order. A server runs each of them once, so any schema change needs a new
 /// migration.
-pub const MIGRATIONS: [Migration; 5] = [
+pub const MIGRATIONS: [Migration; 6] = [
     Migration {
         number: 1,
         file: "0001_rollups.sql",
@@ -56,6 +56,12 @@ pub const MIGRATIONS: [Migration; 5] = [
         file: "0005_events.sql",
         is_optional: true,
         sql: include_str!("../../../ops/clickhouse/0005_events.sql"),
+    },
+    Migration {
+        number: 6,
+        file: "0006_event_checkpoints.sql",
+        is_optional: true,
+        sql: include_str!("../../../ops/clickhouse/0006_event_checkpoints.sql"),
     },
 ];
 
@@ -108,7 +114,7 @@ impl Migration {
         }
     }
 
-    /// Names of the tables and views that this migration creates.
+    /// Names of the tables and views that this migration creates or changes.
     pub fn makes(&self, place: &Place) -> Vec<String> {
         let within = format!("{}.", place.database);
         let name = |statement: &String| {
@@ -125,10 +131,10 @@ impl Migration {
 /// rollups or events gets a second table that reads all shards, for use in views. Nothing is
 /// written through the second table, because it acknowledges inserts before the rows have arrived.
 fn on_cluster(statement: &str, database: &str, cluster: &str) -> Vec<String> {
-    // `CREATE … name`, then `(` on a line of its own, `AS …` or nothing.
+    // The command and a name, then `(` on a line of its own, `AS …`, `ADD …` or nothing.
     let head = statement
         .split_inclusive([' ', '\n'])
-        .take_while(|word| word.trim() != "AS" && !word.starts_with('('))
+        .take_while(|word| !["AS", "ADD"].contains(&word.trim()) && !word.starts_with('('))
         .collect::<String>();
     let (name, rest) = (head.trim_end(), &statement[head.len()..]);
     let rest = WRITTEN.iter().fold(rest.replace(ENGINE, REPLICATED_ENGINE), |rest, table| {
@@ -169,10 +175,10 @@ mod tests {
 
     #[test]
     fn statements_name_only_the_configured_database() {
-        let statements = all(None);
+        let (statements, commands) = (all(None), ["CREATE ", "DROP VIEW ", "ALTER TABLE "]);
         assert_eq!(statements[0], "CREATE DATABASE IF NOT EXISTS counts");
         assert!(
-            statements.iter().all(|s| (s.starts_with("CREATE ") || s.starts_with("DROP VIEW "))
+            statements.iter().all(|s| commands.iter().any(|command| s.starts_with(command))
                 && !s.contains("analytics")
                 && !s.ends_with(';')),
             "{statements:#?}"
@@ -194,7 +200,8 @@ mod tests {
                 0x7fc974ebdc3d346a,
                 0xe39cd983ead54c55,
                 0xb1e14c9a98ac66ce,
-                0x1e4c83dd9a240ca9
+                0x1e4c83dd9a240ca9,
+                0x4b73816c92caf784
             ],
             "make a new file instead; of a new one add the number here"
         );
@@ -225,6 +232,7 @@ mod tests {
             "CREATE TABLE IF NOT EXISTS counts.rollups_1d_all ON CLUSTER 'main' AS \
              counts.rollups_1d\nENGINE = Distributed('main', 'counts', 'rollups_1d')"
         );
+        find("ALTER TABLE counts.tallymesh_events ON CLUSTER 'main'\nADD COLUMN");
         assert!(
             find("CREATE OR REPLACE VIEW counts.metrics_daily")
                 .contains("FROM counts.rollups_1d_all AS r FINAL")

@@ -14,7 +14,7 @@ use crate::events::{EVENT_COLUMNS, EVENTS};
 use crate::rows::COLUMNS;
 use crate::schema::{MIGRATIONS, Migration, Place};
 pub use check::{Hosts, OLDEST_VERSION};
-pub use owner::Progress;
+pub use owner::{Checkpoints, Progress};
 pub use replicas::Replicas;
 
 /// Timeout for a query, or for inserting a batch of rows.
@@ -292,7 +292,7 @@ impl Server {
     }
 
     /// Returns the migrations that have to run: the first missing one and all after it, because
-    /// later ones may replace what it creates. Existing tables are not changed.
+    /// later ones may replace what it creates. Existing rows are not changed.
     ///
     /// # Errors
     /// Errors from ClickHouse.

@@ -8,9 +8,10 @@ use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, KeyView, MetricKind, encode_ke
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 
 use crate::compare::{self, Stretch, Sums};
+use crate::events::cursor::Checkpoint;
 use crate::rows::{Row, row_key, version};
 use crate::schema::MIGRATIONS;
-use crate::server::{Progress, Replicas, Server, Target};
+use crate::server::{Checkpoints, Progress, Replicas, Server, Target};
 use crate::test_server::TestServer;
 
 const ALL: Wants =
@@ -274,6 +275,30 @@ async fn old_databases_are_migrated_and_views_are_optional() {
         "and what comes after it"
     );
     assert_eq!(one::<(u8, u8)>(&admin, states).await, (0, 6));
+}
+
+#[tokio::test]
+async fn checkpoints_of_events_work_before_their_migration_and_beside_older_builds() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    for statement in MIGRATIONS[..5].iter().flat_map(|step| step.statements(server.place())) {
+        server.run(&statement).await.expect("it is run");
+    }
+    let at = |gap, next, files_below, are_detailed| Checkpoints {
+        by_shard: [(ShardId(3), Checkpoint { gap, next, files_below })].into(),
+        are_detailed,
+    };
+    let round_trip = async |checkpoints: Checkpoints| {
+        server.save_checkpoints("c1", 1, &checkpoints).await.expect("saves");
+        server.checkpoints(1).await.expect("reads")
+    };
+    assert_eq!(round_trip(at(10..20, 30, 7, false)).await, at(10..10, 10, 0, false));
+    server.migrate().await.expect("the schema");
+    assert_eq!(round_trip(at(10..20, 30, 7, true)).await, at(10..20, 30, 7, true));
+    // An older build leads the shard for a while.
+    assert_eq!(round_trip(at(40..40, 40, 0, false)).await, at(40..40, 40, 0, true));
+    assert!(server.checkpoints(2).await.expect("reads").by_shard.is_empty());
 }
 
 #[tokio::test]

@@ -45,6 +45,19 @@ impl RawStore {
 }
 
 impl RawSince {
+    /// The number at which [`Self::read`] begins. It is above the requested one if events have
+    /// moved to history files.
+    pub fn first(&self) -> u64 {
+        self.from
+    }
+
+    /// Whether queries still find an event. Files hold deleted and expired ones for a while.
+    pub fn is_kept(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+        !(self.taken.has(raw.number)
+            || self.has_expired(raw)
+            || self.has_expired_early(tenant, raw))
+    }
+
     /// Numbers of deleted events, which history files may still contain.
     pub fn taken(&self) -> &Arc<Numbers> {
         &self.taken

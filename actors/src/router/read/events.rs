@@ -1,6 +1,5 @@
 //! Finds raw events in all shards.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -11,8 +10,6 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
 use tallymesh_protocol::query::request::Partial;
 use tallymesh_replica::local::unavailable;
-use tallymesh_storage::raw::OpenRaw;
-use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
 use super::leader_wait;
@@ -37,18 +34,6 @@ impl ShardRouter {
             (shard, retry_until_led(give_up, || self.find_in(shard, asked, until)).await)
         };
         join_all((0..self.shards()).map(ask)).await
-    }
-
-    /// Opens a file of raw events, wherever it is.
-    ///
-    /// # Errors
-    /// The file is not available now.
-    pub async fn open_events(
-        &self,
-        kept: &Arc<KeptFile>,
-        timeout: Duration,
-    ) -> Result<Arc<dyn OpenRaw>, Problem> {
-        self.local().open_events(self, kept, timeout).await
     }
 
     async fn find_in(&self, shard: ShardId, asked: &ShardEventsQuery, until: Instant) -> Found {

@@ -196,7 +196,8 @@ impl Export {
             if should_stop.load(Ordering::Relaxed) {
                 return Err(interrupted());
             }
-            if let Some(failure) = status.failure {
+            if let Some(failure) = status.failure.map(|failure| failure.text).or(status.unreadable)
+            {
                 return Err(format!("cannot export rollups to ClickHouse: {failure}"));
             }
             if now_ms >= known_ms && status.due_since_ms.is_none_or(|since_ms| since_ms >= known_ms)
@@ -288,7 +289,9 @@ impl Export {
             read::look(&self.router, shard, move |state: &ShardState| Days::of(state, grain))
                 .await
                 .ok_or_else(unreadable)?;
-        let days = days.unsure(&self.router, within, &theirs).await.ok_or_else(unreadable)?;
+        let (days, None) = days.unsure(&self.router, within, &theirs).await else {
+            return Err(unreadable());
+        };
         // Days that match without being compared in detail are part of the total, too.
         let days: BTreeSet<i64> = days.into_iter().chain(theirs.keys().copied()).collect();
         for day_ms in
@@ -300,7 +303,7 @@ impl Export {
                     windows.collect::<Vec<_>>()
                 })
                 .await;
-            let (index, mut ours) = counted.ok_or_else(unreadable)?;
+            let (index, mut ours) = counted.map_err(|_| unreadable())?;
             let (mut sums, mut content) = (Sums::default(), Content::default());
             for window in &ours {
                 sums.add(window.row_key, window.events);

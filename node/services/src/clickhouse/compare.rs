@@ -76,8 +76,9 @@ impl Export {
     }
 
     pub(super) async fn compare(&self, shards: Vec<ShardId>, stretch: Stretch) -> Compared {
-        match self.find_differing(&shards, stretch).await {
-            Ok((differing, rest_ms)) => Compared::Done { differing, rest_ms },
+        let mut skipped = BTreeMap::new();
+        match self.find_differing(&shards, stretch, &mut skipped).await {
+            Ok((differing, rest_ms)) => Compared::Done { differing, rest_ms, skipped },
             Err(failure) if failure.is_too_much() => Compared::TooMuch(failure.text),
             Err(failure) => {
                 self.forget_after(&failure).await;
@@ -86,10 +87,12 @@ impl Export {
         }
     }
 
+    /// Passes over the days that a shard cannot read, and notes in `skipped` why.
     async fn find_differing(
         &self,
         shards: &[ShardId],
         stretch: Stretch,
+        skipped: &mut BTreeMap<ShardId, String>,
     ) -> Result<(Vec<Differing>, Option<i64>), Failure> {
         self.prepare().await?;
         // ClickHouse is read first, so that events which arrive meanwhile are known as changes.
@@ -109,8 +112,8 @@ impl Export {
                 .range((shard, i64::MIN)..=(shard, i64::MAX))
                 .map(|((_, day_ms), sums)| (*day_ms, *sums))
                 .collect();
-            let days =
-                days.unsure(&self.router, &within, &there).await.ok_or_else(|| unread(shard))?;
+            let (days, failure) = days.unsure(&self.router, &within, &there).await;
+            skipped.extend(failure.map(|why| (shard, why)));
             ours.push((names, days));
         }
         let all: BTreeSet<i64> = ours.iter().flat_map(|(_, days)| days).copied().collect();
@@ -138,7 +141,17 @@ impl Export {
                     by_metric,
                 )
                 .await;
-                let (index, sums) = counted.ok_or_else(|| unread(names.shard))?;
+                let (index, sums) = match counted {
+                    Ok(counted) => counted,
+                    Err(why) => {
+                        // A shard that does not answer has no unreadable day.
+                        look(&self.router, names.shard, |_| ())
+                            .await
+                            .ok_or_else(|| unread(names.shard))?;
+                        skipped.insert(names.shard, why);
+                        continue;
+                    }
+                };
                 if total(sums.values())
                     != theirs.get(&(names.shard, day_ms)).copied().unwrap_or_default()
                 {
@@ -288,7 +301,7 @@ impl Export {
         let (index, ours): (u64, BTreeSet<(i64, u64)>) =
             count(&self.router, shard, None, stretch, Wants::default(), keys)
                 .await
-                .ok_or_else(|| unread(shard))?;
+                .map_err(|_| unread(shard))?;
         let gone: Vec<(i64, u64)> = old.difference(&ours).copied().collect();
         let place = self.spreads().place_of(shard.0, stretch.from_ms);
         compare::withdraw(

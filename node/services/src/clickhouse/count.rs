@@ -16,7 +16,7 @@ use tallymesh_storage::shard::pinned::RowKeys;
 use tallymesh_storage::windows::Departed;
 
 use super::HISTORY_TIMEOUT;
-use super::read::look;
+use super::read::{look, undecodable};
 
 /// Keys and metric names of a shard. Metrics are only ever added.
 pub struct Names {
@@ -47,7 +47,7 @@ pub const CONTENT: Wants =
     Wants { values: true, last: false, users: true, sessions: false, quantiles: false };
 
 /// Passes the windows of a time range that ClickHouse can represent to `gather`. Returns the log
-/// index that they reflect. `None` if the shard does not answer, or a file cannot be read. Keys
+/// index that they reflect. Fails if the shard does not answer, or a file cannot be read. Keys
 /// that are not in `known` are left out, as they will be exported as changes. Besides the number of
 /// events, only the requested values are read.
 pub async fn count<T: Send + 'static>(
@@ -57,7 +57,7 @@ pub async fn count<T: Send + 'static>(
     stretch: Stretch,
     wants: Wants,
     gather: impl FnOnce(&mut dyn Iterator<Item = Counted>) -> T + Send + 'static,
-) -> Option<(u64, T)> {
+) -> Result<(u64, T), String> {
     let (Stretch { grain, from_ms, to_ms }, changes) = (stretch, known.map(|known| known.changes));
     let pin = move |state: &ShardState| {
         // If the keys have changed since `known` was read, the numbers of forgotten keys may have
@@ -65,9 +65,10 @@ pub async fn count<T: Send + 'static>(
         let newer = (changes != Some(state.key_changes())).then(|| state.row_keys());
         (state.pin_stretch(grain, from_ms, to_ms), newer)
     };
-    let (mut pinned, newer) = look(router, shard, pin).await?;
-    let keys = newer.map(Arc::new).or_else(|| known.cloned())?;
-    router.open_history(&mut pinned, HISTORY_TIMEOUT).await.ok()?;
+    let silent = || format!("shard {shard} does not answer");
+    let (mut pinned, newer) = look(router, shard, pin).await.ok_or_else(silent)?;
+    let keys = newer.map(Arc::new).or_else(|| known.cloned()).ok_or_else(silent)?;
+    router.open_history(&mut pinned, HISTORY_TIMEOUT).await.map_err(|problem| problem.detail)?;
     let index = pinned.applied_index();
     let read = tokio::task::spawn_blocking(move || {
         let (windows, extra) = pinned.read_only(wants).ok()?;
@@ -92,7 +93,7 @@ pub async fn count<T: Send + 'static>(
             });
         Some(gather(&mut counted))
     });
-    Some((index, read.await.ok().flatten()?))
+    Ok((index, read.await.ok().flatten().ok_or_else(|| undecodable(shard))?))
 }
 
 /// Days (their start, UTC milliseconds) for which a shard has windows of a grain.
@@ -107,14 +108,15 @@ impl Days {
     }
 
     /// Returns the days that may differ from ClickHouse, whose daily sums are in `theirs`. A file
-    /// is not read if ClickHouse has exactly as many events for its days. `None` if a file that is
-    /// needed cannot be read.
+    /// is not read if ClickHouse has exactly as many events for its days. The days of a file that
+    /// cannot be read are left out, and the reason is returned too.
     pub async fn unsure(
         &self,
         router: &ShardRouter,
         within: &Range<i64>,
         theirs: &BTreeMap<i64, Sums>,
-    ) -> Option<BTreeSet<i64>> {
+    ) -> (BTreeSet<i64>, Option<String>) {
+        let (mut unreadable, mut why) = (Vec::new(), None);
         let mut days: BTreeSet<i64> = theirs.keys().copied().collect();
         for departed in self.departed.iter().filter(|departed| {
             departed.times.start < within.end && within.start < departed.times.end
@@ -128,11 +130,18 @@ impl Days {
                 continue;
             }
             for kept in &departed.files {
-                days.extend(router.days_of_history(kept, HISTORY_TIMEOUT).await.ok()?);
+                match router.days_of_history(kept, HISTORY_TIMEOUT).await {
+                    Ok(of_file) => days.extend(of_file),
+                    Err(problem) => {
+                        unreadable.push(Grain::Day.floor(kept.file.from_ms)..kept.file.to_ms);
+                        why = Some(problem.detail);
+                    }
+                }
             }
         }
         days.extend(&self.in_memory);
-        Some(days)
+        days.retain(|day_ms| !unreadable.iter().any(|times| times.contains(day_ms)));
+        (days, why)
     }
 }
 

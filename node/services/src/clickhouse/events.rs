@@ -1,7 +1,11 @@
-//! Exports raw events to ClickHouse if configured, from the shards that this node leads and in the
-//! order of their arrival. All replicas give an event the same number, so a new leader continues
-//! after the last one that ClickHouse has, and duplicates are merged there. Deleted events are
-//! deleted there, too.
+//! Exports raw events to ClickHouse if configured, from the shards that this node leads. All
+//! replicas give an event the same number, so a new leader continues from the checkpoint that
+//! ClickHouse has, and duplicates are merged there. Deleted events are deleted there, too.
+//!
+//! Each round sends the new events of every shard, and a few of the history files that its
+//! [`Cursor`] asks for. So neither years of history nor an unreadable file hold up new events.
+
+mod batch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,283 +13,318 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallymesh_clickhouse::events::{EVENTS, EventRow};
-use tallymesh_clickhouse::rows::{epoch_of, index_of, version};
-use tallymesh_clickhouse::server::{Failure, Replicas};
-use tallymesh_cluster::meta::clickhouse::Spreads;
+use futures::stream::{self, BoxStream, StreamExt};
+use tallymesh_clickhouse::events::EVENTS;
+use tallymesh_clickhouse::events::cursor::{Checkpoint, Cursor};
+use tallymesh_clickhouse::server::{Checkpoints, Failure, Replicas};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_storage::raw::{RawEvent, RawSince};
+use tallymesh_replica::local::Unread;
+use tallymesh_storage::raw::{OpenRaw, RawSince};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use tallymesh_supervision::Context;
+use tokio::time::{Instant, timeout_at};
 
 use super::deletion_log::DeletionLog;
 use super::read::look;
-use super::{Export, HISTORY_TIMEOUT, set_back};
+use super::{Export, set_back};
+use batch::{Batch, Source};
 
-/// Interval between inserts, which combine all shards.
+/// Interval between inserts, which combine all shards. A round waits as long for history files.
 const SEND_EVERY: Duration = Duration::from_secs(2);
 /// Initial and maximum pause after a failure. The pause doubles each time.
 const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Maximum amount of in-memory data to read from a shard per round, in bytes.
-const READ_BYTES: u64 = 8 << 20;
 /// Rows are inserted when they reach this size.
 const INSERT_BYTES: usize = 16 << 20;
+/// Maximum number of history files that are queued for reading. Only a few are open at a time.
+const QUEUED_FILES_MAX: usize = 1_024;
 
-/// Number of the next event to export, by shard.
-type NextNumbers = BTreeMap<ShardId, u64>;
+/// State of the export of events, for operators.
+#[derive(Clone, Default)]
+pub(super) struct EventsStatus {
+    pub warning: Option<String>,
+    pub files_left: usize,
+}
 
-/// Encoded rows, grouped by the ClickHouse shard that they go to.
-struct Rows {
-    bodies: BTreeMap<usize, Vec<u8>>,
-    spreads: Spreads,
+/// A shard as a round found it.
+struct Pinned {
+    applied_index: u64,
+    events: Arc<RawSince>,
+    due_files: Vec<Arc<KeptFile>>,
+}
+
+type OpenedFile = (Arc<KeptFile>, Result<Arc<dyn OpenRaw>, Unread>);
+
+/// What the export remembers between rounds.
+struct Sender {
+    export: Arc<Export>,
+    cursors: BTreeMap<ShardId, Cursor>,
+    /// The checkpoints in ClickHouse, as they were last read or written.
+    saved: Checkpoints,
+    /// Whether they have to be read again, because the tables may have been emptied or restored.
+    doubts_saved: bool,
+    /// The epoch that the checkpoints refer to.
     epoch: u32,
-    events: u64,
-}
-
-impl Rows {
-    fn add(&mut self, shard: ShardId, tenant: &str, raw: &RawEvent<'_>) {
-        let RawEvent { event, number, received_ms, is_cut } = raw;
-        let place = self.spreads.place_of(shard.0, event.timestamp_ms.unwrap_or(*received_ms));
-        let version = version(self.epoch, *number);
-        let row = EventRow {
-            event,
-            tenant,
-            received_ms: *received_ms,
-            is_cut: *is_cut,
-            shard,
-            number: *number,
-            version,
-        };
-        row.put(self.bodies.entry(place).or_default());
-        self.events += 1;
-    }
-
-    fn bytes(&self) -> usize {
-        self.bodies.values().map(Vec::len).sum()
-    }
-}
-
-/// The rows are returned even if reading failed.
-type ReadOutcome<T> = (Rows, Result<T, Failure>);
-
-fn unread(text: String) -> Failure {
-    Failure { passes: true, code: None, text }
+    /// Files that are being fetched. A download may take many rounds.
+    queue: Option<BoxStream<'static, (ShardId, OpenedFile)>>,
+    deletions: DeletionLog,
+    /// Why ClickHouse refuses deletions, and when it last did.
+    refused_deletion: Option<(Failure, Instant)>,
+    /// Why the new events of a shard could not be read in the last round.
+    damage: Option<String>,
 }
 
 impl Export {
     /// Exports events until the node stops.
     pub async fn send_events(self: Arc<Self>, mut context: Context) {
-        let (mut next, mut deleted, mut wait, mut retry) =
-            (NextNumbers::new(), DeletionLog::default(), SEND_EVERY, RETRY);
+        let (mut sender, mut wait, mut retry) = (Sender::new(self.clone()), SEND_EVERY, RETRY);
         loop {
             let round = async {
                 tokio::time::sleep(wait).await;
-                let sent = self.send_round(&mut next, &mut deleted).await;
+                let sent = sender.round().await;
                 if let Err(failure) = &sent {
+                    (sender.doubts_saved, sender.queue) = (true, None);
                     self.forget_after(failure).await;
                 }
                 sent
             };
             let Some(sent) = context.wait(round).await else { return };
-            let failure = sent.as_ref().err().cloned();
-            if failure.is_some() {
-                // The tables may have been emptied.
-                next.clear();
-            }
             (wait, retry) = match sent {
                 Ok(true) => (Duration::ZERO, RETRY),
                 Ok(false) => (SEND_EVERY, RETRY),
                 Err(_) => (retry, RETRY_MAX.min(2 * retry)),
             };
-            let mut held = self.events_failure.lock();
-            if *held != failure {
-                match &failure {
-                    Some(failure) => {
-                        tracing::warn!(error = %failure, "cannot export raw events to ClickHouse")
-                    }
-                    None => tracing::info!("raw events are exported to ClickHouse again"),
-                }
-                *held = failure;
+            let status = sender.status(sent.err());
+            let before = std::mem::replace(&mut *self.events_status.lock(), status.clone());
+            match status.warning {
+                warning if warning == before.warning => {}
+                Some(error) => tracing::warn!(error, "the export of raw events has a problem"),
+                None => tracing::info!("raw events are exported to ClickHouse again"),
             }
         }
-    }
-
-    /// Exports the next events of all shards. Returns whether there are more.
-    async fn send_round(
-        &self,
-        next: &mut NextNumbers,
-        deleted: &mut DeletionLog,
-    ) -> Result<bool, Failure> {
-        let led = self.led();
-        // While another node led a shard, it may have exported events.
-        next.retain(|shard, _| led.contains(shard));
-        deleted.keep_only(&led);
-        if led.is_empty() {
-            return Ok(false);
-        }
-        let replicas = self.prepare().await?;
-        if led.len() > next.len() {
-            self.ask_where_to_begin(&replicas, &led, next).await?;
-        }
-        let mut rows = Rows {
-            bodies: BTreeMap::new(),
-            spreads: self.spreads(),
-            epoch: self.epoch(),
-            events: 0,
-        };
-        let (mut sent, mut taken_back, mut is_behind, mut failure) =
-            (Vec::new(), Vec::new(), false, None);
-        for shard in led {
-            let from = next.get(&shard).copied().unwrap_or_default();
-            let pin = move |state: &ShardState| {
-                (state.applied_index(), state.raw_since(from), state.taken().clone())
-            };
-            let Some((applied, since, taken)) = look(&self.router, shard, pin).await else {
-                continue;
-            };
-            if from > since.next {
-                return Err(set_back(shard, applied));
-            }
-            if let Some(due) = deleted.due(shard, &taken, self.now_ms()) {
-                taken_back.push((shard, taken, due));
-            }
-            if from == since.next {
-                continue;
-            }
-            let end;
-            (rows, end) = self.read_shard(&replicas, shard, from, since, rows).await?;
-            match end {
-                Ok((number, has_more)) => {
-                    is_behind |= has_more;
-                    sent.push((shard, number));
-                }
-                // Carry on with the other shards.
-                Err(why) => failure = Some(why),
-            }
-            self.insert_events(&replicas, &mut rows, INSERT_BYTES).await?;
-        }
-        self.insert_events(&replicas, &mut rows, 1).await?;
-        if !sent.is_empty() {
-            let versions: Vec<(ShardId, u64)> =
-                sent.iter().map(|(shard, number)| (*shard, version(rows.epoch, *number))).collect();
-            replicas.of(0).save_events_sent(self.router.cluster_id(), &versions).await?;
-            next.extend(sent);
-        }
-        // Deletions come last, so that no insert of this round can follow them.
-        for (shard, taken, due) in taken_back {
-            deleted.carry_out(due, &replicas, shard, taken, self.now_ms()).await?;
-        }
-        failure.map_or(Ok(is_behind), Err)
-    }
-
-    /// Appends events of a shard, starting with number `from`. Returns the next number, and whether
-    /// there are more.
-    async fn read_shard(
-        &self,
-        replicas: &Replicas,
-        shard: ShardId,
-        from: u64,
-        since: RawSince,
-        mut rows: Rows,
-    ) -> Result<ReadOutcome<(u64, bool)>, Failure> {
-        for kept in &since.left {
-            let end;
-            (rows, end) = self.read_file(shard, kept, from, &since, rows).await?;
-            if let Err(why) = end {
-                return Ok((rows, Err(why)));
-            }
-            self.insert_events(replicas, &mut rows, INSERT_BYTES).await?;
-        }
-        read(shard, since, rows).await
-    }
-
-    async fn ask_where_to_begin(
-        &self,
-        replicas: &Replicas,
-        led: &[ShardId],
-        next: &mut NextNumbers,
-    ) -> Result<(), Failure> {
-        let progress = replicas.of(0).progress(self.router.cluster_id()).await?;
-        self.taken_over.store(progress.taken_over, Ordering::Relaxed);
-        let (epoch, sent) = (self.epoch(), replicas.of(0).events_sent().await?);
-        for shard in led {
-            // Progress of an earlier epoch does not apply to this log.
-            let known = sent.get(shard).filter(|sent| epoch_of(**sent) == epoch);
-            next.entry(*shard).or_insert_with(|| known.map_or(0, |sent| index_of(*sent)));
-        }
-        Ok(())
-    }
-
-    /// Appends events of a file, starting with number `from`.
-    async fn read_file(
-        &self,
-        shard: ShardId,
-        kept: &Arc<KeptFile>,
-        from: u64,
-        since: &RawSince,
-        mut rows: Rows,
-    ) -> Result<ReadOutcome<()>, Failure> {
-        let open = match self.router.open_events(kept, HISTORY_TIMEOUT).await {
-            Ok(open) => open,
-            Err(problem) => return Ok((rows, Err(unread(problem.detail)))),
-        };
-        let (kept, taken) = (kept.clone(), since.taken().clone());
-        let read = tokio::task::spawn_blocking(move || {
-            let mut each = |raw: &RawEvent<'_>| {
-                if raw.number >= from && !taken.has(raw.number) {
-                    rows.add(shard, &kept.file.tenant, raw);
-                }
-                Ok(())
-            };
-            let read = open.read(i64::MIN..i64::MAX, &|_| true, &mut each);
-            (rows, read.map_err(|_| unread(format!("{} cannot be read", kept.file.name))))
-        });
-        read.await.map_err(|error| {
-            unread(format!("reading events of shard {shard} was aborted: {error}"))
-        })
-    }
-
-    /// Inserts the rows if they have at least `bytes_min` bytes.
-    async fn insert_events(
-        &self,
-        replicas: &Replicas,
-        rows: &mut Rows,
-        bytes_min: usize,
-    ) -> Result<(), Failure> {
-        if rows.bytes() < bytes_min {
-            return Ok(());
-        }
-        for (place, body) in std::mem::take(&mut rows.bodies) {
-            self.bytes.add(body.len() as u64);
-            replicas.insert(place, EVENTS, Bytes::from(body)).await?;
-        }
-        self.events.add(std::mem::take(&mut rows.events));
-        Ok(())
     }
 }
 
-/// Appends events that are not in files of history. Returns the next number, and whether there are
-/// more.
-async fn read(
-    shard: ShardId,
-    since: RawSince,
-    mut rows: Rows,
-) -> Result<ReadOutcome<(u64, bool)>, Failure> {
-    let read = tokio::task::spawn_blocking(move || {
-        let end = since.read(READ_BYTES, &mut |key, raw| {
-            rows.add(shard, key.tenant, raw);
-            Ok(())
-        });
-        let end = end.map(|end| (end, end < since.next));
-        (
-            rows,
-            end.map_err(|_| {
-                unread(format!("events of shard {shard} are damaged on this node's disk"))
-            }),
-        )
-    });
-    read.await
-        .map_err(|error| unread(format!("reading events of shard {shard} was aborted: {error}")))
+impl Sender {
+    fn new(export: Arc<Export>) -> Self {
+        Self {
+            export,
+            cursors: BTreeMap::new(),
+            saved: Checkpoints::default(),
+            doubts_saved: true,
+            epoch: 0,
+            queue: None,
+            deletions: DeletionLog::default(),
+            refused_deletion: None,
+            damage: None,
+        }
+    }
+
+    fn status(&self, failure: Option<Failure>) -> EventsStatus {
+        let mut unreadable = self.cursors.values().flat_map(Cursor::failures);
+        let warning = if let Some(why) = failure.map(|failure| failure.text).or(self.damage.clone())
+        {
+            Some(format!("cannot export raw events to ClickHouse (retrying): {why}"))
+        } else if let Some((why, _)) = &self.refused_deletion {
+            Some(format!("deleted events stay in ClickHouse (needs a manual fix): {why}"))
+        } else {
+            unreadable.next().map(|why| {
+                let files = 1 + unreadable.count();
+                format!(
+                    "ClickHouse may lack the events of history files that cannot be read ({files}, \
+                     retrying): {why}"
+                )
+            })
+        };
+        EventsStatus { warning, files_left: self.cursors.values().map(Cursor::files_left).sum() }
+    }
+
+    /// Exports the next events of all shards. Returns whether there are more.
+    async fn round(&mut self) -> Result<bool, Failure> {
+        let led = self.export.led();
+        if led.is_empty() {
+            *self = Self::new(self.export.clone());
+            return Ok(false);
+        }
+        // While another node led a shard, it may have exported events.
+        self.cursors.retain(|shard, _| led.contains(shard));
+        self.deletions.keep_only(&led);
+        let replicas = self.export.prepare().await?;
+        if self.doubts_saved || self.epoch != self.export.epoch() || led.len() > self.cursors.len()
+        {
+            self.load_checkpoints(&replicas, &led).await?;
+        }
+        let mut batch = Batch::new(self.export.spreads(), self.epoch);
+        let (mut shards, mut has_more) = (BTreeMap::new(), false);
+        self.damage = None;
+        for shard in led {
+            let Some(pinned) = self.pin(shard).await? else { continue };
+            match batch.add_new_events(shard, &pinned.events, pinned.applied_index).await {
+                Ok(is_behind) => has_more |= is_behind,
+                Err(why) => self.damage = Some(why),
+            }
+            if batch.bytes() >= INSERT_BYTES {
+                self.insert(&replicas, &mut batch).await?;
+            }
+            shards.insert(shard, pinned);
+        }
+        has_more |= self.add_files(&shards, &mut batch).await;
+        self.insert(&replicas, &mut batch).await?;
+        self.save_checkpoints(&replicas).await?;
+        // Deletions come last, so that no insert of this round can follow them.
+        self.delete(&replicas, &shards).await?;
+        Ok(has_more)
+    }
+
+    /// Starts each shard at its checkpoint. A cursor that wrote this checkpoint knows more, and
+    /// stays: otherwise an unreliable ClickHouse could be sent the same files for ever.
+    async fn load_checkpoints(
+        &mut self,
+        replicas: &Replicas,
+        led: &[ShardId],
+    ) -> Result<(), Failure> {
+        let progress = replicas.of(0).progress(self.export.router.cluster_id()).await?;
+        self.export.taken_over.store(progress.taken_over, Ordering::Relaxed);
+        self.epoch = self.export.epoch();
+        let saved = replicas.of(0).checkpoints(self.epoch).await?;
+        for shard in led {
+            let there = saved.by_shard.get(shard);
+            let is_own = self.cursors.get(shard).zip(there).is_some_and(|(cursor, there)| {
+                let is_there = |own: &Checkpoint| {
+                    own == there || (!saved.are_detailed && own.gap.start == there.gap.start)
+                };
+                is_there(cursor.checkpoint())
+                    || self.saved.by_shard.get(shard).is_some_and(is_there)
+            });
+            if !is_own {
+                self.cursors.insert(*shard, Cursor::at(there.cloned().unwrap_or_default()));
+            }
+        }
+        (self.saved, self.doubts_saved) = (saved, false);
+        Ok(())
+    }
+
+    async fn save_checkpoints(&mut self, replicas: &Replicas) -> Result<(), Failure> {
+        let saved = &mut self.saved;
+        let all = self.cursors.iter().map(|(shard, cursor)| (*shard, cursor.checkpoint().clone()));
+        let by_shard = all.filter(|(shard, now)| saved.by_shard.get(shard) != Some(now)).collect();
+        let changed = Checkpoints { by_shard, are_detailed: saved.are_detailed };
+        if !changed.by_shard.is_empty() {
+            let cluster_id = self.export.router.cluster_id();
+            replicas.of(0).save_checkpoints(cluster_id, self.epoch, &changed).await?;
+            saved.by_shard.extend(changed.by_shard);
+        }
+        Ok(())
+    }
+
+    /// Pins what a shard has to send. `None` if it does not answer.
+    async fn pin(&mut self, shard: ShardId) -> Result<Option<Pinned>, Failure> {
+        let cursor = self.cursors.entry(shard).or_default();
+        let Checkpoint { gap, next, files_below } = cursor.checkpoint().clone();
+        let pin = move |state: &ShardState| {
+            (state.applied_index(), state.raw_since(next), state.raw_since(gap.start).left)
+        };
+        let Some((applied_index, events, files)) = look(&self.export.router, shard, pin).await
+        else {
+            return Ok(None);
+        };
+        if next > events.next || files_below > applied_index + 1 {
+            return Err(set_back(shard, applied_index));
+        }
+        let listed = Vec::from_iter(files.iter().map(|kept| &kept.file));
+        let due = cursor.plan(events.first(), &listed, self.export.now_ms());
+        let due_files = due.into_iter().map(|at| files[at].clone()).collect();
+        Ok(Some(Pinned { applied_index, events: Arc::new(events), due_files }))
+    }
+
+    /// Begins to fetch the next files. Those that have failed before come last.
+    fn queue_files(&mut self, shards: &BTreeMap<ShardId, Pinned>) {
+        let mut due = Vec::new();
+        for (shard, pinned) in shards {
+            due.extend(pinned.due_files.iter().map(|kept| (*shard, kept.clone())));
+        }
+        due.sort_by_cached_key(|(shard, kept)| self.cursors[shard].has_failed(&kept.file.name));
+        let (owners, files): (Vec<_>, Vec<_>) = due.into_iter().take(QUEUED_FILES_MAX).unzip();
+        if !files.is_empty() {
+            let opened = self.export.history.events_in_order(&self.export.router, files);
+            self.queue = Some(stream::iter(owners).zip(opened).boxed());
+        }
+    }
+
+    /// Adds files until the batch is full or the round's time is up. Returns whether any were due.
+    async fn add_files(&mut self, shards: &BTreeMap<ShardId, Pinned>, batch: &mut Batch) -> bool {
+        if self.queue.is_none() {
+            self.queue_files(shards);
+        }
+        let Some(queue) = &mut self.queue else { return false };
+        let until = Instant::now() + SEND_EVERY;
+        while batch.bytes() < INSERT_BYTES && Instant::now() < until {
+            let Ok(next) = timeout_at(until, queue.next()).await else { break };
+            let Some((shard, (kept, opened))) = next else {
+                self.queue = None;
+                break;
+            };
+            let Some((pinned, cursor)) = shards.get(&shard).zip(self.cursors.get_mut(&shard))
+            else {
+                continue;
+            };
+            // The file may have been replaced since an earlier round queued it.
+            if !pinned.due_files.iter().any(|due| due.file.name == kept.file.name) {
+                continue;
+            }
+            let gap = cursor.checkpoint().gap.clone();
+            let added = match opened {
+                Ok(open) => batch.add_file(shard, &pinned.events, &kept.file, open, gap).await,
+                Err(unread) => Err(unread.why),
+            };
+            if let Err(why) = added {
+                cursor.file_failed(kept.file.name.clone(), why, self.export.now_ms());
+            }
+        }
+        true
+    }
+
+    /// Inserts and empties a batch. Only then do the cursors advance.
+    async fn insert(&mut self, replicas: &Replicas, batch: &mut Batch) -> Result<(), Failure> {
+        let batch = batch.take();
+        for (place, body) in batch.bodies {
+            self.export.bytes.add(body.len() as u64);
+            replicas.insert(place, EVENTS, Bytes::from(body)).await?;
+        }
+        self.export.events.add(batch.events);
+        for (shard, source) in batch.sources {
+            let cursor = self.cursors.entry(shard).or_default();
+            match source {
+                Source::NewEvents { end, complete_at } => cursor.events_sent(end, complete_at),
+                Source::File(name) => cursor.file_sent(name),
+            }
+        }
+        Ok(())
+    }
+
+    /// Carries out the deletions that are due. A user who may not delete can still insert, so such
+    /// a refusal pauses only the deletions.
+    async fn delete(
+        &mut self,
+        replicas: &Replicas,
+        shards: &BTreeMap<ShardId, Pinned>,
+    ) -> Result<(), Failure> {
+        if self.refused_deletion.as_ref().is_some_and(|(_, at)| at.elapsed() < RETRY_MAX) {
+            return Ok(());
+        }
+        self.refused_deletion = None;
+        for (shard, pinned) in shards {
+            let (taken, now_ms) = (pinned.events.taken(), self.export.now_ms());
+            let Some(due) = self.deletions.due(*shard, taken, now_ms) else { continue };
+            match self.deletions.carry_out(due, replicas, *shard, taken.clone(), now_ms).await {
+                Err(failure) if !failure.passes => {
+                    self.refused_deletion = Some((failure, Instant::now()));
+                    break;
+                }
+                done => done?,
+            }
+        }
+        Ok(())
+    }
 }

@@ -17,7 +17,8 @@ use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, Win
 use tallymesh_storage::windows::WindowRow;
 use tokio::time::Instant;
 
-use super::{Export, HISTORY_TIMEOUT, SHARD_TIMEOUT};
+use super::files::{BatchFiles, Unreadable};
+use super::{Export, SHARD_TIMEOUT};
 
 type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
@@ -29,6 +30,11 @@ pub async fn look<T: Send + 'static>(
     look: impl FnOnce(&ShardState) -> T + Send + 'static,
 ) -> Option<T> {
     router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
+}
+
+/// Explains why windows could not be read from files that were open.
+pub fn undecodable(shard: ShardId) -> String {
+    format!("windows of shard {shard} cannot be decoded; the node's log says why")
 }
 
 /// Event time from which windows of a grain are complete, UTC milliseconds.
@@ -94,15 +100,23 @@ struct GrainWindows {
     windows: Windows,
 }
 
+/// Why windows cannot be read. Incomplete ones are never sent to ClickHouse.
+pub enum ReadError {
+    /// The shard does not respond, or another node leads it.
+    NoAnswer,
+    Unopened(Vec<Unreadable>),
+    /// One of the files is open, but cannot be decoded.
+    Undecodable,
+}
+
 impl RollupReader {
-    /// Starts reading the wanted windows of a shard. Returns `None` if the shard does not respond,
-    /// or another node leads it. The inner error means that part of a window is in a file that
-    /// cannot be read; incomplete windows are never sent to ClickHouse.
+    /// Starts reading the wanted windows of a shard.
     pub async fn begin(
         export: &Export,
         shard: ShardId,
         wanted: &[Wanted],
-    ) -> Option<Result<Self, String>> {
+        files: &mut BatchFiles,
+    ) -> Result<Self, ReadError> {
         let now_ms = export.clock.wall_ms();
         let of = |wanted: &Wanted| WindowsOf {
             metric: wanted.hour.metric,
@@ -126,34 +140,27 @@ impl RollupReader {
         // Read the epoch before the data: if it increases meanwhile, the rows must not seem newer
         // than they are.
         let epoch = export.epoch();
-        let (index, keys, pinned) = look(&export.router, shard, pin).await?;
+        let (index, keys, pinned) =
+            look(&export.router, shard, pin).await.ok_or(ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
         let retention = agreed.retention_of_shards();
         let mut grains = Vec::with_capacity(pinned.len());
         for (grain, mut windows) in pinned {
-            if let Err(problem) = export.router.open_history(&mut windows, HISTORY_TIMEOUT).await {
-                return Some(Err(problem.detail));
+            let unreadable = files.open(export, &mut windows).await;
+            if !unreadable.is_empty() {
+                return Err(ReadError::Unopened(unreadable));
             }
             // This may read files.
             let read = move || {
                 windows.read().map(|(windows, extra)| (Box::new(windows) as Windows, extra))
             };
-            match tokio::task::spawn_blocking(read).await {
-                Ok(Ok((windows, extra))) => {
-                    grains.push(GrainWindows {
-                        grain,
-                        whole_from_ms: whole_from_ms(&retention, grain, now_ms),
-                        extra,
-                        windows,
-                    });
-                }
-                Ok(Err(stopped)) => return Some(Err(stopped.to_string())),
-                Err(error) => {
-                    return Some(Err(format!("reading shard {shard} was aborted: {error}")));
-                }
-            }
+            let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
+                return Err(ReadError::Undecodable);
+            };
+            let whole_from_ms = whole_from_ms(&retention, grain, now_ms);
+            grains.push(GrainWindows { grain, whole_from_ms, extra, windows });
         }
-        Some(Ok(Self {
+        Ok(Self {
             shard,
             spreads: export.spreads(),
             keys,
@@ -165,7 +172,7 @@ impl RollupReader {
             default_dimensions: DEFAULT_DIMENSIONS.map(str::to_owned).to_vec(),
             defined_dimensions: HashMap::new(),
             rows: 0,
-        }))
+        })
     }
 
     /// Appends rows until the bodies reach `bytes_max`. Returns whether all rows have been

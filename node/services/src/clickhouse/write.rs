@@ -1,17 +1,18 @@
 //! Writes batches of windows to ClickHouse. While it processes one insert, the rows for the next
 //! are read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tallymesh_clickhouse::flush::Wanted;
+use tallymesh_clickhouse::flush::{LeftOut, Wanted};
 use tallymesh_clickhouse::schema::ROLLUPS;
 use tallymesh_clickhouse::server::{Failure, Replicas};
 use tallymesh_protocol::hash::ShardId;
 use tokio::sync::mpsc;
 
 use super::Export;
-use super::read::{Bodies, RollupReader};
+use super::files::BatchFiles;
+use super::read::{Bodies, ReadError, RollupReader, undecodable};
 
 /// How many hours, over all metrics, to pin at once. The shard is blocked meanwhile.
 const PAGE_HOURS: usize = 256;
@@ -28,11 +29,11 @@ struct InsertBatch {
 }
 
 impl Export {
-    /// Writes a batch of windows. Returns the shards that could not be read.
+    /// Writes a batch of windows, as far as they can be read.
     pub(super) async fn write(
         &self,
         requested: Vec<(ShardId, Vec<Wanted>)>,
-    ) -> Result<BTreeSet<ShardId>, Failure> {
+    ) -> Result<LeftOut, Failure> {
         let replicas = self.prepare().await?;
         let (send, mut receive) = mpsc::channel(1);
         let insert = async {
@@ -41,31 +42,26 @@ impl Export {
             }
             Ok::<(), Failure>(())
         };
-        let ((unread, failure), ()) = tokio::try_join!(self.read(requested, send), insert)?;
-        // The whole batch is retried later, which does no harm to the rows already written.
-        failure.map_or(Ok(unread), Err)
+        let (left_out, ()) = tokio::try_join!(self.read(requested, send), insert)?;
+        Ok(left_out)
     }
 
-    /// Reads the requested windows and passes their rows to `send`. Returns the shards that could
-    /// not be read, and a failure if some windows are partly in unreadable files.
+    /// Reads the requested windows and passes their rows to `send`.
     async fn read(
         &self,
         requested: Vec<(ShardId, Vec<Wanted>)>,
         send: mpsc::Sender<InsertBatch>,
-    ) -> Result<(BTreeSet<ShardId>, Option<Failure>), Failure> {
-        let (mut unread, mut failure) = (BTreeSet::new(), None);
+    ) -> Result<LeftOut, Failure> {
+        let (mut left_out, mut files) = (LeftOut::default(), BatchFiles::default());
         let mut batch = InsertBatch::default();
         for (shard, wanted) in requested {
-            for page in wanted.chunks(PAGE_HOURS) {
-                let mut reader = match RollupReader::begin(self, shard, page).await {
-                    Some(Ok(reader)) => reader,
-                    Some(Err(text)) => {
-                        failure = Some(Failure { passes: true, code: None, text });
+            let mut pages = Vec::from_iter(wanted.chunks(PAGE_HOURS).rev().map(<[_]>::to_vec));
+            while let Some(page) = pages.pop().filter(|_| !left_out.shards.contains(&shard)) {
+                let mut reader = match RollupReader::begin(self, shard, &page, &mut files).await {
+                    Ok(reader) => reader,
+                    Err(error) => {
+                        pages.extend(narrow(shard, page, error, &mut left_out));
                         continue;
-                    }
-                    None => {
-                        unread.insert(shard);
-                        break;
                     }
                 };
                 loop {
@@ -90,7 +86,7 @@ impl Export {
             }
         }
         let _ = send.send(batch).await;
-        Ok((unread, failure))
+        Ok(left_out)
     }
 
     async fn insert(
@@ -110,5 +106,63 @@ impl Export {
             replicas.insert(place, ROLLUPS[grain as usize], Bytes::from(body)).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns the parts of a failed page to try again, each of them shorter than the page. What is
+/// known to be unreadable is added to `left_out`.
+fn narrow(
+    shard: ShardId,
+    mut page: Vec<Wanted>,
+    error: ReadError,
+    left_out: &mut LeftOut,
+) -> Vec<Vec<Wanted>> {
+    let hours = page.len();
+    match error {
+        ReadError::NoAnswer => {
+            left_out.shards.insert(shard);
+            return Vec::new();
+        }
+        ReadError::Unopened(files) => {
+            for file in files {
+                for wanted in page.extract_if(.., |wanted| file.concerns(wanted.hour.hour_ms)) {
+                    left_out.unreadable.insert((shard, wanted.hour), file.why.clone());
+                }
+            }
+        }
+        ReadError::Undecodable => {}
+    }
+    match page.as_slice() {
+        [] => Vec::new(),
+        rest if rest.len() < hours => vec![page],
+        [only] => {
+            left_out.unreadable.insert((shard, only.hour), undecodable(shard).into());
+            Vec::new()
+        }
+        // No file is known to be at fault, so the hours are found by halving.
+        _ => vec![page.split_off(hours / 2), page],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_clickhouse::flush::MetricHour;
+
+    use super::*;
+
+    #[test]
+    fn an_hour_that_cannot_be_decoded_is_left_out_alone() {
+        let wanted = |metric| Wanted { hour: MetricHour { metric, hour_ms: 0 }, keys: None };
+        let mut pages = vec![Vec::from_iter((0..100).map(wanted))];
+        let (mut read, mut left_out) = (0, LeftOut::default());
+        while let Some(page) = pages.pop() {
+            if page.contains(&wanted(37)) {
+                pages.extend(narrow(ShardId(0), page, ReadError::Undecodable, &mut left_out));
+            } else {
+                read += page.len();
+            }
+        }
+        let unreadable = Vec::from_iter(left_out.unreadable.into_keys());
+        assert_eq!((read, unreadable), (99, vec![(ShardId(0), wanted(37).hour)]));
     }
 }

@@ -11,6 +11,7 @@ use super::{
     Compared, Differing, Effect, Flusher, MetricHour, OVERDUE_TIMES, RETRY_MAX_MS, RETRY_MS,
     Status, Wanted,
 };
+use crate::backoff::unreadable_pause_ms;
 
 impl Flusher {
     pub(super) fn take_survey(&mut self, months: Result<Vec<Month>, String>, now_ms: i64) {
@@ -31,7 +32,14 @@ impl Flusher {
     pub(super) fn take_compared(&mut self, compared: Compared, now_ms: i64) {
         self.rounds.is_busy = false;
         match compared {
-            Compared::Done { differing, rest_ms } => {
+            Compared::Done { differing, rest_ms, skipped } => {
+                for (id, why) in skipped {
+                    if let Some((shard, stretch)) = self.shards.get_mut(&id).zip(self.rounds.next())
+                    {
+                        (shard.skipped, shard.has_round_skipped) = (Some(why), true);
+                        self.rounds.mark_changed(stretch.from_ms);
+                    }
+                }
                 self.rounds.compared(rest_ms);
                 differing.into_iter().for_each(|differing| self.repair(&differing, now_ms));
             }
@@ -114,6 +122,14 @@ impl Flusher {
     fn end_round(&mut self, now_ms: i64) {
         for shard in self.shards.values_mut().filter(|shard| shard.is_in_round) {
             shard.is_in_round = false;
+            if std::mem::take(&mut shard.has_round_skipped) {
+                shard.incomplete_rounds += 1;
+                let pause_ms = unreadable_pause_ms(shard.incomplete_rounds);
+                shard.compare_ms =
+                    now_ms.saturating_add(pause_ms.min(self.options.compare_every_ms));
+                continue;
+            }
+            (shard.skipped, shard.incomplete_rounds) = (None, 0);
             // If more changes may have been missed during the comparison, compare again soon.
             shard.compare_ms = now_ms.saturating_add(if shard.makes_sure {
                 self.options.compare_every_ms

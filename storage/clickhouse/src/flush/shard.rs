@@ -4,23 +4,49 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::{Changes, MetricHour, Options, Wanted};
+use super::{Changes, MetricHour, Options, WAITING_HOURS_MAX, Wanted};
+use crate::backoff::unreadable_pause_ms;
 
 /// Maximum number of keys that are tracked per waiting hour. Beyond it, all keys of the hour are
 /// written.
 pub(super) const HOUR_KEYS_MAX: usize = 256;
+/// Maximum number of postponed hours. It leaves room for new changes.
+pub(super) const POSTPONED_HOURS_MAX: usize = WAITING_HOURS_MAX / 2;
 
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     /// Log entry after which the hour changed.
     pub after: u64,
     pub keys: Option<BTreeSet<u32>>,
+    /// When the hour began to wait or, if it is postponed, when its pause ends.
     pub since_ms: i64,
     /// Whether to write the hour even if it is still open.
     pub at_once: bool,
+    pub postponed: Option<Postponed>,
+}
+
+/// Marks an hour whose history files could not be read.
+#[derive(Clone, Debug)]
+pub(super) struct Postponed {
+    failures: u32,
+    /// Time of the first failure.
+    pub since_ms: i64,
+    pub why: Arc<str>,
+}
+
+impl Waiting {
+    pub fn postpone(&mut self, why: Arc<str>, now_ms: i64) {
+        let before = self.postponed.as_ref().map(|before| (before.failures + 1, before.since_ms));
+        let (failures, since_ms) = before.unwrap_or((1, now_ms));
+        self.postponed = Some(Postponed { failures, since_ms, why });
+        self.since_ms = now_ms.saturating_add(unreadable_pause_ms(failures));
+        // Comparisons wait for hours that are written at once.
+        self.at_once = false;
+    }
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +67,11 @@ pub(super) struct Shard {
     /// Whether the round began after all changes that may have been missed, and will therefore find
     /// them.
     pub makes_sure: bool,
+    /// Why a comparison could not read some windows. It stays until a round has read them all.
+    pub skipped: Option<String>,
+    /// Whether that happened in the current round, and in how many rounds before it.
+    pub has_round_skipped: bool,
+    pub incomplete_rounds: u32,
     /// Any change after this entry may have been missed, until a comparison has checked everything.
     pub unsure_after: Option<u64>,
     pub closed_ms: i64,
@@ -56,15 +87,24 @@ pub(super) struct Shard {
 
 impl Shard {
     pub fn put(&mut self, wanted: Wanted, after: u64, now_ms: i64, at_once: bool) {
-        match self.waiting.entry(wanted.hour) {
+        let Wanted { hour, keys } = wanted;
+        self.merge(hour, Waiting { after, keys, since_ms: now_ms, at_once, postponed: None });
+    }
+
+    /// Adds an hour to those that wait. If it is or was postponed, it stays so.
+    pub fn merge(&mut self, hour: MetricHour, new: Waiting) {
+        match self.waiting.entry(hour) {
             Entry::Vacant(place) => {
-                place.insert(Waiting { after, keys: wanted.keys, since_ms: now_ms, at_once });
+                place.insert(new);
             }
             Entry::Occupied(mut held) => {
                 let held = held.get_mut();
-                held.after = held.after.min(after);
-                held.at_once |= at_once;
-                let keys = held.keys.take().zip(wanted.keys).map(|(mut held, more)| {
+                if new.postponed.is_some() {
+                    (held.postponed, held.since_ms) = (new.postponed, new.since_ms);
+                }
+                held.after = held.after.min(new.after);
+                held.at_once = (held.at_once || new.at_once) && held.postponed.is_none();
+                let keys = held.keys.take().zip(new.keys).map(|(mut held, more)| {
                     held.extend(more);
                     held
                 });
@@ -73,10 +113,29 @@ impl Shard {
         }
     }
 
+    /// Has a comparison look for the changes after a log entry.
+    pub fn may_have_missed(&mut self, after: u64, now_ms: i64) {
+        self.unsure_after = Some(self.unsure_after.map_or(after, |known| known.min(after)));
+        (self.compare_ms, self.makes_sure) = (now_ms, false);
+    }
+
+    /// Leaves postponed hours beyond the limit to a comparison.
+    pub fn limit_postponed(&mut self, now_ms: i64) {
+        let mut postponed = 0;
+        let dropped = self.waiting.extract_if(.., |_, waiting| {
+            postponed += usize::from(waiting.postponed.is_some());
+            waiting.postponed.is_some() && postponed > POSTPONED_HOURS_MAX
+        });
+        let Some(after) = dropped.map(|(_, waiting)| waiting.after).min() else { return };
+        self.may_have_missed(after, now_ms);
+        // That comparison may find the same hours again, and must not be repeated without a pause.
+        self.has_round_skipped |= self.is_in_round;
+    }
+
     /// Time from which the hour may be written.
     pub fn due_ms(&self, hour: MetricHour, waiting: &Waiting, options: &Options) -> i64 {
         let is_closed = hour.hour_ms.saturating_add(HOUR_MS) <= self.closed_ms;
-        if is_closed || waiting.at_once {
+        if is_closed || waiting.at_once || waiting.postponed.is_some() {
             waiting.since_ms
         } else {
             waiting.since_ms.saturating_add(options.open_every_ms)

@@ -1,13 +1,13 @@
 //! Simulates two nodes, shards that change their leader, and a ClickHouse that fails, loses rows
 //! and answers late. For every seed, once the faults end, ClickHouse must have the same content as
-//! the shards.
+//! the shards. While history files are unreadable, it may lack only their hours.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use proptest::prelude::*;
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 
-use super::shard::HOUR_KEYS_MAX;
+use super::shard::{HOUR_KEYS_MAX, POSTPONED_HOURS_MAX};
 use super::*;
 
 const SHARDS: u16 = 3;
@@ -20,6 +20,11 @@ const DIFFERING_MAX: usize = 2;
 
 fn failure(passes: bool) -> Failure {
     Failure { passes, code: None, text: "planted".to_owned() }
+}
+
+fn archived(hours: impl IntoIterator<Item = (ShardId, MetricHour)>) -> LeftOut {
+    let unreadable = hours.into_iter().map(|hour| (hour, "archived".into())).collect();
+    LeftOut { unreadable, ..LeftOut::default() }
 }
 
 /// The log of a shard: for each entry, the hour of a metric that it changed. The content of an hour
@@ -50,6 +55,8 @@ struct World {
     /// The rows in ClickHouse: version and content.
     rows: BTreeMap<(ShardId, MetricHour), (u64, u64)>,
     progress: BTreeMap<ShardId, u64>,
+    /// Hours that are in unreadable history files.
+    unreadable: BTreeSet<(ShardId, i64)>,
     /// Actions that nodes have started but not completed.
     begun: Vec<(usize, Begun)>,
 }
@@ -57,19 +64,23 @@ struct World {
 enum Begun {
     Effect(Effect),
     /// Rows that were read and are on their way to ClickHouse.
-    Rows(Vec<(ShardId, MetricHour, u64, u64)>),
+    Rows(Vec<(ShardId, MetricHour, u64, u64)>, LeftOut),
     Answer(Input),
 }
 
 impl World {
     fn compare(&self, shards: &[ShardId], stretch: Stretch) -> Compared {
-        let (mut differing, mut rest_ms) = (Vec::new(), None);
+        let (mut differing, mut rest_ms, mut skipped) = (Vec::new(), None, BTreeMap::new());
         for hour_ms in (stretch.from_ms..stretch.to_ms).step_by(HOUR_MS as usize) {
             if differing.len() >= DIFFERING_MAX {
                 rest_ms = Some(hour_ms);
                 break;
             }
             for &shard in shards {
+                if self.unreadable.contains(&(shard, hour_ms)) {
+                    skipped.insert(shard, "archived".to_owned());
+                    continue;
+                }
                 let log = &self.logs[usize::from(shard.0)];
                 let hours: BTreeSet<MetricHour> =
                     log.0.iter().filter(|hour| hour.hour_ms == hour_ms).copied().collect();
@@ -88,7 +99,7 @@ impl World {
                 }));
             }
         }
-        Compared::Done { differing, rest_ms }
+        Compared::Done { differing, rest_ms, skipped }
     }
 
     /// Completes an action.
@@ -96,7 +107,7 @@ impl World {
         let (node, begun) = self.begun.swap_remove(at);
         let answer = match begun {
             Begun::Answer(input) => input,
-            Begun::Rows(rows) => {
+            Begun::Rows(rows, left_out) => {
                 // Only some of the rows may arrive, and the answer may be lost.
                 let arrived = if fault == 1 { rows.len() / 2 } else { rows.len() };
                 for (shard, hour, version, content) in rows.into_iter().take(arrived) {
@@ -106,20 +117,22 @@ impl World {
                 Input::Written(if fault == 1 || fault == 2 {
                     Err(failure(fault == 1))
                 } else {
-                    Ok(BTreeSet::new())
+                    Ok(left_out)
                 })
             }
             Begun::Effect(Effect::Write(batch)) => {
                 let read = batch.into_iter().flat_map(|(shard, hours)| {
                     hours.into_iter().map(move |wanted| (shard, wanted.hour))
                 });
+                let (unread, read): (Vec<_>, Vec<_>) = read
+                    .partition(|(shard, hour)| self.unreadable.contains(&(*shard, hour.hour_ms)));
                 let logs = &self.logs;
-                let rows = read.map(|(shard, hour)| {
+                let rows = read.into_iter().map(|(shard, hour)| {
                     let log = &logs[usize::from(shard.0)];
                     (shard, hour, log.0.len() as u64, log.content(hour, log.0.len()))
                 });
                 let rows = rows.collect();
-                self.begun.push((node, Begun::Rows(rows)));
+                self.begun.push((node, Begun::Rows(rows, archived(unread))));
                 return None;
             }
             Begun::Effect(Effect::AskProgress(shards)) => {
@@ -191,6 +204,7 @@ enum Step {
     GoOn { pick: usize, fault: u8 },
     Restart { node: usize },
     Delete { pick: usize },
+    Archive { shard: u16, hour: i64 },
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -208,6 +222,7 @@ fn step(deletes: bool) -> impl Strategy<Value = Step> {
                 |(pick, fault)| Step::GoOn { pick, fault: if fault > 2 { 0 } else { fault } }
             ),
         1 => (0..2usize).prop_map(|node| Step::Restart { node }),
+        1 => (0..SHARDS, 97..101i64).prop_map(|(shard, hour)| Step::Archive { shard, hour }),
         u32::from(deletes) => any::<usize>().prop_map(|pick| Step::Delete { pick }),
     ]
 }
@@ -237,7 +252,13 @@ fn a_failed_comparison_is_reported_and_continues_later() {
     let compare =
         |from_ms| [Effect::Compare { shards: vec![ShardId(0)], stretch: stretch(from_ms) }];
     assert_eq!(flusher.step(Input::Surveyed(Ok(months.to_vec())), 1_000), compare(HOUR_MS));
-    let done = || Input::Compared(Compared::Done { differing: Vec::new(), rest_ms: None });
+    let done = || {
+        Input::Compared(Compared::Done {
+            differing: Vec::new(),
+            rest_ms: None,
+            skipped: BTreeMap::new(),
+        })
+    };
     assert_eq!(flusher.step(done(), 1_000), compare(0));
     assert!(
         flusher.step(Input::Compared(Compared::Failed("no answer".to_owned())), 1_000).is_empty()
@@ -290,7 +311,38 @@ fn replaced_windows_are_written_before_they_are_compared() {
     let is_compared = |effects: Vec<Effect>| effects.contains(&Effect::Survey(vec![ShardId(0)]));
     assert!(!is_compared(flusher.step(Input::Tick, 2_000)), "it is being written");
     assert!(!is_compared(flusher.step(Input::Tick, 2_500)), "it is on its way");
-    assert!(is_compared(flusher.step(Input::Written(Ok(BTreeSet::new())), 3_000)));
+    assert!(is_compared(flusher.step(Input::Written(Ok(LeftOut::default())), 3_000)));
+}
+
+#[test]
+fn unreadable_hours_never_fill_the_queue_and_are_not_recorded_as_written() {
+    let mut flusher = Flusher::new(Options { open_every_ms: 1, compare_every_ms: i64::MAX });
+    let shard = ShardId(0);
+    flusher.step(Input::LedShards(vec![shard]), 0);
+    flusher.step(Input::Progress(Ok(vec![(shard, Known::UpTo(5))])), 0);
+    let wanted = |metric| Wanted { hour: MetricHour { metric, hour_ms: 0 }, keys: None };
+    let hours = (0..WAITING_HOURS_MAX as u32).map(wanted).collect();
+    let changes = Some(Changes { until: 9, everything: false, closed_ms: HOUR_MS, hours });
+    let mut effects = flusher.step(Input::Changed { shard, since: 5, changes }, 0);
+    while flusher.is_writing {
+        let left_out = archived(flusher.writing.iter().map(|(shard, hour, _)| (*shard, *hour)));
+        effects.extend(flusher.step(Input::Written(Ok(left_out)), 10));
+    }
+    let status = flusher.status(20);
+    assert_eq!((status.waiting, status.due_since_ms), (POSTPONED_HOURS_MAX, Some(10)));
+    assert!(effects.contains(&Effect::AskChanges { shard, since: 9 }));
+    assert!(effects.contains(&Effect::Survey(vec![shard])), "a comparison finds the others");
+
+    let new = wanted(u32::MAX);
+    let changes =
+        Changes { until: 10, everything: false, closed_ms: HOUR_MS, hours: vec![new.clone()] };
+    flusher.step(Input::Changed { shard, since: 9, changes: Some(changes) }, 10_000);
+    assert_eq!(flusher.writing[0].1, new.hour, "a new change does not wait behind the retries");
+    while flusher.is_writing {
+        effects.extend(flusher.step(Input::Written(Ok(LeftOut::default())), 10_000));
+    }
+    assert_eq!(flusher.status(10_000).waiting, 0);
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Save(_))));
 }
 
 proptest! {
@@ -335,11 +387,14 @@ proptest! {
                     // Rows sent by a node that has stopped may still arrive.
                     for (of, begun) in std::mem::take(&mut world.begun) {
                         match begun {
-                            Begun::Rows(_) if of == node => world.begun.push((2, begun)),
+                            Begun::Rows(..) if of == node => world.begun.push((2, begun)),
                             _ if of == node => {}
                             _ => world.begun.push((of, begun)),
                         }
                     }
+                }
+                Step::Archive { shard, hour } => {
+                    world.unreadable.insert((ShardId(shard), hour * HOUR_MS));
                 }
                 Step::Delete { pick } => {
                     let row = world.rows.keys().nth(pick % world.rows.len().max(1)).copied();
@@ -350,35 +405,39 @@ proptest! {
                 give(&mut world, &mut nodes, node, Input::LedShards(leads(node, led)));
             }
         }
-        // From here on everything works, for two hours: all windows close, and deletions are found.
-        for _ in 0..240 {
-            world.now_ms += 30_000;
-            for node in 0..2 {
-                give(&mut world, &mut nodes, node, Input::Tick);
-            }
-            while !world.begun.is_empty() {
-                if let Some((node, input)) = world.go_on(0, 0) {
-                    give(&mut world, &mut nodes, node, input);
+        // From here on ClickHouse works: all windows close, and deletions are found. After two
+        // hours the archived files come back, too.
+        for minutes in [120, 30] {
+            for _ in 0..2 * minutes {
+                world.now_ms += 30_000;
+                for node in 0..2 {
+                    give(&mut world, &mut nodes, node, Input::Tick);
+                }
+                while !world.begun.is_empty() {
+                    if let Some((node, input)) = world.go_on(0, 0) {
+                        give(&mut world, &mut nodes, node, input);
+                    }
                 }
             }
+            let warns = nodes.iter().any(|node| node.unreadable().is_some());
+            for (shard, log) in (0..).map(ShardId).zip(&world.logs) {
+                for hour in log.0.iter().copied().collect::<BTreeSet<_>>() {
+                    let there = world.rows.get(&(shard, hour)).map(|row| row.1);
+                    let is_right = there == Some(log.content(hour, log.0.len()));
+                    let is_excused = warns && world.unreadable.contains(&(shard, hour.hour_ms));
+                    prop_assert!(is_right || is_excused, "{hour:?} of {shard}: {there:?}");
+                }
+            }
+            world.unreadable.clear();
         }
         for (shard, log) in (0..).map(ShardId).zip(&world.logs) {
-            for hour in log.0.iter().copied().collect::<BTreeSet<_>>() {
-                let right = log.content(hour, log.0.len());
-                prop_assert_eq!(
-                    world.rows.get(&(shard, hour)).map(|row| row.1),
-                    Some(right),
-                    "{:?} of {}",
-                    hour,
-                    shard
-                );
-            }
             let progress = world.progress.get(&shard).copied().unwrap_or(0);
             prop_assert_eq!(progress, log.0.len() as u64, "{} has been told", shard);
         }
         for node in &nodes {
             let status = node.status(world.now_ms);
             prop_assert_eq!((status.waiting, status.due_since_ms, status.failure), (0, None, None));
+            prop_assert_eq!(status.unreadable, None);
         }
     }
 }

@@ -2,17 +2,23 @@
 //! same database, so that it is lost, restored and copied together with the rows it refers to.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use tallymesh_protocol::hash::ShardId;
 
 use super::{Failure, Server};
-use crate::rows::epoch_of;
+use crate::events::cursor::Checkpoint;
+use crate::rows::{epoch_of, index_of, version};
 
 /// Name of the view that records the owner. Creating it can only succeed once, which decides
 /// between clusters that start at the same time.
 const OWNER: &str = "tallymesh_owner";
 /// Error code for a table or view that already exists.
 const IS_THERE: u32 = 57;
+/// Error code for a column that does not exist.
+const NO_COLUMN: u32 = 47;
+/// The columns that migration 6 adds to `tallymesh_events`.
+const DETAILS: &str = "gap_end, next, files_below";
 
 /// How far a cluster has written, as [`crate::rows::version`]s by shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +29,14 @@ pub struct Progress {
     pub written: BTreeMap<ShardId, u64>,
     /// Added to the epoch of the cluster; see [`Server::take_over`].
     pub taken_over: u32,
+}
+
+/// How far raw events are exported.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checkpoints {
+    pub by_shard: BTreeMap<ShardId, Checkpoint>,
+    /// Whether the table has the columns of migration 6. Otherwise it keeps only where gaps begin.
+    pub are_detailed: bool,
 }
 
 impl Server {
@@ -138,36 +152,61 @@ impl Server {
         &self,
         table: &str,
         cluster_id: &str,
-        shards: &[(ShardId, u64)],
+        shards: &[(ShardId, impl Display)],
     ) -> Result<(), Failure> {
         let rows: Vec<String> = shards
             .iter()
-            .map(|(shard, version)| format!("('{cluster_id}', {shard}, {version}, now())"))
+            .map(|(shard, values)| format!("('{cluster_id}', {shard}, {values}, now())"))
             .collect();
         self.run(&format!("INSERT INTO {}.{table} VALUES {}", self.place.database, rows.join(", ")))
             .await
     }
 
-    /// Reads the progress of the event export: for each shard, the version of the next event to
-    /// write.
-    ///
-    /// # Errors
-    /// Errors from ClickHouse.
-    pub async fn events_sent(&self) -> Result<BTreeMap<ShardId, u64>, Failure> {
-        let rows = self.versions("tallymesh_events", "version").await?;
-        Ok(rows.into_iter().map(|(_, shard, version)| (ShardId(shard), version)).collect())
-    }
-
-    /// Stores [`Self::events_sent`].
+    /// Reads the progress of the event export. That of other epochs refers to another log, and is
+    /// left out.
     ///
     /// # Errors
     /// Errors of ClickHouse.
-    pub async fn save_events_sent(
+    pub async fn checkpoints(&self, epoch: u32) -> Result<Checkpoints, Failure> {
+        let table = format!("{}.tallymesh_events", self.place.database);
+        let detailed = format!(
+            "SELECT shard, version, {DETAILS} FROM {table} ORDER BY (version, files_below, next) \
+             DESC LIMIT 1 BY shard"
+        );
+        let (rows, are_detailed) = match self.ask::<(u16, u64, u64, u64, u64)>(&detailed).await {
+            Err(failure) if failure.code == Some(NO_COLUMN) => {
+                let rows = self.versions("tallymesh_events", "version").await?.into_iter();
+                (rows.map(|(_, shard, version)| (shard, version, 0, 0, 0)).collect(), false)
+            }
+            rows => (rows?, true),
+        };
+        let of_epoch = rows.into_iter().filter(|(_, version, ..)| epoch_of(*version) == epoch);
+        let by_shard = of_epoch.map(|(shard, version, gap_end, next, files_below)| {
+            // Older builds leave the details at zero.
+            let start = index_of(version);
+            let (gap, next) = (start..gap_end.max(start), next.max(start));
+            (ShardId(shard), Checkpoint { gap, next, files_below })
+        });
+        Ok(Checkpoints { by_shard: by_shard.collect(), are_detailed })
+    }
+
+    /// Stores the progress of the event export for some shards.
+    ///
+    /// # Errors
+    /// Errors of ClickHouse.
+    pub async fn save_checkpoints(
         &self,
         cluster_id: &str,
-        shards: &[(ShardId, u64)],
+        epoch: u32,
+        Checkpoints { by_shard, are_detailed }: &Checkpoints,
     ) -> Result<(), Failure> {
-        self.save("tallymesh_events (cluster, shard, version, time)", cluster_id, shards).await
+        let details = |text: &str| if *are_detailed { format!(", {text}") } else { String::new() };
+        let values = by_shard.iter().map(|(shard, Checkpoint { gap, next, files_below })| {
+            let details = details(&format!("{}, {next}, {files_below}", gap.end));
+            (*shard, format!("{}{details}", version(epoch, gap.start)))
+        });
+        let table = format!("tallymesh_events (cluster, shard, version{}, time)", details(DETAILS));
+        self.save(&table, cluster_id, &Vec::from_iter(values)).await
     }
 
     /// Makes the counts of the owning cluster replace everything in the database, even newer rows.

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
@@ -12,7 +11,7 @@ use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
 use crate::local::problems::{timed_out, unavailable};
-use crate::local::{ClusterContext, LocalShards, OtherCopies};
+use crate::local::{ClusterContext, LocalShards};
 
 impl LocalShards {
     /// Finds events of a shard, including every write that was acknowledged before the call.
@@ -59,26 +58,5 @@ impl LocalShards {
                 }
             }
         }
-    }
-
-    /// Opens a file of raw events, downloading it if necessary.
-    ///
-    /// # Errors
-    /// Fails if the file is currently unavailable.
-    pub async fn open_events(
-        &self,
-        others: &dyn OtherCopies,
-        kept: &Arc<KeptFile>,
-        timeout: Duration,
-    ) -> Result<Arc<dyn OpenRaw>, Problem> {
-        if let Some(open) = self.open_raw(kept) {
-            return Ok(open);
-        }
-        let fetched =
-            self.fetch_raw(others, std::slice::from_ref(kept), Instant::now() + timeout).await?;
-        fetched
-            .into_values()
-            .next()
-            .ok_or_else(|| unavailable(format!("{} was not found", kept.file.name)))
     }
 }

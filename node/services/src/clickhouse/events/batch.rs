@@ -1,0 +1,127 @@
+//! Reads raw events, and encodes them as the rows of one insert.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tallymesh_clickhouse::events::EventRow;
+use tallymesh_clickhouse::rows::version;
+use tallymesh_cluster::meta::clickhouse::Spreads;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::HistoryFile;
+use tallymesh_storage::raw::{OpenRaw, RawEvent, RawSince};
+use tallymesh_storage::windows::ScanStopped;
+
+/// Maximum amount of new events to read from a shard per round, in bytes.
+const READ_BYTES: u64 = 8 << 20;
+
+/// Where rows were read, which the shard's cursor learns once they are inserted.
+pub enum Source {
+    NewEvents { end: u64, complete_at: Option<u64> },
+    File(String),
+}
+
+pub struct Batch {
+    /// Encoded rows, by the ClickHouse shard that they go to.
+    pub bodies: BTreeMap<usize, Vec<u8>>,
+    pub events: u64,
+    pub sources: Vec<(ShardId, Source)>,
+    spreads: Spreads,
+    epoch: u32,
+}
+
+impl Batch {
+    pub fn new(spreads: Spreads, epoch: u32) -> Self {
+        Self { bodies: BTreeMap::new(), events: 0, sources: Vec::new(), spreads, epoch }
+    }
+
+    /// Returns this batch, and leaves an empty one.
+    pub fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.spreads.clone(), self.epoch))
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bodies.values().map(Vec::len).sum()
+    }
+
+    /// Adds events that are not in history files. Returns whether there are more.
+    pub async fn add_new_events(
+        &mut self,
+        shard: ShardId,
+        events: &Arc<RawSince>,
+        applied_index: u64,
+    ) -> Result<bool, String> {
+        if events.first() == events.next {
+            return Ok(false);
+        }
+        let pinned = events.clone();
+        let read = self.add_all_or_none(move |rows| {
+            pinned.read(READ_BYTES, &mut |key, raw| {
+                rows.add(shard, &pinned, key.tenant, raw);
+                Ok(())
+            })
+        });
+        let damaged = || format!("events of shard {shard} are damaged on this node's disk");
+        let end = read.await.ok_or_else(damaged)?;
+        let complete_at = (end == events.next).then_some(applied_index);
+        self.sources.push((shard, Source::NewEvents { end, complete_at }));
+        Ok(complete_at.is_none())
+    }
+
+    /// Adds the events of a history file that have these numbers.
+    pub async fn add_file(
+        &mut self,
+        shard: ShardId,
+        events: &Arc<RawSince>,
+        file: &HistoryFile,
+        open: Arc<dyn OpenRaw>,
+        numbers: Range<u64>,
+    ) -> Result<(), String> {
+        let (pinned, tenant) = (events.clone(), file.tenant.clone());
+        let read = self.add_all_or_none(move |rows| {
+            open.read(i64::MIN..i64::MAX, &|_| true, &mut |raw| {
+                if numbers.contains(&raw.number) {
+                    rows.add(shard, &pinned, &tenant, raw);
+                }
+                Ok(())
+            })
+        });
+        read.await.ok_or_else(|| format!("{} cannot be decoded", file.name))?;
+        self.sources.push((shard, Source::File(file.name.clone())));
+        Ok(())
+    }
+
+    /// Runs `read` off the async threads. If it fails its rows are dropped, because every further
+    /// attempt would insert them again.
+    async fn add_all_or_none<T: Send + 'static>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<T, ScanStopped> + Send + 'static,
+    ) -> Option<T> {
+        let mut rows = Self::new(self.spreads.clone(), self.epoch);
+        let task = tokio::task::spawn_blocking(move || Some((read(&mut rows).ok()?, rows)));
+        let (outcome, rows) = task.await.ok()??;
+        self.events += rows.events;
+        for (place, mut body) in rows.bodies {
+            let held = self.bodies.entry(place).or_default();
+            // The order does not matter, and a file may have hundreds of megabytes of rows.
+            if held.len() < body.len() {
+                std::mem::swap(held, &mut body);
+            }
+            held.append(&mut body);
+        }
+        Some(outcome)
+    }
+
+    fn add(&mut self, shard: ShardId, pinned: &RawSince, tenant: &str, raw: &RawEvent<'_>) {
+        // A deletion does not find expired events, so they may be those of a forgotten person.
+        if !pinned.is_kept(tenant, raw) {
+            return;
+        }
+        let &RawEvent { ref event, number, received_ms, is_cut } = raw;
+        let place = self.spreads.place_of(shard.0, event.timestamp_ms.unwrap_or(received_ms));
+        let version = version(self.epoch, number);
+        let row = EventRow { event, tenant, received_ms, is_cut, shard, number, version };
+        row.put(self.bodies.entry(place).or_default());
+        self.events += 1;
+    }
+}

@@ -1,0 +1,128 @@
+//! Tracks which raw events of a shard ClickHouse has. It does no I/O.
+//!
+//! New events are sent in the order of their numbers. Those that moved to history files first are
+//! no longer in that order. They form a *gap*, which is filled file by file beside the new events.
+//!
+//! ```text
+//! numbers:   sent   | the gap, in files |   sent   | new
+//!               gap.start            gap.end      next
+//! ```
+//!
+//! Files are read in the order in which they were written. One that replaces others comes after all
+//! earlier ones, so merges and rewrites can repeat events, but never hide any.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use tallymesh_protocol::history::HistoryFile;
+
+use crate::backoff::unreadable_pause_ms;
+
+/// The part of a [`Cursor`] that ClickHouse keeps. An outdated one is still true, so it does not
+/// matter which of several leaders saves last.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// The only numbers below `next` that may be missing. `next..next` if there are none.
+    pub gap: Range<u64>,
+    pub next: u64,
+    /// All events of files with a lower [log index](HistoryFile::log_index) have been sent.
+    pub files_below: u64,
+}
+
+#[derive(Debug)]
+struct Unreadable {
+    failures: u32,
+    retry_ms: i64,
+    why: String,
+}
+
+#[derive(Debug, Default)]
+pub struct Cursor {
+    checkpoint: Checkpoint,
+    /// Names of the files that were sent, and that the checkpoint does not cover yet.
+    sent: BTreeSet<String>,
+    unreadable: BTreeMap<String, Unreadable>,
+    files_left: usize,
+}
+
+impl Cursor {
+    pub fn at(checkpoint: Checkpoint) -> Self {
+        Self { checkpoint, ..Self::default() }
+    }
+
+    pub fn checkpoint(&self) -> &Checkpoint {
+        &self.checkpoint
+    }
+
+    /// Number of files that were still to be sent at the last [`Self::plan`].
+    pub fn files_left(&self) -> usize {
+        self.files_left
+    }
+
+    /// Why files cannot be read, once for each.
+    pub fn failures(&self) -> impl Iterator<Item = &str> {
+        self.unreadable.values().map(|file| file.why.as_str())
+    }
+
+    /// Returns the positions of the `files` to send now, in order. Events below `first` have moved
+    /// to files. If one of them may be missing, `files` must be all of the shard's files of events.
+    pub fn plan(&mut self, first: u64, files: &[&HistoryFile], now_ms: i64) -> Vec<usize> {
+        let Checkpoint { gap, next, files_below } = &mut self.checkpoint;
+        if *next < first {
+            (gap.end, *next) = (first, first);
+        }
+        if gap.is_empty() {
+            return Vec::new();
+        }
+        let name = |at: &usize| files[*at].name.as_str();
+        let (sent, mut left): (Vec<usize>, Vec<usize>) = (0..files.len())
+            .filter(|at| files[*at].log_index().is_none_or(|index| index >= *files_below))
+            .partition(|at| self.sent.contains(name(at)));
+        left.sort_by_cached_key(|at| files[*at].log_index());
+        let Some(oldest) = left.first() else {
+            let newest = files.iter().filter_map(|file| file.log_index()).max();
+            let files_below = newest.map_or(0, |index| index + 1).max(*files_below);
+            *self = Self::at(Checkpoint { gap: *next..*next, next: *next, files_below });
+            return Vec::new();
+        };
+        *files_below = files[*oldest].log_index().unwrap_or(*files_below);
+        self.files_left = left.len();
+        // Files that were replaced or have expired are forgotten.
+        self.sent = sent.iter().filter_map(|at| self.sent.take(name(at))).collect();
+        self.unreadable =
+            left.iter().filter_map(|at| self.unreadable.remove_entry(name(at))).collect();
+        left.retain(|at| self.unreadable.get(name(at)).is_none_or(|file| file.retry_ms <= now_ms));
+        left
+    }
+
+    /// Whether the last attempt to read a file has failed.
+    pub fn has_failed(&self, name: &str) -> bool {
+        self.unreadable.contains_key(name)
+    }
+
+    /// Records that ClickHouse has the new events below `end`. `complete_at` is a log index at
+    /// which the shard had no later ones.
+    pub fn events_sent(&mut self, end: u64, complete_at: Option<u64>) {
+        let Checkpoint { gap, next, files_below } = &mut self.checkpoint;
+        *next = end;
+        if gap.is_empty() {
+            *gap = end..end;
+            *files_below = complete_at.map_or(*files_below, |index| index + 1);
+        }
+    }
+
+    /// Records that ClickHouse has the events of a file that are in the gap.
+    pub fn file_sent(&mut self, name: String) {
+        self.unreadable.remove(&name);
+        self.sent.insert(name);
+    }
+
+    pub fn file_failed(&mut self, name: String, why: String, now_ms: i64) {
+        let failures = self.unreadable.get(&name).map_or(1, |file| file.failures + 1);
+        let retry_ms = now_ms.saturating_add(unreadable_pause_ms(failures));
+        self.unreadable.insert(name, Unreadable { failures, retry_ms, why });
+    }
+}
+
+#[cfg(test)]
+mod tests;
