@@ -137,8 +137,10 @@ tests:
       - { series: 'tallymesh_rejected_total', values: 0+2x70 }
       - { series: 'tallymesh_dead_letters_not_stored_total', values: 0+1x70 }
       - { series: 'tallymesh_query_seconds{quantile="0.99"}', values: 4x70 }
-      - { series: 'tallymesh_shard_over_budget_rows_total', values: 0+1x70 }
-      - { series: 'tallymesh_shard_older_than_horizon_total', values: 0+1x70 }
+      - { series: 'tallymesh_shard_over_budget_rows_total{shard="0"}', values: 0+1x70 }
+      - { series: 'tallymesh_shard_over_budget_rows_total{shard="1"}', values: 0+1x70 }
+      - { series: 'tallymesh_shard_older_than_horizon_total{shard="0"}', values: 0+1x70 }
+      - { series: 'tallymesh_shard_older_than_horizon_total{shard="1"}', values: 0+1x70 }
     promql_expr_test:
       - expr: *firing
         eval_time: 65m

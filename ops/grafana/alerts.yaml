@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: "A sync of the log takes {{ $value }} s on {{ $labels.instance }}, and every event waits for one."
       - alert: TallymeshKeysOverBudget
-        expr: rate(tallymesh_shard_over_budget_rows_total[10m]) > 0
+        expr: max by (job) (rate(tallymesh_shard_over_budget_rows_total[10m])) > 0
         for: 30m
         labels: { severity: info }
         annotations:
@@ -179,7 +179,7 @@ groups:
         annotations:
           summary: "A request to {{ $labels.instance }} ended in a panic. That is a bug: the node's log has it, with the request's id."
       - alert: TallymeshResentTooLate
-        expr: rate(tallymesh_shard_older_than_horizon_total[1h]) > 0
+        expr: max by (job) (rate(tallymesh_shard_older_than_horizon_total[1h])) > 0
         for: 1h
         labels: { severity: info }
         annotations:
