@@ -289,9 +289,7 @@ impl Export {
             read::look(&self.router, shard, move |state: &ShardState| Days::of(state, grain))
                 .await
                 .ok_or_else(unreadable)?;
-        let (days, None) = days.unsure(&self.router, within, &theirs).await else {
-            return Err(unreadable());
-        };
+        let days = days.unsure(&self.router, within, &theirs, |_| Err(unreadable())).await?;
         // Days that match without being compared in detail are part of the total, too.
         let days: BTreeSet<i64> = days.into_iter().chain(theirs.keys().copied()).collect();
         for day_ms in

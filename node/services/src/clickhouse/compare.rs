@@ -112,8 +112,11 @@ impl Export {
                 .range((shard, i64::MIN)..=(shard, i64::MAX))
                 .map(|((_, day_ms), sums)| (*day_ms, *sums))
                 .collect();
-            let (days, failure) = days.unsure(&self.router, &within, &there).await;
-            skipped.extend(failure.map(|why| (shard, why)));
+            let skip = |why| {
+                skipped.insert(shard, why);
+                Ok::<(), Failure>(())
+            };
+            let days = days.unsure(&self.router, &within, &there, skip).await?;
             ours.push((names, days));
         }
         let all: BTreeSet<i64> = ours.iter().flat_map(|(_, days)| days).copied().collect();

@@ -108,15 +108,16 @@ impl Days {
     }
 
     /// Returns the days that may differ from ClickHouse, whose daily sums are in `theirs`. A file
-    /// is not read if ClickHouse has exactly as many events for its days. The days of a file that
-    /// cannot be read are left out, and the reason is returned too.
-    pub async fn unsure(
+    /// is not read if ClickHouse has exactly as many events for its days. If a file cannot be read,
+    /// `on_unreadable` gets the reason: it may fail, or else that file's days are left out.
+    pub async fn unsure<E>(
         &self,
         router: &ShardRouter,
         within: &Range<i64>,
         theirs: &BTreeMap<i64, Sums>,
-    ) -> (BTreeSet<i64>, Option<String>) {
-        let (mut unreadable, mut why) = (Vec::new(), None);
+        mut on_unreadable: impl FnMut(String) -> Result<(), E>,
+    ) -> Result<BTreeSet<i64>, E> {
+        let mut unreadable = Vec::new();
         let mut days: BTreeSet<i64> = theirs.keys().copied().collect();
         for departed in self.departed.iter().filter(|departed| {
             departed.times.start < within.end && within.start < departed.times.end
@@ -133,15 +134,15 @@ impl Days {
                 match router.days_of_history(kept, HISTORY_TIMEOUT).await {
                     Ok(of_file) => days.extend(of_file),
                     Err(problem) => {
+                        on_unreadable(problem.detail)?;
                         unreadable.push(Grain::Day.floor(kept.file.from_ms)..kept.file.to_ms);
-                        why = Some(problem.detail);
                     }
                 }
             }
         }
         days.extend(&self.in_memory);
         days.retain(|day_ms| !unreadable.iter().any(|times| times.contains(day_ms)));
-        (days, why)
+        Ok(days)
     }
 }
 
