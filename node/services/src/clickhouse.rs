@@ -170,14 +170,17 @@ impl Export {
                 *self.flusher.lock() = Flusher::new(self.options);
                 continue;
             };
-            let (effects, status, now_unreadable) = {
+            let has_read = matches!(input, Input::Written(_) | Input::Compared(_));
+            let (effects, status) = {
                 let mut flusher = self.flusher.lock();
-                (flusher.step(input, now_ms), flusher.failure().cloned(), flusher.unreadable())
+                (flusher.step(input, now_ms), flusher.failure().cloned())
             };
-            if let (None, Some(error)) = (&unreadable, &now_unreadable) {
-                tracing::warn!(error, "some rollups cannot be read for ClickHouse");
+            if has_read {
+                let before = std::mem::replace(&mut unreadable, self.flusher.lock().unreadable());
+                if let (None, Some(error)) = (before, &unreadable) {
+                    tracing::warn!(error, "some rollups cannot be read for ClickHouse");
+                }
             }
-            unreadable = now_unreadable;
             if status != failure {
                 match &status {
                     Some(failure) => {

@@ -432,23 +432,21 @@ impl Flusher {
         }
         let options = self.options;
         let due = self.shards.iter().flat_map(|(&id, shard)| {
-            let hours = shard
-                .waiting
-                .iter()
-                .map(move |(&hour, waiting)| (shard.due_ms(hour, waiting, &options), id, hour));
-            hours.filter(|(due_ms, ..)| *due_ms <= now_ms)
+            let hours = shard.waiting.iter().map(move |(&hour, waiting)| {
+                (waiting.postponed.is_some(), shard.due_ms(hour, waiting, &options), id, hour)
+            });
+            hours.filter(|(_, due_ms, ..)| *due_ms <= now_ms)
         });
-        let mut due: Vec<(i64, ShardId, MetricHour)> = due.collect();
+        let mut due: Vec<(bool, i64, ShardId, MetricHour)> = due.collect();
+        // Postponed hours may be many and slow, so they come last.
         due.sort_unstable();
-        let (oldest_ms, ..) = due.first()?;
+        let oldest_ms = due.iter().map(|(_, due_ms, ..)| due_ms).min()?;
         if due.len() < BATCH_HOURS && now_ms - oldest_ms < BATCH_AGE_MS.min(options.open_every_ms) {
             return None;
         }
-        // Retries may be many and slow, so they only fill the batch up.
-        due.sort_by_cached_key(|(_, id, hour)| self.shards[id].waiting[hour].postponed.is_some());
         due.truncate(BATCH_HOURS_MAX);
         let mut batch: BTreeMap<ShardId, Vec<Wanted>> = BTreeMap::new();
-        for (_, id, hour) in due {
+        for (.., id, hour) in due {
             let Some(waiting) =
                 self.shards.get_mut(&id).and_then(|shard| shard.waiting.remove(&hour))
             else {
