@@ -26,7 +26,7 @@ import urllib.request
 
 from history import SMALL, Lake, Node, flights, leave, until, zipf_events
 
-DAYS, EVENTS_A_DAY = int(os.environ.get("DAYS", 2_500)), 400
+DAYS, EVENTS_A_DAY = int(os.environ.get("DAYS", 2_500)), int(os.environ.get("EVENTS_A_DAY", 400))
 SETTINGS = ("retention.minute=7y", "retention.raw=forever", "retention.journeys=0s")
 # What S3 takes until the first byte, from within its region.
 LATENCY_S = 0.03

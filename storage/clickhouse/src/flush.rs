@@ -11,6 +11,7 @@
 //! Hours whose history files cannot be read are postponed, and comparisons pass over them. Such a
 //! file may stay away for good, and must not stop everything else.
 
+mod batch;
 mod comparing;
 mod rounds;
 mod shard;
@@ -22,15 +23,17 @@ use tallymesh_protocol::hash::ShardId;
 
 use crate::compare::Stretch;
 use crate::server::Failure;
+use batch::Due;
 pub use rounds::Month;
 use rounds::Rounds;
 use shard::{Postponed, Shard, Waiting};
 
-/// Maximum number of [`MetricHour`]s in one batch. Their content is read and sent piece by piece.
-pub const BATCH_HOURS_MAX: usize = 4_096;
 /// Number of waiting [`MetricHour`]s of one shard at which reading its change feed pauses. The feed
-/// keeps the remaining changes, and thereby bounds how many one answer adds.
-pub const WAITING_HOURS_MAX: usize = 16_384;
+/// keeps the remaining changes, and thereby bounds how many one answer adds. The limit is above
+/// that bound, so that new changes are noticed while a backlog is written.
+const WAITING_HOURS_MAX: usize = 36_864;
+/// The same limit while ClickHouse fails, when noticing changes only costs memory.
+const FAILING_HOURS_MAX: usize = 16_384;
 /// Interval for polling a shard for changes, and for asking ClickHouse where to resume a shard
 /// whose progress is not known yet. This interval and the next one are shorter if open windows are
 /// written more often.
@@ -197,7 +200,7 @@ pub struct Flusher {
     options: Options,
     shards: BTreeMap<ShardId, Shard>,
     /// The metric hours that are being written, each with the log entry after which it changed.
-    writing: Vec<(ShardId, MetricHour, Waiting)>,
+    writing: BTreeMap<(ShardId, MetricHour), Waiting>,
     is_writing: bool,
     is_asking_progress: bool,
     is_saving: bool,
@@ -215,7 +218,7 @@ impl Flusher {
         Self {
             options,
             shards: BTreeMap::new(),
-            writing: Vec::new(),
+            writing: BTreeMap::new(),
             is_writing: false,
             is_asking_progress: false,
             is_saving: false,
@@ -234,7 +237,7 @@ impl Flusher {
                 .iter()
                 .map(move |(hour, waiting)| shard.due_ms(*hour, waiting, &self.options))
         });
-        let writing = self.writing.iter().map(|(.., waiting)| waiting.since_ms);
+        let writing = self.writing.values().map(|waiting| waiting.since_ms);
         let postponed = self.postponed().map(|postponed| postponed.since_ms);
         let due_since_ms =
             all.chain(writing).chain(postponed).filter(|due_ms| *due_ms <= now_ms).min();
@@ -259,7 +262,7 @@ impl Flusher {
 
     fn postponed(&self) -> impl Iterator<Item = &Postponed> {
         let waiting = self.shards.values().flat_map(|shard| shard.waiting.values());
-        let all = waiting.chain(self.writing.iter().map(|(.., waiting)| waiting));
+        let all = waiting.chain(self.writing.values());
         all.filter_map(|waiting| waiting.postponed.as_ref())
     }
 
@@ -304,7 +307,10 @@ impl Flusher {
                 }
             }
             Input::Changed { shard, since, changes } => {
-                self.take_changes(shard, since, changes, now_ms)
+                self.take_changes(shard, since, changes, now_ms);
+                // Planning looks at all waiting hours, and every shard answers every second. So it
+                // is left to the next tick.
+                return Vec::new();
             }
             Input::Written(answer) => self.take_written(answer, now_ms),
             Input::Saved(answer) => {
@@ -346,7 +352,12 @@ impl Flusher {
     fn take_written(&mut self, answer: Result<LeftOut, Failure>, now_ms: i64) {
         self.is_writing = false;
         let left_out = self.hear(answer, now_ms);
-        for (id, hour, mut waiting) in std::mem::take(&mut self.writing) {
+        for id in left_out.iter().flat_map(|left_out| &left_out.shards) {
+            if let Some(shard) = self.shards.get_mut(id) {
+                shard.retry_ms = now_ms.saturating_add(RETRY_MS);
+            }
+        }
+        for ((id, hour), mut waiting) in std::mem::take(&mut self.writing) {
             let Some(shard) = self.shards.get_mut(&id) else { continue };
             let answered = left_out.as_ref().filter(|left_out| !left_out.shards.contains(&id));
             let Some(LeftOut { unreadable, .. }) = answered else {
@@ -390,10 +401,11 @@ impl Flusher {
 
     fn next(&mut self, now_ms: i64) -> Vec<Effect> {
         let mut effects = Vec::new();
+        let waiting_max =
+            if self.status.failure.is_some() { FAILING_HOURS_MAX } else { WAITING_HOURS_MAX };
         for (&id, shard) in &mut self.shards {
             let Some(since) = shard.asked else { continue };
-            if !shard.is_asking && shard.ask_ms <= now_ms && shard.waiting.len() < WAITING_HOURS_MAX
-            {
+            if !shard.is_asking && shard.ask_ms <= now_ms && shard.waiting.len() < waiting_max {
                 shard.is_asking = true;
                 effects.push(Effect::AskChanges { shard: id, since });
             }
@@ -431,22 +443,26 @@ impl Flusher {
             return None;
         }
         let options = self.options;
-        let due = self.shards.iter().flat_map(|(&id, shard)| {
-            let hours = shard.waiting.iter().map(move |(&hour, waiting)| {
-                (waiting.postponed.is_some(), shard.due_ms(hour, waiting, &options), id, hour)
-            });
-            hours.filter(|(_, due_ms, ..)| *due_ms <= now_ms)
+        let shards = self.shards.iter().filter(|(_, shard)| shard.retry_ms <= now_ms);
+        let due = shards.flat_map(|(&id, shard)| {
+            shard.waiting.iter().map(move |(&hour, waiting)| Due {
+                shard: id,
+                hour,
+                since_ms: shard.due_ms(hour, waiting, &options),
+                is_postponed: waiting.postponed.is_some(),
+            })
         });
-        let mut due: Vec<(bool, i64, ShardId, MetricHour)> = due.collect();
-        // Postponed hours may be many and slow, so they come last.
-        due.sort_unstable();
-        let oldest_ms = due.iter().map(|(_, due_ms, ..)| due_ms).min()?;
-        if due.len() < BATCH_HOURS && now_ms - oldest_ms < BATCH_AGE_MS.min(options.open_every_ms) {
+        let due = Vec::from_iter(due.filter(|due| due.since_ms <= now_ms));
+        let oldest_ms = due.iter().map(|due| due.since_ms).min()?;
+        let is_ready = due.len() >= BATCH_HOURS
+            || now_ms - oldest_ms >= BATCH_AGE_MS.min(options.open_every_ms)
+            // A comparison finds no more hours until these are written.
+            || (self.rounds.is_on() && self.awaits_repair());
+        if !is_ready {
             return None;
         }
-        due.truncate(BATCH_HOURS_MAX);
         let mut batch: BTreeMap<ShardId, Vec<Wanted>> = BTreeMap::new();
-        for (.., id, hour) in due {
+        for Due { shard: id, hour, .. } in batch::choose(due) {
             let Some(waiting) =
                 self.shards.get_mut(&id).and_then(|shard| shard.waiting.remove(&hour))
             else {
@@ -454,7 +470,7 @@ impl Flusher {
             };
             batch.entry(id).or_default().push(Wanted { hour, keys: waiting.keys.clone() });
             self.rounds.mark_changed(hour.hour_ms);
-            self.writing.push((id, hour, waiting));
+            self.writing.insert((id, hour), waiting);
         }
         self.is_writing = true;
         Some(Effect::Write(batch.into_iter().collect()))
@@ -463,7 +479,7 @@ impl Flusher {
     /// Returns the log entry up to which a shard has been written to ClickHouse.
     fn written(&self, id: ShardId, shard: &Shard) -> u64 {
         let writing =
-            self.writing.iter().filter(|(of, ..)| *of == id).map(|(.., waiting)| waiting.after);
+            self.writing.iter().filter(|((of, _), _)| *of == id).map(|(_, waiting)| waiting.after);
         let waiting = shard.waiting.values().map(|waiting| waiting.after);
         writing
             .chain(waiting)

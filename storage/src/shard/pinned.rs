@@ -7,9 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::aggregate::{Accumulator, Distinct, Wants};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_protocol::limits::HLL_LG_K;
 use tallymesh_protocol::query::request::{ScanPlan, Slice};
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 
@@ -45,19 +46,37 @@ impl From<&ChangedHour> for WindowsOf {
 /// Windows as they were at one log index.
 pub struct PinnedWindows {
     applied_index: u64,
-    views: Vec<PinnedView>,
+    /// The windows in memory, for each slice of `history`.
+    views: Vec<Vec<PinnedView>>,
+    /// The files of all views together, so that each file is decoded once.
+    history: HistoryView,
+    /// Numbers of the metrics whose keys are all read by some view. Empty if no file is read.
+    whole: HashMap<MetricMark, u32>,
     /// Maps key hashes to ids, for the keys that the shard knows and that history files may
     /// contain. Empty if no file is read.
     numbers: HashMap<u128, KeyId>,
     /// Keys that only history files have, with ids above those of the shard.
     extra: ExtraKeys,
+    /// Whether several metrics or times were requested, which could also be read one by one.
+    is_divisible: bool,
+    /// See [`Self::limited_to`].
+    bytes_max: usize,
 }
 
 struct PinnedView {
     view: WindowView,
-    history: HistoryView,
-    /// Numbers of the metrics whose keys are all read, including keys that the shard has removed.
-    whole: HashMap<MetricMark, u32>,
+    /// The metrics whose keys are all read, including keys that the shard has removed.
+    metrics: BTreeSet<u32>,
+    from_files: Vec<WindowRow>,
+}
+
+impl PinnedView {
+    fn selects(&self, key: KeyId, extra: &ExtraKeys) -> bool {
+        match extra.get(key) {
+            Some((_, metric)) => self.metrics.contains(&metric),
+            None => self.view.selects(key),
+        }
+    }
 }
 
 /// Keys that the shard has removed but history files still have.
@@ -89,7 +108,31 @@ impl ExtraKeys {
 /// Sentinel for a key that is not wanted.
 const UNWANTED: KeyId = KeyId::MAX;
 
+/// Estimates the memory of a decoded window.
+fn decoded_bytes(values: &Accumulator) -> usize {
+    /// An exact set's own fields, and each of its hashes with the room to grow.
+    const SET_BYTES: usize = 64;
+    const MEMBER_BYTES: usize = 16;
+    let identities = |set: &Distinct| match set {
+        Distinct::Empty => 0,
+        Distinct::Exact(_) => SET_BYTES + MEMBER_BYTES * set.estimate() as usize,
+        Distinct::Sketch(_) => 1 << HLL_LG_K,
+        Distinct::Shared(sets) => sets.iter().map(|set| set.bytes()).sum(),
+    };
+    size_of::<WindowRow>()
+        + identities(&values.users)
+        + identities(&values.sessions)
+        + values.quantiles.heap_bytes()
+}
+
 impl PinnedWindows {
+    /// Limits the memory for windows from history files, which are all decoded before the first is
+    /// returned. A single hour or day of one metric is exempt, because nothing less can be pinned.
+    #[must_use]
+    pub fn limited_to(self, bytes_max: usize) -> Self {
+        if self.is_divisible { Self { bytes_max, ..self } } else { self }
+    }
+
     /// The last log entry that these windows include. It serves as their version: replicas that
     /// read at the same index get the same events, values and identities. Sums may differ in their
     /// last bits, because they depend on the order of additions.
@@ -99,14 +142,14 @@ impl PinnedWindows {
 
     /// Opens the history files that are needed, and returns those that are not on this machine.
     pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
-        self.views.iter_mut().flat_map(|pinned| pinned.history.open(open)).collect()
+        self.history.open(open)
     }
 
     /// Returns each window once, and the keys that only history files have. It fails if a file was
     /// not opened or cannot be read, because an incomplete window would be wrong.
     ///
     /// # Errors
-    /// [`ScanStopped::History`].
+    /// [`ScanStopped::History`], or [`ScanStopped::TooManyCells`] beyond [`Self::limited_to`].
     pub fn read(self) -> Result<(impl Iterator<Item = WindowRow> + Send, ExtraKeys), ScanStopped> {
         self.read_only(ALL)
     }
@@ -119,35 +162,38 @@ impl PinnedWindows {
         self,
         wants: Wants,
     ) -> Result<(impl Iterator<Item = WindowRow> + Send, ExtraKeys), ScanStopped> {
-        let Self { views, numbers, mut extra, .. } = self;
-        let mut read = Vec::with_capacity(views.len());
-        for PinnedView { view, history, whole } in views {
-            let mut left = Vec::new();
-            for part in history.parts() {
-                let part = part?;
-                let mut number = |key: &[u8]| match numbers.get(&key_hash(key)) {
-                    Some(number) => view.selects(*number).then_some(*number),
-                    None => {
-                        let texts = KeyView::parse(key)?;
-                        let metric =
-                            whole.get(&MetricMark::new(texts.kind, texts.tenant, texts.metric))?;
-                        Some(extra.number(key, *metric))
-                    }
-                };
-                let numbered: Vec<KeyId> =
-                    part.keys().iter().map(|key| number(key).unwrap_or(UNWANTED)).collect();
-                let is_wanted = |place: u32| {
-                    numbered.get(place as usize).is_some_and(|number| *number != UNWANTED)
-                };
-                part.read(wants, &is_wanted, &|| false, &mut |_, window| {
-                    let row = window.into_row()?;
-                    left.push(WindowRow { key: numbered[row.key as usize], ..row });
-                    Ok(())
-                })?;
-            }
-            read.push((view, left));
+        let Self { mut views, history, whole, numbers, mut extra, bytes_max, .. } = self;
+        let (mut windows, mut bytes) = (0, 0);
+        for part in history.parts() {
+            let part = part?;
+            let mut number = |key: &[u8]| {
+                numbers.get(&key_hash(key)).copied().or_else(|| {
+                    let texts = KeyView::parse(key)?;
+                    let mark = MetricMark::new(texts.kind, texts.tenant, texts.metric);
+                    Some(extra.number(key, *whole.get(&mark)?))
+                })
+            };
+            let numbered: Vec<KeyId> =
+                part.keys().iter().map(|key| number(key).unwrap_or(UNWANTED)).collect();
+            let is_wanted =
+                |place: u32| numbered.get(place as usize).is_some_and(|number| *number != UNWANTED);
+            part.read(wants, &is_wanted, &|| false, &mut |slice, window| {
+                let key = numbered[window.key as usize];
+                let pinned = views[slice as usize].iter_mut().find(|of| of.selects(key, &extra));
+                // The key may be wanted for other times only.
+                let Some(pinned) = pinned else { return Ok(()) };
+                let row = WindowRow { key, ..window.into_row()? };
+                bytes += decoded_bytes(&row.values);
+                if bytes > bytes_max {
+                    return Err(ScanStopped::TooManyCells { cells_max: windows });
+                }
+                windows += 1;
+                pinned.from_files.push(row);
+                Ok(())
+            })?;
         }
-        Ok((read.into_iter().flat_map(move |(view, left)| view.into_rows(left, wants)), extra))
+        let rows = move |pinned: PinnedView| pinned.view.into_rows(pinned.from_files, wants);
+        Ok((views.into_iter().flatten().flat_map(rows), extra))
     }
 }
 
@@ -182,56 +228,74 @@ impl ShardState {
     /// Pins windows of one grain. Each hour takes as long as preparing a query, so request only a
     /// few hundred at a time.
     pub fn pin_windows(&self, grain: Grain, wanted: &[WindowsOf]) -> PinnedWindows {
+        let step = grain.max(Grain::Hour);
         let mut stretches: BTreeMap<i64, Wanted> = BTreeMap::new();
         for WindowsOf { metric, time_ms, keys } in wanted {
-            let stretch = stretches.entry(grain.max(Grain::Hour).floor(*time_ms)).or_default();
+            let stretch = stretches.entry(step.floor(*time_ms)).or_default();
             match keys {
                 Some(keys) => stretch.keys.extend(keys),
                 None => drop(stretch.metrics.insert(*metric)),
             }
         }
-        let metric_of = self.keys.metric_of();
-        let mut views: Vec<PinnedView> = Vec::new();
-        for (start_ms, Wanted { metrics, mut keys }) in stretches {
-            let plan = plan_of(grain, start_ms, start_ms + grain.max(Grain::Hour).ms());
-            keys.retain(|&key| {
-                metric_of.get(key as usize).is_some_and(|metric| !metrics.contains(metric))
-            });
-            if !metrics.is_empty() {
-                let groups: Vec<(u32, u32)> = metrics.iter().map(|metric| (*metric, 0)).collect();
-                let view = self.windows.view(
-                    &plan,
-                    KeyGroups::classes(KeyClass::Metric, metric_of.clone(), Vec::new(), &groups),
-                );
-                let history = self.windows.view_history(None, &plan.slices);
-                let whole =
-                    if history.is_empty() { HashMap::new() } else { self.marks_of(&metrics) };
-                views.push(PinnedView { view, history, whole });
-            }
-            if !keys.is_empty() {
-                let view = self
-                    .windows
-                    .view(&plan, KeyGroups::pairs(keys.into_iter().map(|key| (key, 0)).collect()));
-                views.push(PinnedView {
-                    view,
-                    history: self.windows.view_history(None, &plan.slices),
-                    whole: HashMap::new(),
-                });
-            }
-        }
-        self.pinned(views, || self.wanted_keys(wanted))
+        let is_divisible =
+            stretches.len() > 1 || wanted.iter().any(|of| of.metric != wanted[0].metric);
+        let pinned = self.pin(grain, step.ms(), stretches, || self.wanted_keys(wanted));
+        PinnedWindows { is_divisible, ..pinned }
     }
 
-    /// Pins the windows of some views. `keys` returns the keys that they may contain.
-    fn pinned(&self, views: Vec<PinnedView>, keys: impl FnOnce() -> Vec<KeyId>) -> PinnedWindows {
-        let reads_files = views.iter().any(|pinned| !pinned.history.is_empty());
-        let numbers = if reads_files {
-            keys().into_iter().map(|id| (self.keys.hash(id), id)).collect()
-        } else {
-            HashMap::new()
+    /// Pins ranges of time of one length, given by their starts. `keys` returns the keys that they
+    /// may contain.
+    fn pin(
+        &self,
+        grain: Grain,
+        length_ms: i64,
+        stretches: BTreeMap<i64, Wanted>,
+        keys: impl FnOnce() -> Vec<KeyId>,
+    ) -> PinnedWindows {
+        let slice =
+            |(&from_ms, bucket)| Slice { from_ms, to_ms: from_ms + length_ms, grain, bucket };
+        let slices: Vec<Slice> = stretches.keys().zip(0..).map(slice).collect();
+        let history = self.windows.view_history(None, &slices);
+        let (mut numbers, mut whole) = (HashMap::new(), HashMap::new());
+        if !history.is_empty() {
+            numbers = keys().into_iter().map(|id| (self.keys.hash(id), id)).collect();
+            whole =
+                self.marks_of(&stretches.values().flat_map(|of| &of.metrics).copied().collect());
+        }
+        let views = stretches.into_iter().map(|(from_ms, wanted)| {
+            self.pin_views(&plan_of(grain, from_ms, from_ms + length_ms), wanted)
+        });
+        PinnedWindows {
+            applied_index: self.applied_index,
+            views: views.collect(),
+            history,
+            whole,
+            numbers,
+            extra: ExtraKeys { first: self.keys.len() as KeyId, ..ExtraKeys::default() },
+            is_divisible: false,
+            bytes_max: usize::MAX,
+        }
+    }
+
+    /// Pins a view of the whole metrics and one of the other keys, as far as there are any.
+    fn pin_views(&self, plan: &ScanPlan, Wanted { metrics, mut keys }: Wanted) -> Vec<PinnedView> {
+        let metric_of = self.keys.metric_of();
+        keys.retain(|&key| {
+            metric_of.get(key as usize).is_some_and(|metric| !metrics.contains(metric))
+        });
+        let mut views = Vec::new();
+        let mut pin = |groups, metrics| {
+            let view = self.windows.view(plan, groups);
+            views.push(PinnedView { view, metrics, from_files: Vec::new() });
         };
-        let extra = ExtraKeys { first: self.keys.len() as KeyId, ..ExtraKeys::default() };
-        PinnedWindows { applied_index: self.applied_index, views, numbers, extra }
+        if !metrics.is_empty() {
+            let all: Vec<(u32, u32)> = metrics.iter().map(|metric| (*metric, 0)).collect();
+            pin(KeyGroups::classes(KeyClass::Metric, metric_of.clone(), Vec::new(), &all), metrics);
+        }
+        if !keys.is_empty() {
+            pin(KeyGroups::pairs(keys.into_iter().map(|key| (key, 0)).collect()), BTreeSet::new());
+        }
+        views
     }
 
     fn marks_of(&self, metrics: &BTreeSet<u32>) -> HashMap<MetricMark, u32> {
@@ -271,21 +335,16 @@ impl ShardState {
     /// Pins all windows of one grain that begin in a range of whole hours, or of whole days for
     /// daily windows.
     pub fn pin_stretch(&self, grain: Grain, from_ms: i64, to_ms: i64) -> PinnedWindows {
-        let metrics: BTreeSet<u32> = (0..self.keys.metrics().len() as u32).collect();
-        let all: Vec<(u32, u32)> = metrics.iter().map(|metric| (*metric, 0)).collect();
-        let groups =
-            KeyGroups::classes(KeyClass::Metric, self.keys.metric_of().clone(), Vec::new(), &all);
+        let all = || Wanted {
+            metrics: (0..self.keys.metrics().len() as u32).collect(),
+            keys: BTreeSet::new(),
+        };
         // Each window is looked up in every block of its view, so a view must not have too many
         // windows.
         let view_ms =
             if grain == Grain::Minute { HOUR_MS } else { to_ms.saturating_sub(from_ms).max(1) };
-        let views = (from_ms..to_ms).step_by(view_ms as usize).map(|start_ms| {
-            let plan = plan_of(grain, start_ms, start_ms + view_ms);
-            let history = self.windows.view_history(None, &plan.slices);
-            let whole = if history.is_empty() { HashMap::new() } else { self.marks_of(&metrics) };
-            PinnedView { view: self.windows.view(&plan, groups.clone()), history, whole }
-        });
-        self.pinned(views.collect(), || {
+        let starts = (from_ms..to_ms).step_by(view_ms as usize);
+        self.pin(grain, view_ms, starts.map(|start_ms| (start_ms, all())).collect(), || {
             (0..self.keys.len() as KeyId).filter(|id| self.keys.key(*id).is_some()).collect()
         })
     }

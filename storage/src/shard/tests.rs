@@ -2,7 +2,6 @@ mod audit;
 mod backup;
 mod budget;
 mod changes;
-mod crash;
 mod deletions;
 mod history;
 mod holders;

@@ -30,6 +30,8 @@ struct DifferingShard<'a> {
     names: &'a Names,
     index: u64,
     sums: ByMetric,
+    /// Whether ClickHouse has any of its rows for that day.
+    has_rows: bool,
 }
 
 fn unread(shard: ShardId) -> Failure {
@@ -155,10 +157,9 @@ impl Export {
                         continue;
                     }
                 };
-                if total(sums.values())
-                    != theirs.get(&(names.shard, day_ms)).copied().unwrap_or_default()
-                {
-                    odd.push(DifferingShard { names, index, sums });
+                let there = theirs.get(&(names.shard, day_ms)).copied();
+                if total(sums.values()) != there.unwrap_or_default() {
+                    odd.push(DifferingShard { names, index, sums, has_rows: there.is_some() });
                 }
             }
             if !odd.is_empty() {
@@ -175,8 +176,13 @@ impl Export {
         odd: &[DifferingShard<'_>],
         differing: &mut Vec<Differing>,
     ) -> Result<(), Failure> {
-        let shards: Vec<ShardId> = odd.iter().map(|odd| odd.names.shard).collect();
-        let theirs = compare::sums(&self.server, day, &shards, Grain::Hour).await?;
+        let shards: Vec<ShardId> =
+            odd.iter().filter(|odd| odd.has_rows).map(|odd| odd.names.shard).collect();
+        let theirs = if shards.is_empty() {
+            BTreeMap::new()
+        } else {
+            compare::sums(&self.server, day, &shards, Grain::Hour).await?
+        };
         let here = odd.iter().flat_map(|odd| odd.sums.keys().map(|(hour_ms, _)| *hour_ms));
         let hours: BTreeSet<i64> = theirs.keys().map(|(_, hour_ms)| *hour_ms).chain(here).collect();
         for hour_ms in hours {
@@ -203,7 +209,7 @@ impl Export {
             } else {
                 compare::metrics(&self.server, hour, &known).await?
             };
-            for DifferingShard { names, index, sums } in odd {
+            for DifferingShard { names, index, sums, .. } in odd {
                 let theirs = by_metric.get(&names.shard);
                 let is_there = |name: &MetricName, sums: &Sums| {
                     theirs.and_then(|theirs| theirs.get(name)) == Some(sums)

@@ -14,11 +14,14 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, WindowsOf};
-use tallymesh_storage::windows::WindowRow;
+use tallymesh_storage::windows::{ScanStopped, WindowRow};
 use tokio::time::Instant;
 
 use super::files::{BatchFiles, Unreadable};
 use super::{Export, SHARD_TIMEOUT};
+
+/// Limit for the windows of one grain that are decoded from history files at a time, in bytes.
+const DECODED_BYTES_MAX: usize = 32 << 20;
 
 type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
@@ -107,6 +110,8 @@ pub enum ReadError {
     Unopened(Vec<Unreadable>),
     /// One of the files is open, but cannot be decoded.
     Undecodable,
+    /// The windows need too much memory to be read together.
+    TooLarge,
 }
 
 impl RollupReader {
@@ -152,10 +157,15 @@ impl RollupReader {
             }
             // This may read files.
             let read = move || {
-                windows.read().map(|(windows, extra)| (Box::new(windows) as Windows, extra))
+                windows
+                    .limited_to(DECODED_BYTES_MAX)
+                    .read()
+                    .map(|(windows, extra)| (Box::new(windows) as Windows, extra))
             };
-            let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
-                return Err(ReadError::Undecodable);
+            let (windows, extra) = match tokio::task::spawn_blocking(read).await {
+                Ok(Ok(read)) => read,
+                Ok(Err(ScanStopped::TooManyCells { .. })) => return Err(ReadError::TooLarge),
+                _ => return Err(ReadError::Undecodable),
             };
             let whole_from_ms = whole_from_ms(&retention, grain, now_ms);
             grains.push(GrainWindows { grain, whole_from_ms, extra, windows });

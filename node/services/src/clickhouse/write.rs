@@ -130,7 +130,7 @@ fn narrow(
                 }
             }
         }
-        ReadError::Undecodable => {}
+        ReadError::Undecodable | ReadError::TooLarge => {}
     }
     match page.as_slice() {
         [] => Vec::new(),
@@ -139,7 +139,7 @@ fn narrow(
             left_out.unreadable.insert((shard, only.hour), undecodable(shard).into());
             Vec::new()
         }
-        // No file is known to be at fault, so the hours are found by halving.
+        // Halving finds a size that fits, or the hours that cannot be decoded.
         _ => vec![page.split_off(hours / 2), page],
     }
 }

@@ -57,7 +57,7 @@ impl Flusher {
         let &Differing { shard: id, metric, from_ms, to_ms, index } = differing;
         self.rounds.mark_changed(from_ms);
         let hours = MetricHour { metric, hour_ms: from_ms }..MetricHour { metric, hour_ms: to_ms };
-        let is_written = self.writing.iter().any(|(of, hour, _)| *of == id && hours.contains(hour))
+        let is_written = self.writing.range((id, hours.start)..(id, hours.end)).next().is_some()
             || self.rounds.was_written(id, &hours);
         let Some(shard) = self.shards.get_mut(&id) else { return };
         // Differences are expected in hours that are still open or will be written anyway.
@@ -77,15 +77,27 @@ impl Flusher {
         self.shards.iter().filter(|(_, shard)| shard.is_in_round).map(|(id, _)| *id)
     }
 
+    fn is_round_due(&self, now_ms: i64) -> bool {
+        self.shards.values().any(|shard| shard.asked.is_some() && shard.compare_ms <= now_ms)
+    }
+
+    /// Whether known differences have yet to be written.
+    pub(super) fn awaits_repair(&self) -> bool {
+        self.writing.values().any(|waiting| waiting.at_once)
+            || self.shards.values().any(|shard| shard.awaits_repair())
+    }
+
     /// Starts the next comparison once all known differences are written. Only one comparison runs
     /// at a time, because it reads a lot of data.
     pub(super) fn compare(&mut self, now_ms: i64) -> Option<Effect> {
-        let awaits_repair = self.shards.values().any(|shard| shard.awaits_repair())
-            || self.writing.iter().any(|(.., waiting)| waiting.at_once);
-        if self.rounds.is_busy || now_ms < self.rounds.retry_ms || awaits_repair {
+        if self.rounds.is_busy || now_ms < self.rounds.retry_ms {
             return None;
         }
         let mut shards: Vec<ShardId> = self.in_round().collect();
+        // Looking for repairs visits every waiting hour, so it comes last.
+        if (!shards.is_empty() || self.is_round_due(now_ms)) && self.awaits_repair() {
+            return None;
+        }
         if !shards.is_empty() && self.rounds.is_on() {
             if let Some(stretch) = self.rounds.next() {
                 self.rounds.go_on();
@@ -96,11 +108,7 @@ impl Flusher {
         }
         if shards.is_empty() {
             self.rounds.end();
-            if !self
-                .shards
-                .values()
-                .any(|shard| shard.asked.is_some() && shard.compare_ms <= now_ms)
-            {
+            if !self.is_round_due(now_ms) {
                 return None;
             }
             // Include shards that would be due soon, which costs ClickHouse very little extra.

@@ -62,8 +62,10 @@ impl Rounds {
     }
 
     /// Starts a round for these shards.
-    pub fn begin(&mut self, months: Vec<Month>, shards: &BTreeSet<ShardId>) {
+    pub fn begin(&mut self, mut months: Vec<Month>, shards: &BTreeSet<ShardId>) {
         self.end();
+        // Hours are compared first, because writing them also repairs their minutes and days.
+        months.sort_by_key(|Month { stretch, .. }| (stretch.from_ms, stretch.grain == Grain::Hour));
         let mut left = Vec::new();
         for Month { stretch, files } in months {
             let place = (stretch.grain, stretch.from_ms);
@@ -84,7 +86,6 @@ impl Rounds {
             }
             left.extend(cut(stretch, self.longest_ms.get(&stretch.grain).copied()));
         }
-        left.sort_by_key(|stretch| stretch.from_ms);
         self.left = Some(left);
     }
 
@@ -238,6 +239,17 @@ mod tests {
         rounds.mark_all_changed();
         rounds.begin(vec![month(0, 6)], &BTreeSet::new());
         assert_eq!(rounds.left(), 1);
+    }
+
+    #[test]
+    fn hours_come_before_minutes_that_are_compared_in_parts() {
+        let hours = month(0, 1);
+        let minutes = Month { stretch: Stretch { grain: Grain::Minute, ..hours.stretch }, ..hours };
+        let mut rounds = Rounds::default();
+        rounds.begin(vec![minutes], &BTreeSet::new());
+        rounds.too_much("slow".to_owned(), 0);
+        rounds.begin(vec![hours, minutes], &BTreeSet::new());
+        assert_eq!((rounds.left(), rounds.next()), (31, Some(hours.stretch)));
     }
 
     #[test]

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::{Changes, MetricHour, Options, WAITING_HOURS_MAX, Wanted};
+use super::{Changes, FAILING_HOURS_MAX, MetricHour, Options, Wanted};
 use crate::backoff::unreadable_pause_ms;
 
 /// Maximum number of keys that are tracked per waiting hour. Beyond it, all keys of the hour are
 /// written.
 pub(super) const HOUR_KEYS_MAX: usize = 256;
 /// Maximum number of postponed hours. It leaves room for new changes.
-pub(super) const POSTPONED_HOURS_MAX: usize = WAITING_HOURS_MAX / 2;
+pub(super) const POSTPONED_HOURS_MAX: usize = FAILING_HOURS_MAX / 2;
 
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
@@ -56,6 +56,8 @@ pub(super) struct Shard {
     pub asked: Option<u64>,
     pub is_asking: bool,
     pub ask_ms: i64,
+    /// Time before which no windows are read, after the shard did not answer.
+    pub retry_ms: i64,
     /// Time of the next comparison. `compared_ms` is the start of the last complete one; initially,
     /// the time at which this node became leader of the shard.
     pub compare_ms: i64,

@@ -321,11 +321,12 @@ fn unreadable_hours_never_fill_the_queue_and_are_not_recorded_as_written() {
     flusher.step(Input::LedShards(vec![shard]), 0);
     flusher.step(Input::Progress(Ok(vec![(shard, Known::UpTo(5))])), 0);
     let wanted = |metric| Wanted { hour: MetricHour { metric, hour_ms: 0 }, keys: None };
-    let hours = (0..WAITING_HOURS_MAX as u32).map(wanted).collect();
+    let hours = (0..FAILING_HOURS_MAX as u32).map(wanted).collect();
     let changes = Some(Changes { until: 9, everything: false, closed_ms: HOUR_MS, hours });
-    let mut effects = flusher.step(Input::Changed { shard, since: 5, changes }, 0);
+    flusher.step(Input::Changed { shard, since: 5, changes }, 0);
+    let mut effects = flusher.step(Input::Tick, 0);
     while flusher.is_writing {
-        let left_out = archived(flusher.writing.iter().map(|(shard, hour, _)| (*shard, *hour)));
+        let left_out = archived(flusher.writing.keys().copied());
         effects.extend(flusher.step(Input::Written(Ok(left_out)), 10));
     }
     let status = flusher.status(20);
@@ -337,12 +338,82 @@ fn unreadable_hours_never_fill_the_queue_and_are_not_recorded_as_written() {
     let changes =
         Changes { until: 10, everything: false, closed_ms: HOUR_MS, hours: vec![new.clone()] };
     flusher.step(Input::Changed { shard, since: 9, changes: Some(changes) }, 10_000);
-    assert_eq!(flusher.writing[0].1, new.hour, "a new change does not wait behind the retries");
+    flusher.step(Input::Tick, 10_000);
+    assert!(flusher.writing.contains_key(&(shard, new.hour)), "it is not behind the retries");
     while flusher.is_writing {
         effects.extend(flusher.step(Input::Written(Ok(LeftOut::default())), 10_000));
     }
     assert_eq!(flusher.status(10_000).waiting, 0);
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Save(_))));
+}
+
+const SHARD: ShardId = ShardId(0);
+
+/// A flusher whose shard has reported these changes of entries 6 to 9, and that there were more.
+fn with_backlog(hours: Vec<Wanted>) -> Flusher {
+    let mut flusher = Flusher::new(Options { open_every_ms: 60_000, compare_every_ms: i64::MAX });
+    flusher.step(Input::LedShards(vec![SHARD]), 0);
+    flusher.step(Input::Progress(Ok(vec![(SHARD, Known::UpTo(5))])), 0);
+    let changes = Some(Changes { until: 9, everything: true, closed_ms: HOUR_MS, hours });
+    flusher.step(Input::Changed { shard: SHARD, since: 5, changes }, 0);
+    flusher
+}
+
+/// Begins a round of comparisons over one month, in these grains.
+fn survey(flusher: &mut Flusher, grains: &[Grain], now_ms: i64) -> Vec<Effect> {
+    assert!(flusher.step(Input::Tick, now_ms).contains(&Effect::Survey(vec![SHARD])));
+    let stretches = grains.iter().filter_map(|grain| Stretch::month(*grain, 0));
+    let months = stretches.map(|stretch| Month { stretch, files: Some(1) }).collect();
+    flusher.step(Input::Surveyed(Ok(months)), now_ms)
+}
+
+#[test]
+fn a_comparison_that_skipped_a_file_is_repeated_before_progress_is_saved() {
+    let mut flusher = with_backlog(Vec::new());
+    let done =
+        |skipped| Input::Compared(Compared::Done { differing: Vec::new(), rest_ms: None, skipped });
+    let first = survey(&mut flusher, &[Grain::Hour], 0);
+    assert_eq!(flusher.step(done([(SHARD, "archived".to_owned())].into()), 0), []);
+    assert_eq!(flusher.unreadable().as_deref(), Some("archived"));
+
+    assert_eq!(survey(&mut flusher, &[Grain::Hour], HOUR_MS), first);
+    assert_eq!(flusher.step(done(BTreeMap::new()), HOUR_MS), [Effect::Save(vec![(SHARD, 9)])]);
+    assert_eq!(flusher.unreadable(), None);
+}
+
+#[test]
+fn hours_are_compared_first_and_repaired_without_a_pause() {
+    let mut flusher = with_backlog(Vec::new());
+    let stretch = Stretch::month(Grain::Hour, 0).expect("a month");
+    let first = survey(&mut flusher, &Grain::ALL, 0);
+    assert_eq!(first, [Effect::Compare { shards: vec![SHARD], stretch }]);
+    let differing =
+        vec![Differing { shard: SHARD, metric: 0, from_ms: 0, to_ms: HOUR_MS, index: 9 }];
+    let done = Compared::Done { differing, rest_ms: None, skipped: BTreeMap::new() };
+    assert!(matches!(flusher.step(Input::Compared(done), 0)[..], [Effect::Write(_)]));
+}
+
+#[test]
+fn a_shard_that_does_not_answer_is_read_again_after_a_pause() {
+    let wanted = |metric| Wanted { hour: MetricHour { metric, hour_ms: 0 }, keys: None };
+    let mut flusher = with_backlog((0..BATCH_HOURS as u32).map(wanted).collect());
+    let write = flusher.step(Input::Tick, 0);
+    assert!(matches!(write[..], [Effect::Write(_)]));
+    let left_out = LeftOut { shards: [SHARD].into(), ..LeftOut::default() };
+    assert_eq!(flusher.step(Input::Written(Ok(left_out)), 0), []);
+    assert_eq!(flusher.step(Input::Tick, RETRY_MS), write);
+}
+
+#[test]
+fn changes_are_polled_behind_a_full_feed_unless_clickhouse_fails() {
+    let wanted = |metric| Wanted { hour: MetricHour { metric, hour_ms: 0 }, keys: None };
+    for answer in [Ok(LeftOut::default()), Err(failure(true))] {
+        let mut flusher = with_backlog((0..32_768).map(wanted).collect());
+        flusher.step(Input::Tick, 0);
+        let effects = flusher.step(Input::Written(answer.clone()), ASK_EVERY_MS);
+        let is_polled = effects.contains(&Effect::AskChanges { shard: SHARD, since: 9 });
+        assert_eq!(is_polled, answer.is_ok());
+    }
 }
 
 proptest! {

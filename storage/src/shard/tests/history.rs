@@ -2,9 +2,12 @@
 //! those from a plain list of events, whatever is moved, merged, stored or removed, and in whatever
 //! order.
 
+mod pinned;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tallymesh_protocol::cardinality::{KeyBudget, MetricBudget};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
@@ -12,7 +15,6 @@ use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, month_of};
 
 use super::*;
 use crate::shard::history::{EarlyStep, LeavingShard};
-use crate::shard::pinned::WindowsOf;
 use crate::windows::{FileKeys, FileWindow, KeptFile, OpenHistory, ScanStopped, WindowRow};
 use model::{Step, query, steps};
 use tallymesh_protocol::command::encode_history;
@@ -21,6 +23,7 @@ use tallymesh_protocol::query::answer::PartialAnswer;
 struct Listed {
     keys: FileKeys,
     rows: Vec<WindowRow>,
+    scans: AtomicUsize,
 }
 
 impl OpenHistory for Listed {
@@ -35,6 +38,7 @@ impl OpenHistory for Listed {
         selects: &dyn Fn(u32) -> bool,
         each: &mut dyn FnMut(FileWindow<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
+        self.scans.fetch_add(1, Ordering::Relaxed);
         self.rows
             .iter()
             .filter(|row| times.iter().any(|of| of.contains(&row.start_ms)) && selects(row.key))
@@ -94,7 +98,7 @@ impl Store {
             merges,
             arrived_ms: None,
         };
-        self.0.borrow_mut().insert(name, Arc::new(Listed { keys, rows }));
+        self.0.borrow_mut().insert(name, Arc::new(Listed { keys, rows, scans: 0.into() }));
         file
     }
 
@@ -291,12 +295,17 @@ proptest! {
 
 /// Creates a state with a single event, and moves as much of its data to history as possible.
 fn one_left() -> (ShardState, Model, Store) {
+    let (state, model, store) = in_files(vec![event(1)]);
+    assert_eq!(state.history_files().len(), 3, "minutes, hours and days");
+    (state, model, store)
+}
+
+/// Like [`one_left`], with any events.
+fn in_files(events: Vec<Event>) -> (ShardState, Model, Store) {
     let (mut state, mut model, store) =
         (ShardState::new(OPTIONS), Model::default(), Store::default());
     let (_, files) = simulated();
-    for step in
-        [Step::Configure(60_000), Step::Batches(vec![vec![event(1)]]), Step::Advance(40 * DAY_MS)]
-    {
+    for step in [Step::Configure(60_000), Step::Batches(vec![events]), Step::Advance(40 * DAY_MS)] {
         model.step(&mut state, &files, &step);
     }
     run_maintenance(&mut state, &mut model, &files);
@@ -304,7 +313,6 @@ fn one_left() -> (ShardState, Model, Store) {
         let entry = store.leave(leaving);
         apply(&mut state, &mut model, &entry);
     }
-    assert_eq!(state.history_files().len(), 3, "minutes, hours and days");
     (state, model, store)
 }
 
@@ -367,69 +375,6 @@ fn groups_that_exist_only_in_files_are_selected_like_others() {
         apply(&mut state, &mut model, &entry);
     }
     assert_eq!((state.stats().keys, told(&state, &["event9"]).1), (0, vec![(1, 1)]));
-}
-
-#[test]
-fn a_window_partly_in_files_is_read_completely() {
-    for forgets in [false, true] {
-        let (mut state, mut model, store) = one_left();
-        let (_, files) = simulated();
-        for keys in [vec![], vec![0]].into_iter().filter(|_| forgets) {
-            let entry = HistoryEntry { number: state.moves(), what: Move::Forget { keys } };
-            apply(&mut state, &mut model, &entry);
-        }
-        let other = Event { dimensions: [1, 1, 1], ..event(3) };
-        model.step(&mut state, &files, &Step::Batches(vec![vec![other.clone()], vec![event(2)]]));
-        let wanted = [WindowsOf { metric: 0, time_ms: BASE_MS, keys: None }];
-        for grain in Grain::ALL {
-            assert!(
-                matches!(state.pin_windows(grain, &wanted).read(), Err(ScanStopped::History)),
-                "a part is not told"
-            );
-            let pin = || {
-                let mut pinned = state.pin_windows(grain, &wanted);
-                assert!(pinned.open_history(&|kept| store.open(kept)).is_empty());
-                pinned
-            };
-            let (rows, _) = pin().read().expect("its files are open");
-            let mut rows: Vec<_> = rows.map(|row| (row.values.count, row.start_ms)).collect();
-            rows.sort_unstable();
-            assert_eq!(rows, [(1, grain.floor(BASE_MS)), (2, grain.floor(BASE_MS))]);
-            let (rows, _) = pin().read_only(Wants::default()).expect("its files are open");
-            assert_eq!(rows.map(|row| row.values.count).sum::<u64>(), 3);
-            let day_ms = Grain::Day.floor(BASE_MS);
-            let mut day = state.pin_stretch(grain, day_ms, day_ms + DAY_MS);
-            assert!(day.open_history(&|kept| store.open(kept)).is_empty());
-            let (rows, _) = day.read_only(Wants::default()).expect("its files are open");
-            assert_eq!(rows.map(|row| row.values.count).sum::<u64>(), 3);
-            let departed = state.departed(grain);
-            assert_eq!(
-                departed
-                    .iter()
-                    .map(|days| (days.times.contains(&BASE_MS), days.events))
-                    .collect::<Vec<_>>(),
-                [(true, 3)]
-            );
-        }
-    }
-}
-
-#[test]
-fn a_key_that_exists_only_in_files_is_identified_by_its_texts() {
-    let (mut state, mut model, store) = one_left();
-    for keys in [vec![], vec![0]] {
-        let entry = HistoryEntry { number: state.moves(), what: Move::Forget { keys } };
-        apply(&mut state, &mut model, &entry);
-    }
-    let mut pinned =
-        state.pin_windows(Grain::Hour, &[WindowsOf { metric: 0, time_ms: BASE_MS, keys: None }]);
-    assert!(pinned.open_history(&|kept| store.open(kept)).is_empty());
-    let (rows, extra) = pinned.read().expect("its file is open");
-    let keys: Vec<_> =
-        rows.map(|row| extra.get(row.key).map(|(key, metric)| (key.to_vec(), metric))).collect();
-    let mut key = Vec::new();
-    encode_key(&mut key, MetricKind::Default, "default", "event0", [Some("v0"), Some("v0"), None]);
-    assert_eq!(keys, [Some((key, 0))]);
 }
 
 #[test]

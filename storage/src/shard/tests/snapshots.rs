@@ -1,3 +1,4 @@
+mod crash;
 mod lists;
 
 use super::*;
