@@ -5,6 +5,7 @@ pub mod audit;
 mod compare;
 mod count;
 mod deletion_log;
+mod erasures;
 mod events;
 mod files;
 mod read;
@@ -80,6 +81,8 @@ pub struct Export {
     withdrawn: Counter,
     events: Counter,
     events_status: Mutex<EventsStatus>,
+    exports_events: bool,
+    erasure_failure: Mutex<Option<Failure>>,
 }
 
 impl Export {
@@ -115,6 +118,8 @@ impl Export {
             withdrawn: Counter::default(),
             events: Counter::default(),
             events_status: Mutex::default(),
+            exports_events: config.events,
+            erasure_failure: Mutex::default(),
             target,
         })))
     }
@@ -148,7 +153,15 @@ impl Export {
 
     /// Exports until the node stops. If a write is cut off, the next leader of the shard repeats
     /// it.
-    pub async fn run(self: Arc<Self>, mut context: Context) {
+    pub async fn run(self: Arc<Self>, context: Context) {
+        tokio::select! {
+            () = self.clone().send_rollups(context) => {}
+            // Erasures are still due if the export of events has been turned off since.
+            () = self.keep_erasing() => {}
+        }
+    }
+
+    async fn send_rollups(self: Arc<Self>, mut context: Context) {
         // Work that an earlier run had started is planned again from scratch.
         *self.flusher.lock() = Flusher::new(self.options);
         let mut begun: JoinSet<Input> = JoinSet::new();
@@ -377,7 +390,9 @@ impl Export {
         let rollups = status.unreadable.map(|why| {
             format!("ClickHouse may lack rollups whose history cannot be read (retrying): {why}")
         });
-        let gaps = Vec::from_iter(self.events_status.lock().warning.iter().cloned().chain(rollups));
+        let events = self.events_status.lock().warning.clone();
+        let erasures = self.erasure_warning();
+        let gaps = Vec::from_iter([events, erasures, rollups].into_iter().flatten());
         if !gaps.is_empty() {
             return Some(gaps.join(". "));
         }
@@ -394,8 +409,10 @@ impl Export {
         use Kind::{Counter, Gauge};
         let (status, progress) = (self.status(), self.progress_now());
         let events = self.events_status.lock().clone();
-        let is_up =
-            status.failure.is_none() && status.unreadable.is_none() && events.warning.is_none();
+        let is_up = status.failure.is_none()
+            && status.unreadable.is_none()
+            && events.warning.is_none()
+            && self.erasure_warning().is_none();
         out.single(
             "tallymesh_clickhouse_up",
             Gauge,
@@ -407,6 +424,12 @@ impl Export {
             Gauge,
             "History files whose raw events have yet to be exported to ClickHouse.",
             events.files_left as f64,
+        );
+        out.single(
+            "tallymesh_clickhouse_pending_erasures",
+            Gauge,
+            "Requests to forget people that ClickHouse has yet to carry out, in the whole cluster.",
+            self.pending_erasures() as f64,
         );
         out.single(
             "tallymesh_clickhouse_pending_changes",

@@ -17,7 +17,7 @@ use tallymesh_protocol::time::Grain;
 
 use crate::rows::COLUMNS;
 use crate::schema::ROLLUPS;
-use crate::server::{Failure, Server};
+use crate::server::{Failure, Server, quoted};
 
 /// Time limit that ClickHouse is given for one of these queries, in seconds. It is shorter than our
 /// own timeout, so that ClickHouse does not keep working on a query that we have abandoned.
@@ -238,11 +238,6 @@ pub async fn withdraw(
         server.run(&sql).await?;
     }
     Ok(())
-}
-
-/// Escapes a text for use between quotes.
-fn quoted(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('\'', "\\'")
 }
 
 fn kind_of(kind: u8) -> MetricKind {

@@ -1,6 +1,7 @@
 //! Client for a ClickHouse server over HTTP, and the interpretation of its errors.
 
 mod check;
+mod erase;
 mod owner;
 mod replicas;
 
@@ -14,6 +15,7 @@ use crate::events::{EVENT_COLUMNS, EVENTS};
 use crate::rows::COLUMNS;
 use crate::schema::{MIGRATIONS, Migration, Place};
 pub use check::{Hosts, OLDEST_VERSION};
+pub use erase::Erasure;
 pub use owner::{Checkpoints, Progress};
 pub use replicas::Replicas;
 
@@ -151,6 +153,7 @@ impl std::fmt::Debug for Target {
 pub struct Server {
     client: Client,
     place: Place,
+    timeout: Duration,
 }
 
 impl Server {
@@ -170,6 +173,7 @@ impl Server {
         Self {
             client: client.with_product_info("tallymesh", env!("CARGO_PKG_VERSION")),
             place: target.place.clone(),
+            timeout: ANSWER_TIMEOUT,
         }
     }
 
@@ -194,7 +198,7 @@ impl Server {
             }
             Ok(bytes)
         };
-        let bytes = within(answer).await?;
+        let bytes = within(self.timeout, answer).await?;
         let rows = serde_json::Deserializer::from_slice(&bytes)
             .into_iter::<T>()
             .collect::<Result<Vec<T>, _>>();
@@ -208,7 +212,7 @@ impl Server {
     /// # Errors
     /// Errors of ClickHouse.
     pub async fn run(&self, sql: &str) -> Result<(), Failure> {
-        within(async { Ok(self.client.query_raw(sql).execute().await?) }).await
+        within(self.timeout, async { Ok(self.client.query_raw(sql).execute().await?) }).await
     }
 
     /// Inserts rows of [`crate::rows`] or [`crate::events`] into their table. After `Ok` ClickHouse
@@ -220,7 +224,7 @@ impl Server {
         let columns = if table == EVENTS { EVENT_COLUMNS } else { COLUMNS };
         let sql =
             format!("INSERT INTO {}.{table} ({columns}) FORMAT RowBinary", self.place.database);
-        within(async {
+        within(self.timeout, async {
             let mut insert = self.client.insert_formatted_with(sql);
             let mut rest = rows;
             while !rest.is_empty() {
@@ -365,11 +369,19 @@ fn of_events(shard: u16, numbers: &[(u64, u64)]) -> String {
     )
 }
 
-async fn within<T>(answer: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+/// Escapes a text for use between quotes.
+pub(crate) fn quoted(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('\'', "\\'")
+}
+
+async fn within<T>(
+    timeout: Duration,
+    answer: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let slow = || Failure {
         passes: true,
         code: None,
-        text: format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()),
+        text: format!("no answer within {} s", timeout.as_secs()),
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err(slow()))
+    tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| Err(slow()))
 }

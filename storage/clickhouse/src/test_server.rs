@@ -21,7 +21,29 @@ pub struct TestServer {
     port: u16,
 }
 
+/// A user who may read and insert in `analytics`, but not create tables or delete rows.
+pub const WRITER: &str = "node";
+/// An administrator, and [`WRITER`].
+const USERS: &str = "<clickhouse><profiles><default/></profiles><quotas><default/></quotas><users>
+  <default><password/><networks><ip>::/0</ip></networks></default>
+  <node><password/><networks><ip>::/0</ip></networks><grants><query>GRANT SELECT, INSERT ON \
+                     analytics.*</query></grants></node>
+</users></clickhouse>";
+
 impl TestServer {
+    /// Like [`Self::start`], with the user [`WRITER`].
+    ///
+    /// # Panics
+    /// The directory cannot be written to.
+    pub async fn start_with_writer(dir: &Path) -> Self {
+        let users = dir.join("users.xml");
+        std::fs::write(&users, USERS).expect("written");
+        let config =
+            format!("<clickhouse><users_config>{}</users_config></clickhouse>", users.display());
+        std::fs::write(dir.join("config.xml"), config).expect("written");
+        Self::start(dir).await
+    }
+
     /// Starts a server on its own port, with its data in `dir`. Uses the `config.xml` in `dir` if
     /// there is one.
     ///

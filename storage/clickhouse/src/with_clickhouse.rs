@@ -11,8 +11,8 @@ use crate::compare::{self, Stretch, Sums};
 use crate::events::cursor::Checkpoint;
 use crate::rows::{Row, row_key, version};
 use crate::schema::MIGRATIONS;
-use crate::server::{Checkpoints, Progress, Replicas, Server, Target};
-use crate::test_server::TestServer;
+use crate::server::{Checkpoints, Erasure, Progress, Replicas, Server, Target};
+use crate::test_server::{TestServer, WRITER};
 
 const ALL: Wants =
     Wants { values: true, last: false, users: true, sessions: true, quantiles: true };
@@ -210,25 +210,47 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
     );
 }
 
-/// An administrator, and a user for nodes that can only read and write.
-const USERS: &str = "<clickhouse><profiles><default/></profiles><quotas><default/></quotas><users>
-  <default><password/><networks><ip>::/0</ip></networks></default>
-  <node><password/><networks><ip>::/0</ip></networks><grants><query>GRANT SELECT, INSERT ON \
-                     analytics.*</query></grants></node>
-</users></clickhouse>";
+#[tokio::test]
+async fn an_erasure_deletes_what_these_people_had_sent_to_this_tenant() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start_with_writer(dir.path()).await;
+    let target = clickhouse.target("analytics");
+    let (admin, node) =
+        (Server::new(&target), Server::new(&Target { user: WRITER.to_owned(), ..target }));
+    admin.migrate().await.expect("the tables are created");
+    let rows = r"INSERT INTO analytics.events (number, tenant, user_id, anonymous_id, received) VALUES
+        (1, 'shop', 'u1', NULL, 1000), (2, 'shop', NULL, 'u1', 2000), (3, 'shop', 'u1', NULL, 2001),
+        (4, 'blog', 'u1', NULL, 1000), (5, 'shop', 'U1', NULL, 1000), (6, 'shop', NULL, NULL, 1000),
+        (7, 'shop', 'u4999', 'x', 1000), (8, 'shop', 'u4999', 'x', 1001),
+        (9, 'shop', 'ü\'s long id?', NULL, 1000)";
+    admin.run(rows).await.expect("they are inserted");
+    let erasures = [
+        Erasure::new(&["u1", "ü's long id?", ""].map(str::to_owned), 2_000),
+        Erasure::new(&Vec::from_iter((0..5_000).map(|n| format!("u{n}"))), 1_000),
+    ];
+    assert!(node.erase("shop", &erasures).await.is_err_and(|refused| !refused.passes));
+
+    // An earlier attempt is stuck in ClickHouse.
+    let stuck = "ALTER TABLE analytics.events DELETE WHERE throwIf(sipHash64(number) > 0) \
+                 SETTINGS mutations_sync = 0";
+    admin.run(stuck).await.expect("it is accepted");
+    assert!(admin.erase("shop", &erasures).await.is_err_and(|waits| waits.passes));
+    assert_eq!(one::<(u8,)>(&admin, "SELECT count() FROM system.mutations").await, (1,));
+    admin.run("KILL MUTATION WHERE 1").await.expect("it is removed");
+
+    assert_eq!(admin.erase("shop", &erasures).await, Ok(()));
+    let left = "SELECT arraySort(groupArray(number)) FROM analytics.events";
+    assert_eq!(one::<(Vec<u8>,)>(&admin, left).await.0, [3, 4, 5, 6, 8]);
+    assert_eq!(node.erase("shop", &erasures).await, Ok(()), "nothing is left to delete");
+}
 
 #[tokio::test]
 async fn old_databases_are_migrated_and_views_are_optional() {
     let dir = tempfile::tempdir().expect("a directory");
-    let users = dir.path().join("users.xml");
-    std::fs::write(&users, USERS).expect("written");
-    let config =
-        format!("<clickhouse><users_config>{}</users_config></clickhouse>", users.display());
-    std::fs::write(dir.path().join("config.xml"), config).expect("written");
-    let clickhouse = TestServer::start(dir.path()).await;
+    let clickhouse = TestServer::start_with_writer(dir.path()).await;
     let target = clickhouse.target("analytics");
     let (admin, node) =
-        (Server::new(&target), Server::new(&Target { user: "node".to_owned(), ..target.clone() }));
+        (Server::new(&target), Server::new(&Target { user: WRITER.to_owned(), ..target.clone() }));
     assert!(
         node.migrate_to_write().await.is_err_and(|refused| !refused.passes),
         "there are no tables"

@@ -42,6 +42,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 const PEOPLE_MAX: usize = 1_000;
 const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to \
                      nobody without the secret of this tenant.";
+const EXPORTED: &str = " Their events in ClickHouse are deleted separately, however old; \
+                        `tallymesh health` says if that fails.";
 
 /// Which events to delete. An event must match all of the given fields.
 #[derive(Deserialize, ToSchema)]
@@ -163,7 +165,10 @@ fn by_day(all: &ByDay) -> Vec<DeletedOfDay> {
 }
 
 impl Deletion {
-    fn of(order: &Order, shards: u16) -> Option<Self> {
+    fn of(order: &Order, app: &App) -> Option<Self> {
+        let shards = app.router.shards();
+        let exported =
+            if app.config.clickhouse.events && app.clickhouse.is_some() { EXPORTED } else { "" };
         let back = order.back.as_ref()?;
         let state = match (order.ended_ms, &order.failure) {
             (None, _) => DeletionState::Running,
@@ -185,7 +190,7 @@ impl Deletion {
             to_read: order.events,
             read,
             stays: back.stays.clone(),
-            keeps: is_of_people.then(|| KEEPS.to_owned()),
+            keeps: is_of_people.then(|| [KEEPS, exported].concat()),
             began: rfc3339(order.began_ms),
             ended: order.ended_ms.map(rfc3339),
             failure: order.failure.clone(),
@@ -300,7 +305,7 @@ fn running(
 ) -> Option<Deletion> {
     let order = order::find(app.router.agreed().state(), &caller.tenant, name)?;
     (order.is_running() && order.back.as_ref().is_some_and(is_same))
-        .then(|| Deletion::of(&order, app.router.shards()))?
+        .then(|| Deletion::of(&order, app))?
 }
 
 /// Builds the deletion order for all nodes. Its `definition` holds the name of the deletion and the
@@ -340,7 +345,7 @@ fn order_of(
 }
 
 fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
-    Deletion::of(order, app.router.shards())
+    Deletion::of(order, app)
         .ok_or_else(|| Problem::new(ErrorCode::Internal, "it takes nothing back"))
 }
 
@@ -402,9 +407,7 @@ async fn delete(
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let mut orders = order::all(app.router.agreed().state(), &caller.tenant);
     orders.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    Json(List {
-        data: orders.iter().filter_map(|order| Deletion::of(order, app.router.shards())).collect(),
-    })
+    Json(List { data: orders.iter().filter_map(|order| Deletion::of(order, &app)).collect() })
 }
 
 /// Forget a person
@@ -504,6 +507,15 @@ pub(super) fn expose(app: &App, out: &mut Exposition) {
 }
 
 async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Deletion, Problem> {
+    // The shards come first, so that trouble with ClickHouse cannot keep anybody's events here.
+    let deletion = forget_here(app, caller, users).await?;
+    if let Some(export) = &app.clickhouse {
+        export.queue_erasure(&caller.tenant, app.ids.next(), users).await?;
+    }
+    Ok(deletion)
+}
+
+async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Deletion, Problem> {
     let first = users.first().ok_or_else(|| bad("users", "name somebody"))?;
     if users.len() > PEOPLE_MAX {
         return Err(bad("users", format!("{} people: at most {PEOPLE_MAX} at once", users.len()))
