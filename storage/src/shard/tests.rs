@@ -4,7 +4,6 @@ mod budget;
 mod changes;
 mod deletions;
 mod history;
-mod holders;
 mod journeys;
 mod model;
 mod own_retention;

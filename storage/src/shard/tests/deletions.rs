@@ -1,6 +1,8 @@
 //! Tests the deletion of events: once the log entry is applied, no query finds or counts them, and
 //! the same events may be sent again.
 
+mod holders;
+
 use tallymesh_protocol::history::{HistoryEntry, Move, OfMetric};
 use tallymesh_protocol::replay::deleted::{DeletedEvents, Numbers, half_of};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
